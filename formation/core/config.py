@@ -107,7 +107,7 @@ SETTINGS: dict[str, Setting] = {
     ),
     "node.hypervisor": Setting(
         str,
-        "which hypervisor runs VMs; cloud-hypervisor: only those that publish no ports",
+        "which hypervisor runs VMs; auto: QEMU, else Cloud Hypervisor",
         choices=("auto", "qemu", "cloud-hypervisor", "none"),
     ),
     "node.accelerator": Setting(str, "hardware virtualisation or emulation", choices=("auto", "kvm", "tcg")),

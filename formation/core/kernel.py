@@ -62,6 +62,23 @@ def hold_to_parent() -> None:
     call("prctl", PR_SET_PDEATHSIG, 9, 0, 0, 0)
 
 
+def enter_user_namespace(others: int = 0, *, is_root: bool) -> None:
+    """Go into a new user namespace in which there is nobody else, with all rights there.
+
+    Args:
+      others: `CLONE_NEW…`, namespaces that are made with it and belong to it.
+      is_root: whether this user is root there, whose programs keep those rights; else it is who it is here.
+    """
+    user, group = os.getuid(), os.getgid()
+    # Who changed its user may not write its own maps before that; and its user could not look after it any more.
+    call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
+    call("unshare", CLONE_NEWUSER | others)
+    maps = (("uid_map", f"{0 if is_root else user} {user} 1"), ("gid_map", f"{0 if is_root else group} {group} 1"))
+    for name, text in (("setgroups", "deny"), *maps):
+        with open(f"/proc/self/{name}", "w") as file:
+            file.write(text)
+
+
 def enter_root() -> None:
     """Make the working directory, a mount point, the root of this process's own mount namespace; nothing else is left in it."""
     call("pivot_root", b".", b".")

@@ -13,9 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
-import struct
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path
@@ -24,6 +22,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.ids import NetworkId
+from formation.core.interfaces import TUN, attach_tap
 from formation.net.ipam import node_address, node_prefix, vm_prefix
 from formation.net.mesh import MTU, Change, ChangePolicy, Route, Seen, SetPeers, SetPolicy, SetRoute, SetTap
 from formation.net.namespace import FOLDER, remove_namespace, within
@@ -39,11 +38,6 @@ from formation.net.wireguard_kernel import WireGuardKernel
 GATEWAY = IPv6Interface("fe80::1/64")
 """A guest's next hop, on each VM's interface."""
 _GATEWAY_MAC = bytes.fromhex("020000000001")
-_TUN = "/dev/net/tun"
-# TUNSETIFF, TUNSETPERSIST; IFF_TAP, IFF_NO_PI, IFF_VNET_HDR: long segments pass uncut.
-_SET_INTERFACE, _SET_PERSISTENT = 0x400454CA, 0x400454CB
-_TAP_FLAGS = 0x0002 | 0x1000 | 0x4000
-_INTERFACE_REQUEST = struct.Struct("16sH22x")
 # Packets are passed on; nobody's word is taken for a route or an address.
 _SETTINGS = {"all/forwarding": "1", "default/accept_ra": "0", "default/accept_redirects": "0", "all/accept_redirects": "0"}
 
@@ -199,14 +193,12 @@ def open_tap(namespace: Path, tap: str, *, stays: bool = False) -> Iterator[int]
     fd = -1
     try:
         with within(namespace):
-            fd = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
-            fcntl.ioctl(fd, _SET_INTERFACE, _INTERFACE_REQUEST.pack(tap.encode(), _TAP_FLAGS))
-            if stays:
-                fcntl.ioctl(fd, _SET_PERSISTENT, 1)
+            fd = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
+        attach_tap(fd, tap, stays=stays)
     except OSError as exc:
         if fd >= 0:
             os.close(fd)
-        raise HostError(f"cannot open the interface {tap}: {exc.strerror}", hint=f"is there a {_TUN}?") from exc
+        raise HostError(f"cannot open the interface {tap}: {exc.strerror}", hint=f"is there a {TUN}?") from exc
     try:
         yield fd
     finally:

@@ -10,12 +10,11 @@ import contextlib
 import fcntl
 import os
 import re
-import socket
-import struct
 from dataclasses import dataclass
 from pathlib import Path
 
 from formation.core.errors import HostError
+from formation.core.interfaces import count_running
 from formation.net.namespace import FOLDER, is_namespace, make_namespace, remove_namespace, within
 from formation.net.policy import TAP_PREFIX
 from formation.net.relay_kernel import remove_relay_rules
@@ -24,8 +23,6 @@ NAME_PREFIX = "fm"
 _NAME = re.compile(rf"{NAME_PREFIX}[0-9a-f]{{12}}")
 # Each time somebody else must have cleaned up at that very moment.
 _CLAIM_COUNT_MAX = 10
-# SIOCGIFFLAGS, IFF_RUNNING: somebody has the other end.
-_GET_FLAGS, _IS_RUNNING = 0x8913, 0x40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +118,5 @@ def _is_held(namespace: Path) -> bool:
 
 
 def _count_vms(namespace: Path) -> int:
-    with within(namespace), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        taps = [name for _, name in socket.if_nameindex() if name.startswith(TAP_PREFIX)]
-        flags = [fcntl.ioctl(probe, _GET_FLAGS, struct.pack("16sH22x", tap.encode(), 0)) for tap in taps]
-    return sum(bool(struct.unpack_from("H", each, 16)[0] & _IS_RUNNING) for each in flags)
+    with within(namespace):
+        return count_running(TAP_PREFIX)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import fcntl
 import itertools
 import os
-import socket
-import struct
 import subprocess
 from pathlib import Path
 
 from formation.core.errors import HostError
+from formation.core.interfaces import set_up
 from formation.core.kernel import hold_to_parent
 
-_SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
 _SLIRP = "slirp4netns"
 _SLIRP_START_S = 20.0
 NAME_SERVER = "10.0.2.3"
@@ -63,11 +60,7 @@ def set_up_loopback() -> None:
     Raises:
       OSError: the kernel refuses.
     """
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as device:
-        # struct ifreq: a name of 16 bytes, then its flags.
-        got = fcntl.ioctl(device, _SIOCGIFFLAGS, struct.pack("16sH22x", b"lo", 0))
-        (flags,) = struct.unpack_from("H", got, 16)
-        fcntl.ioctl(device, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", flags | _IFF_UP))
+    set_up("lo")
     # The right to take low ports is one over the network, and a command's user namespace owns none.
     Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
 

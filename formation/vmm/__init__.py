@@ -11,6 +11,7 @@
 | | `qemu_disks`, `qemu_size` (what changes while it runs), `qemu_shape` (what a guest knows of its machine) |
 | | `qemu_transfer` (memory and disks of a running guest) for `qemu_snapshot`, `qemu_move` and `qemu_arrival` |
 | | `cloud_hypervisor`, `cloud_hypervisor_vm` (over `cloud_hypervisor_api` and `_wire`), `probe` (is KVM of any use?) |
+| | `cloud_hypervisor_move` (over `file_sync`), `move` (what all that move say), `uplink` (its guests' way to the world) |
 | | `console` (serial log and live streams), `words` (what guests say, as sentences), `pvh` (tiny guests) |
 | | `jail` and `limits` (what confines a VM's process); in it `guard`, `confine`, `cgroup`, `share_server` |
 | | `loopback` and `line` (what it may do in the network), over `bpf` |

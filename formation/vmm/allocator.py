@@ -50,8 +50,6 @@ class Wants:
     """Ids of the nodes where one of that group is."""
     spread_counts: Mapping[str, int] = field(default_factory=dict)
     """Node id -> how many of the group that spreads are there; missing means none."""
-    has_ports: bool = False
-    """It publishes some."""
     taken_ports: Mapping[str, str] = field(default_factory=dict)
     """Node id -> which of its fixed ports another VM has there, as `8080/tcp`; missing means none."""
     shares: tuple[ShareSpec, ...] = ()
@@ -97,9 +95,6 @@ def place(
     open_ = [node for node in hosts if node.cordon is Cordon.OPEN]
     if not open_:
         return Decision(node_id=None, why="each live node that runs VMs is cordoned")
-    if all(no_network := [_lacks_network(node, wants) for node in open_]):
-        return Decision(node_id=None, why=f"no live node can publish its ports: {no_network[0]}")
-    open_ = [node for node in open_ if not _lacks_network(node, wants)]
     suiting = [node for node in open_ if not _lacks_label(node, wants)]
     if not suiting:
         return Decision(node_id=None, why=_no_label(open_, wants))
@@ -139,8 +134,6 @@ def verdicts(
             why = "runs no VMs"
         elif node.cordon is not Cordon.OPEN:
             why = f"is {node.cordon}"
-        elif no_network := _lacks_network(node, wants):
-            why = f"cannot publish ports: {no_network}"
         elif lacking := _lacks_label(node, wants):
             why = lacking
         elif missing := lacking_share(wants.shares, node.labels):
@@ -158,12 +151,6 @@ def verdicts(
             continue
         found.append(Verdict(node_id=node.node_id, fits=False, why=why))
     return tuple(found)
-
-
-def _lacks_network(node: NodeRecord, wants: Wants) -> str:
-    """Why a node cannot publish ports; empty: it can, or need not. See `cloud_hypervisor`."""
-    is_lacking = wants.has_ports and node.hypervisor.startswith("cloud-hypervisor/")
-    return f"{node.hypervisor} publishes no ports" if is_lacking else ""
 
 
 def _lacks_label(node: NodeRecord, wants: Wants) -> str:

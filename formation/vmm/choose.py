@@ -1,12 +1,12 @@
 """Which hypervisor this node uses, and what it can do.
 
 QEMU runs everywhere: on KVM where a probe shows that it works, emulated elsewhere. Cloud Hypervisor is smaller and needs KVM.
-Its VMs are on the mesh alone, so they publish no ports and do not reach the Internet: that is why `auto` takes QEMU and nothing
-else, and why Cloud Hypervisor is used only where an operator names it.
+`auto` takes QEMU where there is one, for that is what real guests are tested in, and Cloud Hypervisor otherwise.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -84,6 +84,8 @@ async def _choose(kind: str, accelerator: str, folder: Path, quota: Quota = NO_Q
     except HostError as exc:
         if kind == "qemu":
             raise
+        with contextlib.suppress(HostError):
+            return await _cloud_hypervisor(folder, accelerator, quota)
         return MissingHypervisor(exc.message, hint=exc.hint)
 
 
@@ -95,9 +97,9 @@ async def unused_hypervisors(used: str) -> dict[str, str]:
     """
     found = {}
     if not used.startswith("qemu/"):
-        found["QEMU"] = await _state_of(find_qemu, "publishes VMs' ports; --hypervisor auto takes it")
+        found["QEMU"] = await _state_of(find_qemu, "--hypervisor auto takes it")
     if not used.startswith(CLOUD_HYPERVISOR):
-        why = f"publishes no ports; --hypervisor {CLOUD_HYPERVISOR} takes it for VMs that need none"
+        why = f"--hypervisor {CLOUD_HYPERVISOR} takes it"
         found["Cloud Hypervisor"] = await _state_of(find_cloud_hypervisor, why)
     return found
 
@@ -160,12 +162,13 @@ async def _qemu(folder: Path, wanted: str, quota: Quota) -> Hypervisor:
 
 
 async def _cloud_hypervisor(folder: Path, wanted: str, quota: Quota) -> Hypervisor:
+    path, version = await trio.to_thread.run_sync(find_cloud_hypervisor)
     # Its HTTP client takes a tenth of a second to import.
-    from formation.vmm.cloud_hypervisor import CloudHypervisor
+    from formation.vmm.cloud_hypervisor import CloudHypervisor, find_uplink
     from formation.vmm.cloud_hypervisor_vm import FEATURES as CLOUD_FEATURES
 
-    path, version = await trio.to_thread.run_sync(find_cloud_hypervisor)
     _need_mke2fs()
+    await trio.to_thread.run_sync(find_uplink)
     if wanted == "tcg":
         raise HostError("Cloud Hypervisor cannot emulate a processor", hint="formation node --hypervisor qemu")
     found = await probe_kvm(cloud_hypervisor_probe(path), version=version, cache_path=folder / _CLOUD_HYPERVISOR_PROBE_FILE)
@@ -175,7 +178,7 @@ async def _cloud_hypervisor(folder: Path, wanted: str, quota: Quota) -> Hypervis
         name=f"{CLOUD_HYPERVISOR}/kvm",
         version=version,
         accelerator="kvm",
-        why=f"{found.why}; its VMs publish no ports",
+        why=found.why,
         has_agent=True,
         has_console=True,
         ready_deadline_s=READY_DEADLINE_S["kvm"],

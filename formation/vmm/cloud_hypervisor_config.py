@@ -11,10 +11,12 @@ from typing import Any
 from formation.core.units import MIB
 from formation.net.mesh_service import MeshNic
 from formation.pack.guest import KERNEL_ARGUMENTS, layer_serial
-from formation.vmm.cloud_hypervisor_wire import MESH_ID
+from formation.vmm import uplink
+from formation.vmm.cloud_hypervisor_wire import MESH_ID, WORLD_ID, VmConfig
 from formation.vmm.devices import ADDED_MEMORY_MIB_MAX, INITRD_FILE, RUN_FOLDER, SERIAL_SOCKET, VCPU_COUNT_MAX, disk_file
 from formation.vmm.hardware import ROOT_DISK
 from formation.vmm.hypervisor import BootRequest
+from formation.vmm.share_server import share_socket
 
 API_SOCKET = f"{RUN_FOLDER}/api.sock"
 VSOCK_SOCKET = f"{RUN_FOLDER}/vsock.sock"
@@ -60,6 +62,8 @@ def vm_config(request: BootRequest, *, disk_mib: int = 0) -> dict[str, Any]:
             "size": request.memory_mib * MIB,
             "hotplug_method": "VirtioMem",
             "hotplug_size": ADDED_MEMORY_MIB_MAX * MIB,
+            # The servers of shared folders read and write the guest's memory themselves.
+            "shared": bool(request.shares),
         },
         "disks": [
             disk_config(ROOT_DISK, mib_per_s=disk_mib),
@@ -67,15 +71,33 @@ def vm_config(request: BootRequest, *, disk_mib: int = 0) -> dict[str, Any]:
             *(disk_config(v.name, is_read_only=v.is_read_only, mib_per_s=disk_mib) for v in request.volumes),
         ],
         "net": tap_config(request),
+        "fs": [{"tag": share.name, "socket": f"./{share_socket(RUN_FOLDER, share.name)}"} for share in request.shares] or None,
+        "devices": [{"path": f"/sys/bus/pci/devices/{address}"} for address in request.gpus] or None,
         "rng": {"src": "/dev/urandom"},
         "serial": {"mode": "Socket", "socket": f"./{SERIAL_SOCKET}"},
         "console": {"mode": "Off"},
-        "balloon": {"size": 0, "deflate_on_oom": True, "free_page_reporting": True},
+        # A device of the host goes on writing to pages that were given back.
+        "balloon": {"size": 0, "deflate_on_oom": True, "free_page_reporting": not request.gpus},
         "vsock": {"cid": _GUEST_CID, "socket": f"./{VSOCK_SOCKET}"},
         "pvpanic": True,
         "landlock_enable": True,
         "landlock_rules": [{"path": ".", "access": "rw"}],
     }
+
+
+def restored_config(machine: VmConfig, request: BootRequest, *, disk_mib: int) -> dict[str, Any]:
+    """The machine of a guest that goes on: this node's own, with the sizes and disks that the guest knows.
+
+    Nothing else is taken over: it was written by a process that a guest may have broken into, or by another node.
+    """
+    config = vm_config(request)
+    config["cpus"] |= {"boot_vcpus": machine.cpus.boot_vcpus, "max_vcpus": machine.cpus.max_vcpus}
+    config["memory"] |= {"size": machine.memory.size, "hotplugged_size": machine.memory.hotplugged_size}
+    config["balloon"]["size"] = machine.balloon.size if machine.balloon is not None else 0
+    config["vsock"]["id"] = machine.vsock.id if machine.vsock is not None else None
+    layers = {layer["id"]: layer for layer in layer_configs(request)}
+    disks = [layers.get(d.id) or disk_config(d.id, is_read_only=d.readonly, mib_per_s=disk_mib) for d in machine.disks]
+    return config | {"disks": disks, "net": restored_net_config(request)}
 
 
 def affinity_config(request: BootRequest) -> list[dict[str, Any]] | None:
@@ -90,11 +112,11 @@ def payload_config(request: BootRequest) -> dict[str, str]:
 
 
 def tap_config(request: BootRequest) -> list[dict[str, Any]] | None:
-    """Its first network device, if the host has the other end: a tap that is there and up is used without any privilege."""
+    """Its first network device: a tap that is there and up is used without any privilege."""
     nic = request.nic
-    if nic is None or not nic.tap:
+    if nic is None:
         return None
-    return [{"tap": nic.tap, "mac": nic.mac, "num_queues": 2 * nic.queue_count}]
+    return [{"id": WORLD_ID, "tap": nic.tap or uplink.TAP, "mac": nic.mac, "num_queues": 2 * nic.queue_count}]
 
 
 def mesh_config(nic: MeshNic) -> dict[str, Any]:

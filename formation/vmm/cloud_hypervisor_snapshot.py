@@ -18,14 +18,16 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.files import publish_folder
 from formation.core.units import MIB
-from formation.vmm.cloud_hypervisor_config import affinity_config, layer_configs, payload_config, restored_net_config
+from formation.vmm.cloud_hypervisor_config import (
+    restored_config,
+    restored_net_config,
+)
 from formation.vmm.cloud_hypervisor_wire import VmConfig
 from formation.vmm.devices import RUN_FOLDER
 from formation.vmm.files import VmFolder
@@ -36,20 +38,17 @@ HYPERVISOR_FILES = (MACHINE_FILE, "state.json", "memory-ranges")
 MEMORY_FOLDER = f"{RUN_FOLDER}/memory"
 """In a VM's folder: where the hypervisor writes, and reads, those files."""
 # A machine with 31 volumes has 20 KB.
-_MACHINE_SIZE_MAX_BYTES = 1024 * 1024
+MACHINE_SIZE_MAX_BYTES = 1024 * 1024
 # Of a snapshot that is being written.
 _PARTIAL_SUFFIX = ".partial"
 
 
-def begin_snapshot(folder: Path, vm_folder: VmFolder) -> str:
-    """Make room for a snapshot; where the hypervisor shall write to.
+def begin_memory(vm_folder: VmFolder) -> str:
+    """Make room for a guest's memory; where the hypervisor shall write to.
 
     Raises:
-      ConflictError: there is one of that name.
       HostError: the disk refuses.
     """
-    if folder.exists():
-        raise ConflictError(f"{folder.name} exists already", hint="choose another name")
     try:
         with _new_memory_folder(vm_folder) as folder_fd:
             # Of the process's own user, who owns the folder above it.
@@ -83,8 +82,11 @@ def make_partial(folder: Path) -> Path:
     """Where a snapshot is put together.
 
     Raises:
+      ConflictError: there is one of that name.
       HostError: the disk refuses.
     """
+    if folder.exists():
+        raise ConflictError(f"{folder.name} exists already", hint="choose another name")
     partial = folder.with_name(folder.name + _PARTIAL_SUFFIX)
     try:
         # Of an attempt that did not end.
@@ -95,16 +97,28 @@ def make_partial(folder: Path) -> Path:
     return partial
 
 
-def finish_snapshot(folder: Path, partial: Path, vm_folder: VmFolder) -> None:
-    """Add what the hypervisor wrote to the disks in `partial`, and have it all on disk, under its name.
+def take_memory(vm_folder: VmFolder, target: Path) -> None:
+    """Move what the hypervisor wrote into a folder, which is made if it is not there.
 
     Raises:
-      HostError: the disk refuses; nothing of it is left.
+      HostError: the disk refuses.
     """
     try:
+        target.mkdir(mode=0o700, exist_ok=True)
         with _opened(vm_folder.path / MEMORY_FOLDER) as folder_fd:
             for name in HYPERVISOR_FILES:
-                _take(folder_fd, partial / name)
+                _take(folder_fd, target / name)
+    except OSError as exc:
+        raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="is the node's disk full?") from exc
+
+
+def finish_snapshot(folder: Path, partial: Path) -> None:
+    """Have it all on disk, under its name.
+
+    Raises:
+      HostError: the disk refuses.
+    """
+    try:
         publish_folder(partial, folder)
     except OSError as exc:
         raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="is the node's disk full?") from exc
@@ -139,7 +153,7 @@ def read_machine(snapshot: Path) -> VmConfig:
     try:
         machine = msgspec.json.decode(_read(snapshot), type=VmConfig)
         machine.disk_names()
-    except (OSError, msgspec.MsgspecError, UsageError) as exc:
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError, UsageError) as exc:
         hint = "another hypervisor's is restored on a node that has that"
         raise ConflictError(f"{snapshot.name} is no snapshot of Cloud Hypervisor", hint=hint) from exc
     return machine
@@ -147,7 +161,7 @@ def read_machine(snapshot: Path) -> VmConfig:
 
 def _read(snapshot: Path) -> bytes:
     with (snapshot / MACHINE_FILE).open("rb") as file:
-        return file.read(_MACHINE_SIZE_MAX_BYTES)
+        return file.read(MACHINE_SIZE_MAX_BYTES)
 
 
 def check_machine(machine: VmConfig, request: BootRequest) -> None:
@@ -156,8 +170,9 @@ def check_machine(machine: VmConfig, request: BootRequest) -> None:
     Raises:
       ConflictError: says what differs.
     """
-    if bool(machine.net) != bool(restored_net_config(request)):
-        what = "has" if machine.net else "has no"
+    had_count, may_count = len(machine.net or ()), len(restored_net_config(request) or ())
+    if had_count != may_count:
+        what = "has" if had_count > may_count else "has no"
         raise ConflictError(f"the snapshot's machine {what} network, unlike the VM", hint="restore it on a node like its own")
     vcpus, memory_mib = machine.cpus.boot_vcpus, (machine.memory.size + (machine.memory.hotplugged_size or 0)) // MIB
     if vcpus > request.vcpus or memory_mib > request.memory_mib:
@@ -165,7 +180,7 @@ def check_machine(machine: VmConfig, request: BootRequest) -> None:
         raise ConflictError(f"the snapshot is of a machine with {had}, and the VM may have {may}", hint="resize the VM first")
 
 
-def bring_memory(request: BootRequest, vm_folder: VmFolder) -> None:
+def bring_memory(request: BootRequest, vm_folder: VmFolder, *, disk_mib: int) -> None:
     """Put a snapshot's memory where the hypervisor can read it, before it starts; `drop_memory` takes it away.
 
     Raises:
@@ -181,13 +196,9 @@ def bring_memory(request: BootRequest, vm_folder: VmFolder) -> None:
                     os.link(source, name, dst_dir_fd=folder_fd)
                 except OSError:
                     shutil.copyfile(source, vm_folder.path / MEMORY_FOLDER / name)
-        machine = msgspec.json.decode(_read(request.snapshot), type=dict[str, Any])
-        # Its image is where this node has it, with the kernel that a reset boots; so is the other end of its network.
-        layers = {layer["id"]: layer for layer in layer_configs(request)}
-        own: dict[str, Any] = {"payload": payload_config(request), "net": restored_net_config(request), "landlock_enable": True}
-        own["cpus"] = machine["cpus"] | {"affinity": affinity_config(request)}
-        own["disks"] = [layers.get(disk["id"], disk) for disk in machine["disks"]]
-        (vm_folder.path / MEMORY_FOLDER / MACHINE_FILE).write_bytes(msgspec.json.encode(machine | own))
+        config = restored_config(read_machine(request.snapshot), request, disk_mib=disk_mib)
+        (vm_folder.path / MEMORY_FOLDER / MACHINE_FILE).write_bytes(msgspec.json.encode(config))
+        vm_folder.give(f"{MEMORY_FOLDER}/{MACHINE_FILE}", is_read_only=True)
     except OSError as exc:
         raise HostError(f"cannot read the snapshot: {exc.strerror}", hint="is the node's disk full?") from exc
 

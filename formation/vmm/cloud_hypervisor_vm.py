@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -38,8 +38,9 @@ from formation.vmm.cloud_hypervisor_config import (
     VSOCK_SOCKET,
     disk_config,
 )
+from formation.vmm.cloud_hypervisor_move import Shape, drop_moving, send_guest, version_of
 from formation.vmm.cloud_hypervisor_size import read_info, read_size, resize
-from formation.vmm.cloud_hypervisor_snapshot import begin_snapshot, drop_memory, finish_snapshot, make_partial
+from formation.vmm.cloud_hypervisor_snapshot import begin_memory, drop_memory, finish_snapshot, make_partial, take_memory
 from formation.vmm.cloud_hypervisor_wire import LAYER_IDS, EventDecoder, VmInfo, VmmEvent
 from formation.vmm.console import CHUNK_PAUSE_S
 from formation.vmm.cpus import find_threads
@@ -66,22 +67,7 @@ MEMORY_DEADLINE_S = 3600.0
 VCPU_THREAD = "vcpu"
 """What its threads are called, with the vCPU's number behind it (vmm/src/cpu.rs)."""
 
-FEATURES = frozenset(
-    {
-        Feature.PAUSE,
-        Feature.REBOOT,
-        Feature.ADD_VCPUS,
-        Feature.REMOVE_VCPUS,
-        Feature.ADD_MEMORY,
-        Feature.REMOVE_MEMORY,
-        Feature.BALLOON,
-        Feature.GROW_DISK,
-        Feature.PLUG_DISK,
-        Feature.SNAPSHOT,
-        Feature.PIN_CPUS,
-        Feature.JOIN_MESH,
-    }
-)
+FEATURES = frozenset(Feature)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,6 +142,8 @@ class CloudHypervisorVm(ChangingVm):
         await self._control.put("vm.pause")
 
     async def _reset(self) -> None:
+        if (await self._info()).config.fs:
+            raise ConflictError("a reset would cut it off from its shared folders", hint="formation vm restart")
         # Told by an event before it is answered; one that is refused is told as well.
         self._asked_reset_count += 1
         await self._control.put("vm.reboot")
@@ -171,6 +159,8 @@ class CloudHypervisorVm(ChangingVm):
         return await resize(self._control, size)
 
     async def _set_balloon(self, taken_mib: int, size: Size) -> None:
+        if (await self._info()).config.devices:
+            raise ConflictError("all of its memory stays in place for its GPU", hint="stop the VM, and resize it")
         await self._control.put("vm.resize", {"desired_balloon": taken_mib * MIB})
 
     async def _disk_sizes(self) -> Mapping[str, int]:
@@ -219,33 +209,48 @@ class CloudHypervisorVm(ChangingVm):
     async def snapshot(self, folder: Path) -> None:
         """See `BootedVm`. The guest stands still until its disks are copied, which takes no time where blocks can be shared."""
         async with self._changing(Feature.SNAPSHOT):
-            url = await trio.to_thread.run_sync(begin_snapshot, folder, self._folder)
-            partial_folder: Path | None = None
+            disks = (await self._info()).config.disk_names()
+            partial_folder = await trio.to_thread.run_sync(make_partial, folder)
             try:
-                partial_folder = await trio.to_thread.run_sync(make_partial, folder)
-                disks = (await self._info()).config.disk_names()
-                try:
-                    await self._control.put("vm.pause")
-                    await self._control.put("vm.snapshot", {"destination_url": url}, deadline_s=MEMORY_DEADLINE_S)
-                    await copy_disks(disks, source=self._folder.path, target=partial_folder)
-                finally:
-                    with trio.CancelScope(shield=True):
-                        await self._go_on()
-                await trio.to_thread.run_sync(finish_snapshot, folder, partial_folder, self._folder)
+                await self._keep_memory(partial_folder, disks=disks)
+                await trio.to_thread.run_sync(finish_snapshot, folder, partial_folder)
             finally:
                 with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(_clear, self._folder, partial_folder)
+                    await trio.to_thread.run_sync(partial(shutil.rmtree, partial_folder, ignore_errors=True))
+
+    async def _keep_memory(self, target: Path, *, disks: Sequence[str] = ()) -> None:
+        """Write the hypervisor's files, and these disks of the same moment, into a folder."""
+        config = (await self._info()).config
+        if config.fs or config.devices:
+            raise ConflictError("what its GPU or its shared folders hold cannot be copied", hint="stop the VM first")
+        try:
+            url = await trio.to_thread.run_sync(begin_memory, self._folder)
+            # A request is done although nobody waits for it: the one to go on would come too early, or not be heard.
+            with trio.CancelScope(shield=True):
+                await self._stand_still()
+                await self._control.put("vm.snapshot", {"destination_url": url}, deadline_s=MEMORY_DEADLINE_S)
+            await copy_disks(disks, source=self._folder.path, target=target)
+            await trio.to_thread.run_sync(take_memory, self._folder, target)
+        finally:
+            await self._go_on()
 
     async def _go_on(self) -> None:
-        try:
-            await self.let_run()
-        except HostError as exc:
-            log.warning("vm.not_resumed", vm_id=self.vm_id, error=exc.message)
+        with trio.CancelScope(shield=True):
+            try:
+                await self.let_run()
+            except (HostError, ConflictError) as exc:
+                log.warning("vm.not_resumed", vm_id=self.vm_id, error=exc.message)
+            await trio.to_thread.run_sync(drop_memory, self._folder)
 
-    async def send(self, open_channel: OpenChannel) -> int:
-        """See `BootedVm`."""
-        self.check(Feature.MIGRATE)
-        raise NotImplementedError("no feature: it leaves the disks behind")
+    async def take_up(self) -> None:
+        """See `VmProcess`."""
+        await self.let_run()
+        await drop_moving(self._folder)
+        await trio.to_thread.run_sync(drop_memory, self._folder)
+
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+        shape = Shape(version=version_of(self._can), disks=dict(await self._disk_sizes()))
+        await send_guest(self._folder, shape, open_channel, keep_memory=self._keep_memory, on_standstill=on_standstill)
 
     async def _press_power_button(self) -> None:
         await self._control.put("vm.power-button")
@@ -345,9 +350,3 @@ async def _connect_guest_port(stream: trio.SocketStream, port: int) -> bool:
             return False
         answer += data
     return answer.startswith(b"OK ")
-
-
-def _clear(folder: VmFolder, partial_folder: Path | None) -> None:
-    drop_memory(folder)
-    if partial_folder is not None:
-        shutil.rmtree(partial_folder, ignore_errors=True)

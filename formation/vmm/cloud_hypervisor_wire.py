@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
+from formation.core.ids import check_label
 from formation.pack.guest import layer_serial
 from formation.pack.manifest import LAYER_COUNT_MAX
-from formation.vmm.hardware import ROOT_DISK, Volume
 from formation.vmm.words import printable
 
 VERSION_MIN = 52
@@ -34,8 +34,12 @@ _TOO_MANY_REQUESTS = 429
 _EVENT_END = b"\n}"
 LAYER_IDS = frozenset(map(layer_serial, range(LAYER_COUNT_MAX)))
 """Disks of a VM's image, which are not the VM's own."""
+WORLD_ID = "world.0"
+"""The first network device. The state of a device is kept under its id, so none is left to the hypervisor's count."""
 MESH_ID = "mesh.0"
 """The network device on the mesh; no volume can have that name."""
+
+Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,11 +90,11 @@ class Cpus(msgspec.Struct, frozen=True):
 class Memory(msgspec.Struct, frozen=True):
     """Memory; all in bytes."""
 
-    size: int
+    size: Count
     """What it was booted with."""
     hotplug_size: int | None = None
     """How much can be added."""
-    hotplugged_size: int | None = None
+    hotplugged_size: Count | None = None
     """How much of that it shall have."""
 
 
@@ -104,6 +108,14 @@ class Disk(msgspec.Struct, frozen=True):
     """A disk."""
 
     id: str
+    readonly: bool = False
+
+
+class Vsock(msgspec.Struct, frozen=True):
+    """The way to the guest's agent."""
+
+    id: str | None = None
+    """As the hypervisor has called it."""
 
 
 class VmConfig(msgspec.Struct, frozen=True):
@@ -114,6 +126,11 @@ class VmConfig(msgspec.Struct, frozen=True):
     disks: tuple[Disk, ...] = ()
     net: tuple[dict[str, Any], ...] | None = None
     balloon: Balloon | None = None
+    vsock: Vsock | None = None
+    fs: tuple[dict[str, Any], ...] | None = None
+    """Shared folders."""
+    devices: tuple[dict[str, Any], ...] | None = None
+    """Of the host."""
 
     @property
     def is_on_mesh(self) -> bool:
@@ -126,8 +143,7 @@ class VmConfig(msgspec.Struct, frozen=True):
         Raises:
           UsageError: one is none that we gave.
         """
-        own = [disk.id for disk in self.disks if disk.id not in LAYER_IDS]
-        return tuple(name if name == ROOT_DISK else Volume(name=name, size_gib=1).name for name in own)
+        return tuple(check_label(disk.id, what="disk") for disk in self.disks if disk.id not in LAYER_IDS)
 
 
 class VmInfo(msgspec.Struct, frozen=True):

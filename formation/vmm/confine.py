@@ -13,14 +13,13 @@ jailer take the same steps.
 
 import ctypes
 import os
-import sys
 
+from formation.core.interfaces import TUN, attach_tap
 from formation.core.kernel import (
     CLONE_NEWIPC,
     CLONE_NEWNET,
     CLONE_NEWNS,
     CLONE_NEWPID,
-    CLONE_NEWUSER,
     CLONE_NEWUTS,
     LANDLOCK_ABSTRACT_SOCKETS,
     MS_NODEV,
@@ -28,12 +27,12 @@ from formation.core.kernel import (
     MS_NOSUID,
     MS_PRIVATE,
     MS_REC,
-    PR_SET_DUMPABLE,
     PR_SET_KEEPCAPS,
     PR_SET_NO_NEW_PRIVS,
     call,
     drop_bounding_set,
     enter_root,
+    enter_user_namespace,
     landlock_version,
     restrict_files,
     set_capabilities,
@@ -56,9 +55,6 @@ _MOVE_MOUNT_F_EMPTY_PATH = 4
 _READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_PROGRAMS = 1, 2, 4, 8
 _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 47, 2
 _CAP_NET_BIND_SERVICE = 10
-# TUNSETIFF; IFF_TAP, IFF_NO_PI and IFF_VNET_HDR, as who made it said.
-_TUN_SET_INTERFACE, _TAP_FLAGS = 0x400454CA, 0x0002 | 0x1000 | 0x4000
-_TUN_SET_PERSISTENT, _SET_MTU = 0x400454CB, 0x8922
 _RLIMIT_MEMLOCK, _UNLIMITED = 8, 2**64 - 1
 # S_IFMT and S_IFDIR; `stat` would be one more module.
 _FORMAT, _FOLDER = 0o170000, 0o040000
@@ -100,11 +96,17 @@ class Room:
         """What it may send and receive, in Mbit/s; 0: what it can."""
         self.tap = ""
         """An interface of another network that it is given open, `NAMESPACE:NAME`; empty: none."""
+        self.uplink = ""
+        """Path of the program by which it has a network of its own, with a tap to the world; see `uplink`. Empty: none."""
+        self.forward: list[str] = []
+        """The ports that this program publishes."""
         self.likeness = ""
         """An interface of its own network with nothing behind it, `NAME:MTU`, for who asks there how large packets of
         that name's in another network may be; empty: none."""
         self.tap_fd = -1
-        """That, once it has gone in."""
+        """`tap`, once it has gone in."""
+        self.alive_fd = self.ended_fd = -1
+        """With an `uplink`, after `part`: a pipe that its helper keeps open, and the end at which that is seen."""
         self.place = ""
         """Of its control group; empty: it has none."""
         self.is_scope = False
@@ -125,6 +127,7 @@ class Room:
             f"loopback={self.loopback:d}",
             f"mbit={self.mbit}",
             f"tap={self.tap}",
+            f"uplink={self.uplink}",
             f"likeness={self.likeness}",
             f"place={self.place}",
             f"is_scope={self.is_scope:d}",
@@ -132,6 +135,7 @@ class Room:
         words += [f"read={path}" for path in self.read]
         words += [f"device={path}" for path in self.device]
         words += [f"share={share}" for share in self.share]
+        words += [f"forward={forward}" for forward in self.forward]
         words += [f"limit={limit}" for limit in self.limit]
         return words
 
@@ -141,10 +145,10 @@ class Room:
         room = cls()
         for word in words:
             name, _, value = word.partition("=")
-            if name in ("read", "device", "share", "limit"):
+            if name in ("read", "device", "share", "forward", "limit"):
                 getattr(room, name).append(value)
             else:
-                setattr(room, name, value if name in ("folder", "run", "tap", "likeness", "place") else int(value))
+                setattr(room, name, value if name in ("folder", "run", "tap", "uplink", "likeness", "place") else int(value))
         return room
 
     def part(self) -> None:
@@ -161,16 +165,12 @@ class Room:
                 from formation.vmm import line
 
                 line.limit(f"{self.place}/{cgroup.MEMBER}", self.mbit)
+        if self.uplink:
+            self.ended_fd, self.alive_fd = os.pipe()
         if self.user >= 0:
             call("unshare", CLONE_NEWPID)
             return
-        user, group = os.getuid(), os.getgid()
-        call("unshare", CLONE_NEWUSER | CLONE_NEWPID)
-        for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
-            with open(f"/proc/self/{name}", "w") as file:
-                file.write(text)
-        # Else its user could not look after it any more.
-        call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
+        enter_user_namespace(CLONE_NEWPID, is_root=False)
 
     def enter(self) -> None:
         """Go in. Working directory is the VM's folder then.
@@ -181,6 +181,8 @@ class Room:
         if self.share:
             # While its file can be seen; most VMs need it not.
             from formation.vmm import share_server
+        if self.uplink:
+            from formation.vmm import uplink
         shares = [_Share(text) for text in self.share]
         if self.place:
             cgroup.join(self.place)
@@ -191,8 +193,6 @@ class Room:
         if self.memory_node >= 0:
             _bind_memory(self.memory_node)
         call("unshare", CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | (0 if self.network else CLONE_NEWNET))
-        if self.likeness:
-            _make_likeness(self.likeness)
         call("mount", None, b"/", None, MS_REC | MS_PRIVATE, None)
         _build_root(self, shares)
         call("sethostname", b"vm", 2)
@@ -205,6 +205,9 @@ class Room:
         for share in shares:
             # By a path from the VM's folder, where we are: that of a socket is short.
             share_server.serve(share.name, os.path.basename(self.run))
+        if self.uplink:
+            run = os.path.basename(self.run)
+            uplink.connect(self.uplink, run, forwards=self.forward, likeness=self.likeness, alive_fd=self.alive_fd)
 
     def drop(self) -> None:
         """Remove what `part` made, when the process has ended; systemd removes its own."""
@@ -242,32 +245,12 @@ def _open_tap(tap: str) -> int:
     namespace, _, name = tap.rpartition(":")
     home_fd, there_fd = os.open("/proc/self/ns/net", os.O_RDONLY), os.open(namespace, os.O_RDONLY)
     call("setns", there_fd, CLONE_NEWNET)
-    tap_fd = os.open("/dev/net/tun", os.O_RDWR)
-    _ask_interface(tap_fd, _TUN_SET_INTERFACE, name, _TAP_FLAGS.to_bytes(2, sys.byteorder))
+    tap_fd = os.open(TUN, os.O_RDWR)
+    attach_tap(tap_fd, name)
     call("setns", home_fd, CLONE_NEWNET)
     os.close(home_fd)
     os.close(there_fd)
     return tap_fd
-
-
-def _make_likeness(text: str) -> None:
-    """It goes with the network that it is in."""
-    # Few VMs need it.
-    import socket
-
-    name, _, mtu = text.partition(":")
-    tap_fd = os.open("/dev/net/tun", os.O_RDWR)
-    _ask_interface(tap_fd, _TUN_SET_INTERFACE, name, _TAP_FLAGS.to_bytes(2, sys.byteorder))
-    call("ioctl", tap_fd, ctypes.c_ulong(_TUN_SET_PERSISTENT), ctypes.c_ulong(1))
-    os.close(tap_fd)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
-        _ask_interface(asking.fileno(), _SET_MTU, name, int(mtu).to_bytes(4, sys.byteorder))
-
-
-def _ask_interface(fd: int, request: int, name: str, value: bytes) -> None:
-    # struct ifreq: name, then what is said of it.
-    wanted = name.encode().ljust(16, b"\0") + value.ljust(24, b"\0")
-    call("ioctl", fd, ctypes.c_ulong(request), ctypes.create_string_buffer(wanted, len(wanted)))
 
 
 def _build_root(room: Room, shares: list[_Share]) -> None:
@@ -284,8 +267,8 @@ def _build_root(room: Room, shares: list[_Share]) -> None:
         # Where they are links into /usr, programs name their loader by them.
         if os.path.islink(f"/{link}"):
             os.symlink(os.readlink(f"/{link}"), link)
-    if shares:
-        # Of its own namespace: servers know their files by it.
+    if shares or room.uplink:
+        # Of its own namespace: helpers know their files, and the hypervisor, by it.
         os.mkdir("proc")
         call("mount", b"proc", b"proc", b"proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, None)
     for path, fd in sorted(seen):

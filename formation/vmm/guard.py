@@ -104,10 +104,14 @@ def main() -> None:
     os.dup2(null, 2)
     ended = select.poll()
     ended.register(pidfd, select.POLLIN)
-    while not ended.poll(POLL_S * 1000):
-        if time.clock_gettime_ns(time.CLOCK_BOOTTIME) >= deadline_ns():
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-            break
+    if room is not None and room.uplink:
+        # A VM that has lost its network must not look like one that runs.
+        os.close(room.alive_fd)
+        ended.register(room.ended_fd, select.POLLIN)
+    while not ended.poll(POLL_S * 1000) and time.clock_gettime_ns(time.CLOCK_BOOTTIME) < deadline_ns():
+        pass
+    # Nobody has waited for it, so the id is its own; the status of one that has ended stays what it is.
+    os.kill(child, signal.SIGKILL)
     _, status = os.waitpid(child, 0)
     if room is not None:
         room.drop()

@@ -262,7 +262,6 @@ class Places:
             apart=spec.apart,
             apart_from=frozenset(apart),
             spread_counts=spread,
-            has_ports=bool(spec.publish),
             taken_ports=taken_ports,
             shares=spec.shares,
         )

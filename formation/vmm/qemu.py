@@ -7,17 +7,17 @@ is booted like any other, as a `Takeover`: with that shape, and with its memory 
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError
 from formation.vmm.devices import INITRD_FILE, Machine, qemu_arguments
 from formation.vmm.disk_copy import restore_disks
 from formation.vmm.files import ARRIVING_FILE, PAUSED_FILE, VmFolder, VmState
 from formation.vmm.hardware import Feature, Volume
-from formation.vmm.hypervisor import BootRequest, need_feature
+from formation.vmm.hypervisor import BootRequest
 from formation.vmm.process import ProcessHandle
 from formation.vmm.process_hypervisor import ProcessHypervisor
 from formation.vmm.qemu_arrival import QemuArrival, await_guest
@@ -49,18 +49,12 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
 
     async def receive_vm(self, request: BootRequest) -> QemuArrival:
         """See `Hypervisor`."""
-        need_feature(self.capabilities, Feature.MIGRATE)
         folder = VmFolder(self._root, request.vm_id)
-        if folder.path.exists():
-            raise ConflictError(f"something of {request.vm_id} is here already", hint="see the node's log")
 
         async def start(shape: Shape) -> QemuVm:
             return await super(QemuHypervisor, self).boot_vm(_takeover(request, shape))
 
-        async def remove() -> None:
-            await self.remove_vm(request.vm_id)
-
-        return QemuArrival(folder, request, self.capabilities, start=start, remove=remove)
+        return QemuArrival(folder, request, self.capabilities, start=start, remove=partial(self.remove_vm, request.vm_id))
 
     async def _make_disks(self, folder: VmFolder, request: BootRequest) -> tuple[Path, ...]:
         if not isinstance(request, Takeover):

@@ -4,12 +4,9 @@ Bytes go by streams that the caller carries between the nodes, one for each name
 
 | name | carries |
 |---|---|
-| `machine` | lines of text both ways: see below |
+| `machine` | see `move` |
 | `disk-NAME` | a disk, as NBD |
 | `memory` | what QEMU writes of a guest that moves |
-
-The sender says the machine's shape, as JSON, and hears `ok` when a process of that shape waits; in the end it says `sent` and
-hears `ok` when the guest is whole there. Instead of `ok` it may hear `no` and why.
 
 On each end QEMU is reached by sockets in the VM's folder. A stream that breaks closes its socket, which QEMU takes for the
 failure that it is. The other end is `qemu_arrival`, what happens between is `qemu_transfer`'s.
@@ -24,27 +21,23 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.errors import FormationError, HostError, UnavailableError
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream, TaskStatus
 from formation.vmm.devices import disk_id
 from formation.vmm.files import VmFolder, sending_socket
 from formation.vmm.hypervisor import OpenChannel
+from formation.vmm.move import MACHINE, SENT, ask
 from formation.vmm.qemu_shape import Shape
 from formation.vmm.qemu_transfer import transfer
 from formation.vmm.qmp_connection import QmpConnection
-from formation.vmm.words import printable
 
 log = structlog.get_logger(__name__)
 
 # All that a unix socket holds at once: a guest that stands still waits for each turn of ours.
 PIECE_SIZE_MAX_BYTES = 1 * MIB
 
-MACHINE = "machine"
 MEMORY = "memory"
-SENT = b"sent"
-# `no` and a sentence.
-ANSWER_SIZE_MAX_BYTES = 1024
 
 
 class _Stream(Protocol):
@@ -69,7 +62,7 @@ async def send_guest(
     channel = await open_channel(MACHINE)
     failure: FormationError | None = None
     try:
-        await _ask(channel, msgspec.json.encode(shape))
+        await ask(channel, msgspec.json.encode(shape))
         async with trio.open_nursery() as nursery:
             names = [disk_id(disk.name) for disk in shape.disks]
             for name in (MEMORY, *names):
@@ -88,7 +81,7 @@ async def send_guest(
                 await transfer(
                     qmp, targets, uri, is_answered=True, is_emulated=shape.host.is_emulated, on_standstill=on_standstill
                 )
-                await _ask(channel, SENT)
+                await ask(channel, SENT)
             except FormationError as exc:
                 failure = exc
             nursery.cancel_scope.cancel()
@@ -140,34 +133,3 @@ async def _carry_out(folder: VmFolder, name: str, open_channel: OpenChannel, *, 
         await carry(stream, trio.SocketStream(connection))
     finally:
         await stream.aclose()
-
-
-async def _ask(channel: ByteStream, line: bytes) -> None:
-    """Say a line and hear `ok`.
-
-    Raises:
-      HostError: the other node says `no`.
-    """
-    await channel.send_all(line + b"\n")
-    answer = await Lines(channel).read(ANSWER_SIZE_MAX_BYTES)
-    if answer != b"ok":
-        why = printable(answer.removeprefix(b"no ")) or "it did not say why"
-        raise HostError(f"the other node does not take the guest: {why}", hint="it goes on here")
-
-
-class Lines:
-    """The lines of a stream."""
-
-    def __init__(self, stream: ByteStream) -> None:
-        self._stream = stream
-        self._rest = b""
-
-    async def read(self, size_max_bytes: int) -> bytes:
-        """The next line without its end; what there is of it where the stream ends or the line is too long."""
-        while b"\n" not in self._rest and len(self._rest) < size_max_bytes:
-            data = await self._stream.receive_some(size_max_bytes)
-            if not data:
-                break
-            self._rest += data
-        line, _, self._rest = self._rest.partition(b"\n")
-        return line

@@ -16,7 +16,7 @@ import msgspec
 from formation.core.errors import ConflictError, UsageError
 from formation.core.ids import check_label
 from formation.core.spec import VOLUME_NAME_LENGTH_MAX
-from formation.core.units import GIB, MIB, format_size
+from formation.core.units import GIB, MIB
 from formation.vmm.devices import ADDED_MEMORY, BALLOON, DISK_SLOT_COUNT, MESH_NIC
 from formation.vmm.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor import BootRequest, Capabilities
@@ -26,8 +26,6 @@ from formation.vmm.qmp_connection import QmpConnection
 
 # Raised with every change of the devices that all machines have: `devices.qemu_arguments`.
 LAYOUT = 2
-# One of 31 volumes takes 100 bytes.
-SHAPE_SIZE_MAX_BYTES = 16 * 1024
 
 
 class DiskShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -134,21 +132,6 @@ def check_shape(shape: Shape, request: BootRequest, can: Capabilities, *, what: 
         raise ConflictError(f"{what} is of a machine with {had}, and the VM may have {may}", hint="resize the VM first")
     if shape.is_on_mesh and (request.nic is None or request.nic.mesh is None):
         raise ConflictError(f"{what} is of a machine on the mesh, and this node is not", hint="formation doctor there says why")
-
-
-def check_disks(shape: Shape, request: BootRequest) -> None:
-    """Whether a guest that comes from another node brings no more than its owner wished.
-
-    Raises:
-      ConflictError: names the disk.
-    """
-    allowed = {ROOT_DISK: request.disk_gib, **{volume.name: volume.size_gib for volume in request.volumes}}
-    for disk in shape.disks:
-        if disk.size_bytes > allowed.get(disk.name, 0) * GIB:
-            raise ConflictError(
-                f"its disk {disk.name} of {format_size(disk.size_bytes)} is not what its owner wished",
-                hint="detach it first, or stop the VM and start it here",
-            )
 
 
 def volumes_of(shape: Shape) -> dict[int, Volume]:

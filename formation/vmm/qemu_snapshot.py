@@ -23,7 +23,8 @@ import trio
 from formation.core.errors import ConflictError, HostError
 from formation.core.files import publish_folder
 from formation.vmm.devices import disk_file
-from formation.vmm.qemu_shape import SHAPE_SIZE_MAX_BYTES, Shape, parse_shape
+from formation.vmm.move import SHAPE_SIZE_MAX_BYTES
+from formation.vmm.qemu_shape import Shape, parse_shape
 from formation.vmm.qemu_transfer import MEMORY_FD, transfer
 from formation.vmm.qmp_connection import MIGRATION, QmpConnection
 

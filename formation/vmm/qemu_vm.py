@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import structlog
@@ -14,7 +13,7 @@ from formation.core.clock import Clock
 from formation.core.errors import HostError
 from formation.core.units import MIB
 from formation.vmm.devices import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET, disk_id
-from formation.vmm.files import PAUSED_FILE, VmFolder, VmState
+from formation.vmm.files import VmFolder, VmState
 from formation.vmm.hardware import DiskUse, Feature, Size, Volume
 from formation.vmm.hypervisor import Capabilities, OpenChannel, PortLostError
 from formation.vmm.process import ProcessHandle
@@ -134,28 +133,9 @@ class QemuVm(ChangingVm):
                 await self._go_on()
                 raise
 
-    async def send(self, open_channel: OpenChannel) -> int:
-        """See `BootedVm`."""
-        async with self._changing(Feature.MIGRATE):
-            was_paused, stands_since_s = self._is_paused, math.inf
-
-            def stand_still() -> None:
-                nonlocal stands_since_s
-                stands_since_s = trio.current_time()
-                # From now on it may be whole at the other node: whoever adopts it after our end must not let it run.
-                self._folder.mark(PAUSED_FILE)
-                self._is_paused = True
-
-            try:
-                shape = await read_shape(self.control, self._can)
-                await send_guest(self.control, self._folder, shape, open_channel, on_standstill=stand_still)
-            except BaseException:
-                if not was_paused:
-                    self._folder.unmark(PAUSED_FILE)
-                    self._is_paused = False
-                await self._go_on()
-                raise
-            return round((trio.current_time() - stands_since_s) * 1000)
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+        shape = await read_shape(self.control, self._can)
+        await send_guest(self.control, self._folder, shape, open_channel, on_standstill=on_standstill)
 
     async def open_socket(self, name: str) -> trio.SocketStream:
         """Connect to a socket that its process has made in its folder.

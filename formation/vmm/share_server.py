@@ -9,16 +9,15 @@ user's on the host. The socket is there before the hypervisor looks for it.
 Source: qemu 7.2, tools/virtiofsd; user_namespaces(7).
 """
 
-import ctypes
 import os
 import socket
+
+from formation.core.kernel import enter_user_namespace
 
 PROGRAM = "/usr/lib/qemu/virtiofsd"
 SHARES_FOLDER = "/shares"
 """Where the folders are in a VM's room, each by its name."""
 
-_CLONE_NEWUSER = 0x10000000
-_PR_SET_DUMPABLE = 4
 _SOCKET_FD = 3
 # More than the start of a VM has open.
 _FD_MAX = 256
@@ -48,7 +47,7 @@ def serve(name: str, run: str) -> None:
 
 def _become_server(name: str, fd: int) -> None:
     try:
-        _be_root_of_nothing()
+        enter_user_namespace(is_root=True)
         os.dup2(fd, _SOCKET_FD)
         os.set_inheritable(_SOCKET_FD, True)
         os.closerange(_SOCKET_FD + 1, _FD_MAX)
@@ -59,15 +58,3 @@ def _become_server(name: str, fd: int) -> None:
         os.write(2, f"cannot share {name}: {exc}\n".encode())
     finally:
         os._exit(_FAILED_STATUS)
-
-
-def _be_root_of_nothing() -> None:
-    user, group = os.getuid(), os.getgid()
-    libc = ctypes.CDLL(None, use_errno=True)
-    # Who changed its user may not write its own maps before that.
-    libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
-    if libc.unshare(_CLONE_NEWUSER):
-        raise OSError(ctypes.get_errno(), f"user namespace: {os.strerror(ctypes.get_errno())}")
-    for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
-        with open(f"/proc/self/{name}", "w") as file:
-            file.write(text)

@@ -10,8 +10,9 @@ An adapter says how its program does it: the methods that begin with `_`.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -22,7 +23,7 @@ from formation.core.errors import ConflictError, FormationError
 from formation.core.units import GIB
 from formation.vmm.files import PAUSED_FILE, VmFolder, VmState
 from formation.vmm.hardware import ROOT_DISK, DiskUse, Feature, Size, Use, Volume
-from formation.vmm.hypervisor import Capabilities
+from formation.vmm.hypervisor import Capabilities, OpenChannel
 from formation.vmm.limits import limit_process
 from formation.vmm.process import ProcessHandle
 from formation.vmm.vm_process import VmProcess
@@ -131,6 +132,28 @@ class ChangingVm(VmProcess, ABC):
                 raise ConflictError("the root disk cannot be removed", hint="remove the VM")
             await self._unplug_disk(name)
 
+    async def send(self, open_channel: OpenChannel) -> int:
+        """See `BootedVm`."""
+        async with self._changing(Feature.MIGRATE):
+            was_paused, stands_since_s = self._is_paused, math.inf
+
+            def stand_still() -> None:
+                nonlocal stands_since_s
+                stands_since_s = trio.current_time()
+                # From now on it may be whole at the other node: whoever adopts it after our end must not let it run.
+                self._folder.mark(PAUSED_FILE)
+                self._is_paused = True
+
+            try:
+                await self._send(open_channel, stand_still)
+            except BaseException:
+                if not was_paused:
+                    self._folder.unmark(PAUSED_FILE)
+                    self._is_paused = False
+                await self._go_on()
+                raise
+            return round((trio.current_time() - stands_since_s) * 1000)
+
     async def use(self) -> Use:
         """See `BootedVm`."""
         self.check()
@@ -187,3 +210,11 @@ class ChangingVm(VmProcess, ABC):
     @abstractmethod
     async def _read_disk_use(self) -> Mapping[str, DiskUse]:
         """What went through each disk, by name."""
+
+    @abstractmethod
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+        """Send the guest; `on_standstill` is called when it stands still for good, or just before."""
+
+    @abstractmethod
+    async def _go_on(self) -> None:
+        """Undo what is left of a transfer, and let the guest run unless it is paused. Is not cancelled, and raises nothing."""

@@ -107,7 +107,7 @@ class Side:
         _join_mesh(nodes, vms, read_networks(view), now_ms)
         self._name(nodes, vms)
         for vm in vms:
-            wants = Wants(require=vm.spec.require, apart=vm.spec.apart, has_ports=True, shares=vm.spec.shares)
+            wants = Wants(require=vm.spec.require, apart=vm.spec.apart, shares=vm.spec.shares)
             place(vm.vm_id, vm.spec.resources, nodes=nodes, promises=promises_of(vms), wants=wants)
             if vm.spec.scaling is not None:
                 count_replicas(vm.spec.scaling, [read_replica(vm)], now_ms=now_ms)

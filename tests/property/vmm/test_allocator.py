@@ -182,30 +182,15 @@ def test_a_pinned_vm_takes_what_its_cpus_are_worth() -> None:
     assert (left.vcpus, left.pinned_cpus) == (4, 1)
 
 
-def test_ports_need_a_network() -> None:
-    """A VM that publishes ports goes where they can be; one that does not may go anywhere."""
-    room = Resources(vcpus=4, memory_mib=4, disk_gib=4)
-    needs = Resources(vcpus=1, memory_mib=1, disk_gib=1)
-    without, with_ = make_node("a", room, "cloud-hypervisor/kvm"), make_node("b", room, "qemu/kvm")
-    for index in range(8):
-        assert place(f"vm-{index}", needs, nodes=[without, with_], promises={}, wants=Wants(has_ports=True)).node_id == "b"
-    assert place("vm", needs, nodes=[without], promises={}).node_id == "a"
-    nowhere = place("vm", needs, nodes=[without], promises={}, wants=Wants(has_ports=True))
-    why = "no live node can publish its ports: cloud-hypervisor/kvm publishes no ports"
-    assert (nowhere.node_id, nowhere.why) == (None, why)
-    (verdict,) = verdicts(needs, nodes=[without], promises={}, wants=Wants(has_ports=True))
-    assert verdict.why == "cannot publish ports: cloud-hypervisor/kvm publishes no ports"
-
-
 def test_a_fixed_port_is_one_vms() -> None:
     """Where another VM has it, a VM does not go; people read which port that is."""
     room = Resources(vcpus=4, memory_mib=4, disk_gib=4)
     needs = Resources(vcpus=1, memory_mib=1, disk_gib=1)
     nodes = [make_node("a", room, "qemu/kvm"), make_node("b", room, "qemu/kvm")]
     for index in range(8):
-        wants = Wants(has_ports=True, taken_ports={"a": "8080/tcp"})
+        wants = Wants(taken_ports={"a": "8080/tcp"})
         assert place(f"vm-{index}", needs, nodes=nodes, promises={}, wants=wants).node_id == "b"
-    wants = Wants(has_ports=True, taken_ports={"a": "8080/tcp", "b": "53/udp"})
+    wants = Wants(taken_ports={"a": "8080/tcp", "b": "53/udp"})
     nowhere = place("vm", needs, nodes=nodes, promises={}, wants=wants)
     assert (nowhere.node_id, nowhere.why) == (None, "each node that suits has another VM at port 53/udp and 8080/tcp")
     assert [verdict.why for verdict in verdicts(needs, nodes=nodes, promises={}, wants=wants)] == [

@@ -70,6 +70,7 @@ COULD_NOT = {
 }
 # TUNGETIFF, SIOCGIFMTU; struct ifreq.
 TUN_GET_INTERFACE, GET_MTU, INTERFACE_REQUEST = 0x800454D2, 0x8921, struct.Struct("16si20x")
+TUN_SET_INTERFACE, TAP_FLAGS = 0x400454CA, 0x5002
 FD_COUNT_MAX = 8
 PR_SET_NAME = 15
 READS = ("vmm.ping", "vm.info", "vm.counters")
@@ -369,6 +370,7 @@ class Vmm:
                 raise RefusedError(500, "Cannot load the kernel into memory", "Invalid Elf magic number")
         for disk in self.config["disks"]:
             self.plug(disk)
+        self.open_host_devices()
         for name, fd in self.taps.items():
             ask_mtu(fd)
             self.devices[name] = {}
@@ -377,12 +379,32 @@ class Vmm:
         cpus = self.config["cpus"]
         homes = {home["vcpu"]: home["host_cpus"] for home in cpus.get("affinity") or ()}
         for index in range(cpus["boot_vcpus"]):
-            threading.Thread(target=be_vcpu, args=(index, homes.get(index), self.vcpus_end), daemon=True).start()
+            begun = threading.Event()
+            threading.Thread(target=be_vcpu, args=(index, homes.get(index), begun, self.vcpus_end), daemon=True).start()
+            begun.wait()
         self.state = "Running"
         self.guest = Guest(self, self.kernel)
         if memory:
             self.guest.text = b""
         self.running = asyncio.create_task(self.guest.run())
+
+    def open_host_devices(self) -> None:
+        for net in self.config.get("net") or ():
+            # The tests' other taps are only names.
+            if net.get("tap") == "world0" and net["id"] not in self.taps:
+                self.taps[net["id"]] = os.open("/dev/net/tun", os.O_RDWR)
+                fcntl.ioctl(self.taps[net["id"]], TUN_SET_INTERFACE, INTERFACE_REQUEST.pack(b"world0", TAP_FLAGS))
+        for share in self.config.get("fs") or ():
+            if not self.config["memory"]["shared"]:
+                raise RefusedError(
+                    500, "Failed to validate config", "Using vhost-user requires using shared memory or huge pages"
+                )
+            server = socket.socket(socket.AF_UNIX)
+            server.connect(share["socket"])
+            # VHOST_USER_GET_FEATURES, version 1: the real server must answer.
+            server.sendall(struct.pack("<III", 1, 1, 0))
+            assert len(server.recv(20, socket.MSG_WAITALL)) == 20
+            self.devices[f"_fs{len(self.devices)}"] = {"server": server}
 
     def plug(self, disk: dict[str, Any]) -> None:
         read(disk["path"], "Error from device manager", size=1)
@@ -497,11 +519,12 @@ def ask_mtu(tap_fd: int) -> int:
         raise RefusedError(500, "Error from device manager", "Cannot create virtio-net device", said(exc)) from exc
 
 
-def be_vcpu(index: int, host_cpus: list[int] | None, end: threading.Event) -> None:
+def be_vcpu(index: int, host_cpus: list[int] | None, begun: threading.Event, end: threading.Event) -> None:
     """A vCPU's thread, as vmm/src/cpu.rs starts it."""
     ctypes.CDLL(None).prctl(PR_SET_NAME, b"vcpu%d" % index, 0, 0, 0)
     if host_cpus is not None:
         os.sched_setaffinity(0, host_cpus)
+    begun.set()
     end.wait()
 
 

@@ -50,8 +50,7 @@ _QEMU = pytest.param("qemu", marks=[pytest.mark.vm, NEEDS_QEMU])
 _CLOUD = pytest.param("cloud-hypervisor", marks=[pytest.mark.vm, NEEDS_CLOUD_HYPERVISOR])
 BENCHES = ("twin", "fake cloud-hypervisor", _QEMU, _CLOUD)
 qemu_only = pytest.mark.parametrize("bench", [_QEMU], indirect=True)
-moving_only = pytest.mark.parametrize("bench", ["twin", _QEMU], indirect=True)
-"""Those with `Feature.MIGRATE`."""
+processes_only = pytest.mark.parametrize("bench", BENCHES[1:], indirect=True)
 letting_go_only = pytest.mark.parametrize("bench", BENCHES[:-1], indirect=True)
 """Those whose guests know how to let go of a device: `LETTING_GO` is QEMU's way."""
 
@@ -63,7 +62,7 @@ class StandIn(CloudHypervisor):
         room = super()._room(folder, request)
         if room is not None:
             room.read += [os.path.realpath(sys.base_prefix)]
-            room.device = [device for device in room.device if device not in ("/dev/kvm", "/dev/net/tun")]
+            room.device = [device for device in room.device if device != "/dev/kvm"]
         return room
 
 
@@ -213,6 +212,6 @@ def processes_in(folder: Path) -> list[int]:
     return found
 
 
-def qemus_in(folder: Path) -> list[int]:
+def hypervisors_in(folder: Path) -> list[int]:
     """Of those, the hypervisors."""
-    return [pid for pid in processes_in(folder) if Path(f"/proc/{pid}/comm").read_text().startswith("qemu")]
+    return [pid for pid in processes_in(folder) if Path(f"/proc/{pid}/comm").read_text().startswith(("qemu", "cloud-hyper"))]

@@ -14,7 +14,6 @@ import structlog
 import trio
 
 from formation.core.errors import UnavailableError
-from formation.net.service import NicLease
 from formation.p2p.service import P2pService
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.pack.service import LocalImage, PackService
@@ -75,33 +74,6 @@ async def test_a_guest_sees_its_machine_change_and_keeps_its_memory(tmp_path: Pa
         await vm.reboot()
         await until(vm, f"grep -c {life} /proc/sys/kernel/random/boot_id", "0")
         assert await ask(vm, "nproc") == "3"
-
-
-async def test_a_guest_whose_only_network_is_the_mesh(tmp_path: Path) -> None:
-    """As in Cloud Hypervisor: its one device has the address on the mesh and nothing else, and it knows itself by name."""
-    config = VmGuestConfig(vm_id=VM, hostname="alone", mesh=("fd00::7", "fd00::/64"))
-    nic = NicLease(vm_id=VM, address="127.0.0.1", bind_address="127.0.0.1", ports=(), mac="02:00:00:00:00:07")
-    async with running(tmp_path) as (hypervisor, image):
-        vm = await hypervisor.boot_vm(
-            BootRequest(
-                vm_id=VM,
-                generation=1,
-                vcpus=1,
-                memory_mib=192,
-                disk_gib=1,
-                kernel_path=image.kernel_path,
-                initrd_paths=image.initrd_paths,
-                config_cpio=vm_config_cpio(config, image.manifest),
-                layer_paths=image.layer_paths,
-                nic=nic,
-            )
-        )
-        with trio.fail_after(120):
-            await vm.wait_ready()
-        assert await ask(vm, "ifconfig eth0 | grep -c 'inet6 addr: fd00::7/128'") == "1"
-        assert await ask(vm, "ifconfig eth0 | grep -c 'inet addr'; wc -l </proc/net/route") == "0\n1"
-        assert await ask(vm, "route -A inet6 | grep fd00::/64 | awk '{ print $2, $NF }'") == "fe80::1 eth0"
-        assert await ask(vm, "grep alone /etc/hosts") == "127.0.1.1\talone"
 
 
 @asynccontextmanager

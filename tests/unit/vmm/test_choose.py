@@ -83,16 +83,18 @@ async def test_program_that_does_not_run_guests_is_no_kvm(kvm: Path, tmp_path: P
     assert "no " + str(kvm) in other.why
 
 
-async def test_cloud_hypervisor_is_taken_by_name_only(kvm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its VMs publish no ports: `auto` leaves it alone, says so, and an operator may still want it."""
+async def test_cloud_hypervisor_is_taken_by_name_or_without_qemu(
+    kvm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`auto` takes it where there is no other; where it does not, people are told how to."""
     monkeypatch.setenv(CLOUD_HYPERVISOR_ENV, str(install(tmp_path)))
     monkeypatch.setenv("PATH", "/usr/sbin:/sbin")
-    unused = await choose_hypervisor("auto", accelerator="auto", data_dir=tmp_path)
-    assert unused.capabilities.name == ""
-    assert "53.0 is here, and publishes no ports" in (await unused_hypervisors(""))["Cloud Hypervisor"]
+    alone = await choose_hypervisor("auto", accelerator="auto", data_dir=tmp_path)
+    assert alone.capabilities.name == "cloud-hypervisor/kvm"
+    assert "53.0 is here, and --hypervisor cloud-hypervisor" in (await unused_hypervisors(""))["Cloud Hypervisor"]
     found = await choose_hypervisor("cloud-hypervisor", accelerator="auto", data_dir=tmp_path)
     assert (found.capabilities.name, found.capabilities.version) == ("cloud-hypervisor/kvm", "53.0")
-    assert found.capabilities.why == "a tiny guest ran on KVM; its VMs publish no ports"
+    assert found.capabilities.why == "a tiny guest ran on KVM"
     assert await unused_hypervisors("cloud-hypervisor/kvm") == {"QEMU": "QEMU is not installed"}
     with pytest.raises(HostError, match="cannot emulate"):
         await choose_hypervisor("cloud-hypervisor", accelerator="tcg", data_dir=tmp_path)

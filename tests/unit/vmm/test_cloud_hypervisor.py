@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import filecmp
 import os
 import secrets
 import signal
@@ -20,7 +21,7 @@ import msgspec
 import pytest
 import trio
 
-from formation.core.errors import ConflictError, HostError
+from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.spec import PortMap
 from formation.net.host_fabric import open_tap
 from formation.net.mesh import MTU
@@ -29,17 +30,20 @@ from formation.net.namespace import make_namespace, remove_namespace, within
 from formation.net.policy import tap_of
 from formation.net.service import NicLease
 from formation.vmm.cloud_hypervisor_api import BusyError, VmmApi
-from formation.vmm.cloud_hypervisor_config import API_SOCKET
+from formation.vmm.cloud_hypervisor_config import API_SOCKET, restored_config, vm_config
+from formation.vmm.cloud_hypervisor_wire import VmConfig
 from formation.vmm.files import VmFolder
-from formation.vmm.hardware import Size
-from formation.vmm.hypervisor import StopHow
+from formation.vmm.hardware import Share, Size
+from formation.vmm.hypervisor import PortLostError, StopHow
+from formation.vmm.move import MACHINE, ask
 from formation.vmm.numa import CpuShare
 from formation.vmm.pvh import RESET
 from formation.vmm.qmp_connection import connect_unix
 from formation.vmm.twin import TwinWorld
 from formation.vmm.words import POWERED_OFF
 from tests.unit.vmm.cloud_hypervisor_program import install
-from tests.unit.vmm.machines import VM, Bench, processes_in, until_printed
+from tests.unit.vmm.machines import VM, Bench, processes_in
+from tests.unit.vmm.test_hypervisor_move import two_nodes
 
 VERSIONS = ("52.0", "53.0")
 MAC, MESH_MAC = "02:00:00:00:00:07", "02:00:00:00:00:08"
@@ -156,15 +160,45 @@ async def test_a_guest_that_went_while_nobody_looked(bench: Bench) -> None:
             assert await vm.wait_exit() == "the guest reset itself"
 
 
-async def test_ports_are_refused(bench: Bench) -> None:
-    """Without a tap there is no network: who wants to publish is told before anything is made; a VM without ports runs."""
-    nic = nic_of(PortMap(80, "tcp", 8080))
+@needs_root
+async def test_published_ports(bench: Bench) -> None:
+    """One that is taken is said as QEMU's is, and nothing is left; a free one listens for as long as the VM runs."""
     async with bench.run() as hypervisor:
-        with pytest.raises(HostError, match="cannot publish port 80/tcp"):
-            await hypervisor.boot_vm(replace(bench.request(), nic=nic))
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            place = other.getsockname()
+            request = replace(bench.request(), nic=nic_of(PortMap(80, "tcp", place[1])))
+            with pytest.raises(PortLostError, match=f"taken meanwhile: {place[1]}/tcp"):
+                await hypervisor.boot_vm(request)
         assert hypervisor.inventory() == ()
-        vm = await hypervisor.boot_vm(replace(bench.request(), nic=nic_of()))
-        await until_printed(hypervisor, vm)
+        vm = await hypervisor.boot_vm(request)
+        socket.create_connection(place).close()
+        await vm.stop(ask_guest=False)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(place)
+
+
+@needs_root
+async def test_a_shared_folder(bench: Bench, tmp_path: Path) -> None:
+    """The real server answers at the socket that the hypervisor is told; what would cut the guest off from it is refused."""
+    (tmp_path / "media").mkdir(mode=0o755)
+    async with bench.run() as hypervisor:
+        vm = await hypervisor.boot_vm(
+            replace(bench.request(), nic=nic_of(), shares=(Share(name="media", path=tmp_path / "media"),))
+        )
+        with api_of(bench.folder) as api:
+            assert [share["tag"] for share in (await api.get("vm.info"))["config"]["fs"]] == ["media"]
+        with pytest.raises(ConflictError, match="cut it off"):
+            await vm.reboot()
+        with pytest.raises(ConflictError, match="cannot be copied"):
+            await vm.snapshot(tmp_path / "snapshot")
+        assert not list(tmp_path.glob("snapshot*"))
+
+
+async def test_a_gpu(bench: Bench) -> None:
+    """It is named by its place in /sys, and the guest gives no pages back that it may write to."""
+    config = vm_config(replace(bench.request(), gpus=("0000:01:00.0",)))
+    assert config["devices"] == [{"path": "/sys/bus/pci/devices/0000:01:00.0"}]
+    assert not config["balloon"]["free_page_reporting"]
 
 
 async def test_the_network_is_a_tap(bench: Bench, tmp_path: Path) -> None:
@@ -214,14 +248,14 @@ async def test_a_place_on_the_mesh(bench: Bench, tmp_path: Path, mesh: MeshNic) 
         with api_of(bench.folder) as api:
             info = await api.get("vm.info")
         assert "mesh.0" in info["device_tree"]
-        (net,) = info["config"]["net"]
+        _, net = info["config"]["net"]
         assert (net["id"], net["mac"]) == ("mesh.0", MESH_MAC)
         with pytest.raises(HostError, match="busy"), open_tap(Path(mesh.namespace), mesh.tap):
             pass
         state = VmFolder(bench.folder / "vms", VM).read_state()
         assert state is not None
         with within(Path(f"/proc/{state.process.pid}/ns/net")), socket.socket() as asking:
-            assert {name for _, name in socket.if_nameindex()} == {"lo", mesh.tap}
+            assert {name for _, name in socket.if_nameindex()} == {"lo", "world0", "slirp0", "bridge0", mesh.tap}
             wanted = struct.pack("16si20x", mesh.tap.encode(), 0)
             assert struct.unpack("16si20x", fcntl.ioctl(asking, GET_MTU, wanted))[1] == MTU
 
@@ -255,7 +289,7 @@ async def test_a_guest_from_before_the_mesh(bench: Bench, tmp_path: Path, mesh: 
         nic = msgspec.structs.replace(nic_of(), mesh=mesh)
         await hypervisor.boot_vm(replace(bench.request(), snapshot=tmp_path / "snapshot", nic=nic))
         with api_of(bench.folder) as api:
-            assert not (await api.get("vm.info"))["config"]["net"]
+            assert [net["id"] for net in (await api.get("vm.info"))["config"]["net"]] == ["world.0"]
 
 
 async def test_cpus_of_its_own(bench: Bench, tmp_path: Path) -> None:
@@ -293,19 +327,44 @@ async def test_cpus_of_its_own(bench: Bench, tmp_path: Path) -> None:
         look(vcpus=set(usable), others=set(usable))
 
 
-async def test_it_moves_no_guests(bench: Bench) -> None:
-    """Its migration would leave the disks behind: refused on both sides, before anything happens."""
+async def test_disks_come_along(bench: Bench) -> None:
+    """They are equal at the other node, and no copy of the guest's memory stays at either."""
+    async with two_nodes(bench) as pair:
+        await (await pair.boot()).send(pair.open_channel)
+        here, there = (folder / "vms" / VM for folder in (bench.folder, pair.folder_there))
+        assert filecmp.cmp(here / "volume-data.raw", there / "volume-data.raw", shallow=False)
+        assert not list(bench.folder.rglob("memory-ranges"))
 
-    async def open_channel(_: str) -> Any:
-        raise AssertionError
 
-    async with bench.run() as hypervisor:
-        with pytest.raises(ConflictError, match="cloud-hypervisor/kvm cannot migrate"):
-            await hypervisor.receive_vm(bench.request())
-        assert hypervisor.inventory() == ()
-        vm = await hypervisor.boot_vm(bench.request())
-        with pytest.raises(ConflictError, match="cloud-hypervisor/kvm cannot migrate"):
-            await vm.send(open_channel)
+@pytest.mark.parametrize(
+    ("word", "why"),
+    [
+        (b"\xff", "describes no machine"),
+        (b'{"version":52,"disks":{}}', "is of Cloud Hypervisor 52, and here is 53"),
+        (b'{"version":53,"disks":{"../x":1}}', "not what its owner wished"),
+        (b'{"version":53,"disks":{"../x":0}}', "describes no machine"),
+        (b'{"version":53,"disks":{"root":2000000000}}', "not what its owner wished"),
+    ],
+)
+async def test_a_sender_that_lies(bench: Bench, word: bytes, why: str) -> None:
+    """It is told why not, before anything is made."""
+    async with two_nodes(bench) as pair:
+        with pytest.raises(HostError, match=why):
+            await ask(await pair.open_channel(MACHINE), word)
+        assert pair.there.inventory() == ()
+
+
+async def test_a_machine_that_goes_on_is_this_nodes_own(bench: Bench) -> None:
+    """Whoever wrote it down chooses no path, no device and no limit."""
+    told = vm_config(bench.request()) | {"landlock_enable": False, "pmem": [{"file": "/theirs"}], "rng": {"src": "/theirs"}}
+    told["disks"][0]["path"] = "/theirs"
+    config = restored_config(msgspec.convert(told, VmConfig), bench.request(), disk_mib=5)
+    assert "/theirs" not in str(config)
+    assert config["landlock_enable"]
+    assert "rate_limiter_config" in config["disks"][0]
+    told["disks"][0]["id"] = "x/../../y"
+    with pytest.raises(UsageError):
+        msgspec.convert(told, VmConfig).disk_names()
 
 
 async def test_another_hypervisors_snapshot(bench: Bench, tmp_path: Path) -> None:

@@ -24,10 +24,10 @@ from tests.unit.vmm.machines import (
     VM,
     Bench,
     channels_to,
-    moving_only,
+    hypervisors_in,
     processes_in,
+    processes_only,
     qemu_only,
-    qemus_in,
     until_counting,
 )
 
@@ -54,7 +54,6 @@ async def test_snapshot_is_restored_as_often_as_one_likes(bench: Bench, tmp_path
             assert await vm.resize(Size(vcpus=2, memory_mib=128)) == Size(vcpus=2, memory_mib=128)
 
 
-@moving_only
 async def test_guest_moves(bench: Bench) -> None:
     """A guest that was sent stands still on both sides, whole, until it is taken; then it goes on there."""
     async with two_nodes(bench) as pair:
@@ -73,7 +72,6 @@ async def test_guest_moves(bench: Bench) -> None:
         assert not taken.is_paused
 
 
-@moving_only
 async def test_sent_guest_can_stay(bench: Bench) -> None:
     """Whoever sent a guest may keep it after all, and nothing is left where it was sent."""
     async with two_nodes(bench) as pair:
@@ -88,7 +86,6 @@ async def test_sent_guest_can_stay(bench: Bench) -> None:
         await until_counting(pair.here, vm)
 
 
-@moving_only
 async def test_guest_is_not_received_twice(bench: Bench) -> None:
     """A node that has anything of a VM does not receive it."""
     async with bench.run() as hypervisor:
@@ -139,7 +136,7 @@ async def test_snapshot_of_another_machine_is_refused(bench: Bench, tmp_path: Pa
             await hypervisor.boot_vm(request)
 
 
-@qemu_only
+@processes_only
 async def test_cancelled_move_leaves_nothing(bench: Bench) -> None:
     """A guest whose sending is given up at any moment goes on where it was, and nothing is left at the target."""
     for wait_ms in (0, 10, 50, 100, 200, 300, 400, 500, 600):
@@ -171,10 +168,10 @@ async def test_death_of_the_target(bench: Bench, wait_ms: int) -> None:
         assert pair.there.inventory() == ()
 
 
-@qemu_only
+@processes_only
 async def test_node_that_dies_while_a_guest_comes(bench: Bench) -> None:
     """A node that ends before its guest is whole removes what came; a whole one is adopted, paused."""
-    other = Bench("qemu", bench.folder / "other", TwinWorld())
+    other = Bench(bench.kind, bench.folder / "other", TwinWorld())
     other.folder.mkdir()
     async with bench.run() as here:
         vm = await here.boot_vm(replace(bench.request(COUNTING), volumes=(DATA,)))
@@ -182,7 +179,7 @@ async def test_node_that_dies_while_a_guest_comes(bench: Bench) -> None:
             arrival = await there.receive_vm(replace(bench.request(COUNTING), volumes=(DATA,)))
             nursery.start_soon(send_unless_it_fails, vm, channels_to(arrival, nursery))
             with trio.fail_after(20):
-                while not qemus_in(other.folder):  # noqa: ASYNC110 - a process
+                while not hypervisors_in(other.folder):  # noqa: ASYNC110 - a process
                     await trio.sleep(0.005)
             nursery.cancel_scope.cancel()
         async with other.run() as there:
@@ -201,7 +198,7 @@ async def test_node_that_dies_while_a_guest_comes(bench: Bench) -> None:
             await there.remove_vm(VM)
 
 
-@qemu_only
+@processes_only
 async def test_node_that_dies_while_it_sends(bench: Bench) -> None:
     """A guest whose node ends while sending it is adopted by the next one, and runs."""
     for wait_ms in (50, 150, 400):
@@ -271,7 +268,7 @@ async def send_and_take(vm: Any, pair: Pair) -> None:
 
 async def kill_soon(folder: Path, wait_s: float) -> None:
     with trio.fail_after(20):
-        while not (found := qemus_in(folder)):  # noqa: ASYNC110 - a process
+        while not (found := hypervisors_in(folder)):  # noqa: ASYNC110 - a process
             await trio.sleep(0.002)
     await trio.sleep(wait_s)
     os.kill(found[0], signal.SIGKILL)

@@ -22,7 +22,7 @@ from formation.vmm.devices import DISK_FILE
 from formation.vmm.files import RUNTIME_FILES
 from formation.vmm.hypervisor import PortLostError, StopHow
 from formation.vmm.twin import TwinWorld
-from tests.unit.vmm.machines import VM, Bench, processes_in, qemu_only, qemus_in, until_printed
+from tests.unit.vmm.machines import VM, Bench, hypervisors_in, processes_in, qemu_only, until_printed
 
 
 @qemu_only
@@ -76,7 +76,7 @@ async def test_killed_vmm_is_noticed(bench: Bench) -> None:
     """kill -9 of QEMU is noticed at once, named, and its runtime files go while the disk stays."""
     async with bench.run() as hypervisor:
         vm = await hypervisor.boot_vm(bench.request())
-        os.kill(qemus_in(bench.folder)[0], signal.SIGKILL)
+        os.kill(hypervisors_in(bench.folder)[0], signal.SIGKILL)
         with trio.fail_after(5):
             assert "SIGKILL" in await vm.wait_exit()
         left = set(os.listdir(bench.folder / "vms" / VM))
@@ -101,7 +101,7 @@ async def test_hung_process_is_not_adopted(bench: Bench, monkeypatch: pytest.Mon
     monkeypatch.setattr("formation.vmm.process_hypervisor.ADOPT_DEADLINE_S", 0.3)
     async with bench.run() as hypervisor:
         await hypervisor.boot_vm(bench.request())
-    os.kill(qemus_in(bench.folder)[0], signal.SIGSTOP)
+    os.kill(hypervisors_in(bench.folder)[0], signal.SIGSTOP)
     async with bench.run() as hypervisor:
         assert await hypervisor.adopt_vm(VM) is None
     assert processes_in(bench.folder) == []
@@ -112,7 +112,7 @@ async def test_a_node_that_may_open_no_more_files_ends_no_guest(bench: Bench) ->
     """It says so, and finds the guest when it may."""
     async with bench.run() as hypervisor:
         await hypervisor.boot_vm(bench.request())
-    before = qemus_in(bench.folder)
+    before = hypervisors_in(bench.folder)
     async with bench.run() as hypervisor:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         for free_count in range(4):
@@ -120,7 +120,7 @@ async def test_a_node_that_may_open_no_more_files_ends_no_guest(bench: Bench) ->
                 await hypervisor.adopt_vm(VM)
             assert resource.getrlimit(resource.RLIMIT_NOFILE) == limits
         assert await hypervisor.adopt_vm(VM) is not None
-    assert qemus_in(bench.folder) == before
+    assert hypervisors_in(bench.folder) == before
 
 
 @contextmanager
@@ -174,7 +174,7 @@ async def test_adoption_after_kill_9_of_the_node(bench: Bench) -> None:
     owner.kill()
     owner.wait()
     owner.stdout.close()
-    assert len(qemus_in(bench.folder)) == 1
+    assert len(hypervisors_in(bench.folder)) == 1
     async with bench.run() as hypervisor:
         with trio.fail_after(1):
             vm = await hypervisor.adopt_vm(VM)

@@ -17,7 +17,7 @@ from formation.vmm.choose import PROGRAM
 from formation.vmm.ledger import Held, Ledger
 from tests.unit.vmm import manager_life
 from tests.unit.vmm.inventory import Site
-from tests.unit.vmm.machines import qemus_in
+from tests.unit.vmm.machines import hypervisors_in
 from tests.unit.vmm.manager_life import MOMENTS, make_manager, wish_none, wish_vm
 from tests.unit.vmm.node_life import VM
 
@@ -50,7 +50,7 @@ async def test_a_killed_nodes_next_life_goes_on(site: Site, moment: str) -> None
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = await trio.run_process([sys.executable, *arguments], check=False, capture_stdout=True, env=environment)
     assert done.returncode == -9
-    survivors = qemus_in(folder)
+    survivors = hypervisors_in(folder)
     rig = make_manager(folder)
     is_deleted = list(MOMENTS).index(moment) > list(MOMENTS).index("it runs")
     if is_deleted:
@@ -61,8 +61,8 @@ async def test_a_killed_nodes_next_life_goes_on(site: Site, moment: str) -> None
         await nursery.start(rig.service.run)
         if not is_deleted:
             await until(lambda: rig.service.statistics()["running"] == 1)
-            assert len(qemus_in(folder)) == 1
-            assert qemus_in(folder) == survivors or not moment.startswith("it runs")
+            assert len(hypervisors_in(folder)) == 1
+            assert hypervisors_in(folder) == survivors or not moment.startswith("it runs")
             wish_none(rig)
             await rig.service.reconcile_vm(VM)
         await until(lambda: not rig.service.statistics()["held"] and not rig.service.statistics()["working"])

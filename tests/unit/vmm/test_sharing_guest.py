@@ -16,7 +16,7 @@ from formation.vmm.hardware import Share
 from formation.vmm.hypervisor import BootRequest
 from formation.vmm.jail import USER_FIRST
 from formation.vmm.shares import why_not_shared
-from tests.unit.vmm.machines import TCG, VM, qemus_in
+from tests.unit.vmm.machines import TCG, VM, hypervisors_in
 from tests.unit.vmm.test_changing_guest import ask, running
 
 pytestmark = [
@@ -97,7 +97,7 @@ async def test_a_guest_has_folders_of_its_host_and_nothing_else_of_it(tmp_path: 
         assert os.listdir(scratch) == ["b"]
         (scratch / "b" / "answer").write_text("from the host")
         assert await ask(vm, "cat /srv/scratch/b/answer") == "from the host"
-        (qemu,) = qemus_in(tmp_path)
+        (qemu,) = hypervisors_in(tmp_path)
         room = namespace_of(qemu)
         assert len(processes_of(room)) == 1 + len(shares)
     assert processes_of(room) == []

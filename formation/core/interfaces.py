@@ -1,0 +1,73 @@
+"""Network interfaces by ioctl, in the network where the calling thread is: for small programs that cannot load netlink's codec.
+
+Rules: only the standard library's cheapest modules, as in `kernel`. All raise OSError where the kernel refuses.
+Sources: netdevice(7); Linux, include/uapi/linux/{if_tun,sockios}.h.
+"""
+
+import _socket
+import fcntl
+import os
+import struct
+
+TUN = "/dev/net/tun"
+
+_TUN_SET_INTERFACE, _TUN_SET_PERSISTENT, _TUN_SET_OWNER = 0x400454CA, 0x400454CB, 0x400454CC
+# IFF_TAP, IFF_NO_PI, IFF_VNET_HDR: long segments pass uncut.
+_TAP_FLAGS = 0x0002 | 0x1000 | 0x4000
+_GET_FLAGS, _SET_FLAGS, _SET_MTU, _ADD_BRIDGE, _ADD_TO_BRIDGE = 0x8913, 0x8914, 0x8922, 0x89A0, 0x89A2
+_IS_UP, _IS_RUNNING = 0x1, 0x40
+# struct ifreq: a name, then a number; both kinds of machines are little-endian, so a short one fits there, too.
+_REQUEST = struct.Struct("16si20x")
+
+
+def attach_tap(tun_fd: int, name: str, *, stays: bool = False) -> None:
+    """Make a descriptor of `TUN` the other end of a tap, in the network where it was opened; one that is not there is made.
+
+    Args:
+      stays: whether the interface is still there when nobody has it open any more.
+    """
+    fcntl.ioctl(tun_fd, _TUN_SET_INTERFACE, _REQUEST.pack(name.encode(), _TAP_FLAGS))
+    if stays:
+        fcntl.ioctl(tun_fd, _TUN_SET_PERSISTENT, 1)
+
+
+def make_tap(name: str) -> None:
+    """Make a tap that this user can open later without any right."""
+    tun_fd = os.open(TUN, os.O_RDWR)
+    try:
+        attach_tap(tun_fd, name, stays=True)
+        fcntl.ioctl(tun_fd, _TUN_SET_OWNER, os.getuid())
+    finally:
+        os.close(tun_fd)
+
+
+def make_bridge(name: str, members: tuple[str, ...]) -> None:
+    """Join interfaces, and let packets through all of them."""
+    _ask(_ADD_BRIDGE, name)
+    for member in members:
+        _ask(_ADD_TO_BRIDGE, name, _socket.if_nametoindex(member))
+        set_up(member)
+    set_up(name)
+
+
+def set_up(name: str) -> None:
+    """Let packets through an interface."""
+    _ask(_SET_FLAGS, name, _ask(_GET_FLAGS, name) | _IS_UP)
+
+
+def set_mtu(name: str, mtu: int) -> None:
+    """Say how many bytes its packets may have."""
+    _ask(_SET_MTU, name, mtu)
+
+
+def count_running(prefix: str) -> int:
+    """Of the interfaces whose names begin so, those of which somebody has the other end."""
+    return sum(bool(_ask(_GET_FLAGS, name) & _IS_RUNNING) for _, name in _socket.if_nameindex() if name.startswith(prefix))
+
+
+def _ask(request: int, name: str, value: int = 0) -> int:
+    asking = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM)
+    try:
+        return int(_REQUEST.unpack(fcntl.ioctl(asking.fileno(), request, _REQUEST.pack(name.encode(), value)))[1])
+    finally:
+        asking.close()

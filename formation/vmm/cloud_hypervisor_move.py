@@ -1,0 +1,155 @@
+"""A guest on its way from one node's Cloud Hypervisor to another's, with its memory and its disks.
+
+Why not by `vm.send-migration`: that leaves the disks behind, takes no tap along that came as a descriptor, and by itself lets
+the guest run at the other end and ends this one, before the lease has changed hands and with no way back.
+
+Theory of operation. A guest moves as a snapshot, in two rounds of `file_sync` on the one channel of `move`. For the first it
+stands still only while its memory is written to a file here; that and its disks travel while it runs. For the second it stops
+for good, and what has changed meanwhile follows. So it stands still for as long as this host needs to write its memory and
+to read what it has, not for as long as the line needs for all of it. The other node then restores it, paused.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Generic, TypeVar
+
+import msgspec
+import trio
+
+from formation.core.errors import ConflictError, HostError
+from formation.core.units import MIB
+from formation.p2p.transport import ByteStream
+from formation.vmm.cloud_hypervisor_config import MEMORY_STEP_MIB
+from formation.vmm.cloud_hypervisor_snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine
+from formation.vmm.devices import disk_file
+from formation.vmm.file_sync import FileSender, receive_round
+from formation.vmm.files import ARRIVING_FILE, PAUSED_FILE, VmFolder
+from formation.vmm.hypervisor import BootRequest, Capabilities, OpenChannel
+from formation.vmm.jail import NODE_FOLDER
+from formation.vmm.move import MACHINE, OK, SENT, SHAPE_SIZE_MAX_BYTES, Lines, ProcessArrival, ask, check_disks
+from formation.vmm.vm_verbs import ChangingVm
+
+MOVING_FOLDER = f"{NODE_FOLDER}/moving"
+"""In a VM's folder, at both ends: the hypervisor's files, where its process cannot change them."""
+# Some 30 KB for each vCPU.
+_STATE_SIZE_MAX_BYTES = 64 * MIB
+_ROUND_COUNT = 2
+
+V = TypeVar("V", bound=ChangingVm)
+
+
+class Shape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The sender's first word. Whether the processors are alike, the hypervisor looks itself."""
+
+    version: int
+    """The hypervisor's, major: snapshots are not read by another."""
+    disks: dict[str, Annotated[int, msgspec.Meta(gt=0)]]
+    """Name -> bytes; they come in this order, after the hypervisor's files."""
+
+
+def version_of(can: Capabilities) -> int:
+    """For a `Shape`."""
+    return int(can.version.partition(".")[0])
+
+
+async def send_guest(
+    folder: VmFolder,
+    shape: Shape,
+    open_channel: OpenChannel,
+    *,
+    keep_memory: Callable[[Path], Awaitable[None]],
+    on_standstill: Callable[[], None],
+) -> None:
+    """Send a guest; it stands still in the end.
+
+    Args:
+      keep_memory: writes the hypervisor's files into a folder; the guest goes on after that, but not after `on_standstill`.
+
+    Raises:
+      HostError: the other node refuses it, or a hypervisor failed.
+      UnavailableError: the stream broke.
+    """
+    moving = folder.path / MOVING_FOLDER
+    sender = FileSender([*(moving / name for name in HYPERVISOR_FILES), *(folder.path / disk_file(n) for n in shape.disks)])
+    channel = await open_channel(MACHINE)
+    try:
+        await ask(channel, msgspec.json.encode(shape))
+        for number in range(1, _ROUND_COUNT + 1):
+            if number == _ROUND_COUNT:
+                on_standstill()
+            await keep_memory(moving)
+            await sender.send_round(channel)
+        await ask(channel, SENT)
+    finally:
+        await drop_moving(folder)
+        await channel.aclose()
+
+
+async def drop_moving(folder: VmFolder) -> None:
+    """Remove the copy of a guest's memory. Idempotent; is not cancelled."""
+    with trio.CancelScope(shield=True):
+        await trio.to_thread.run_sync(partial(shutil.rmtree, folder.path / MOVING_FOLDER, ignore_errors=True))
+
+
+class CloudHypervisorArrival(ProcessArrival[V], Generic[V]):
+    """Waits for a guest of another node; see `Arrival`.
+
+    Args:
+      start: starts a process with the hypervisor's files of that folder, and the disks that the VM has.
+    """
+
+    def __init__(
+        self,
+        folder: VmFolder,
+        request: BootRequest,
+        can: Capabilities,
+        *,
+        start: Callable[[Path], Awaitable[V]],
+        remove: Callable[[], Awaitable[None]],
+    ) -> None:
+        super().__init__(folder, request, can, remove=remove)
+        self._start = start
+        self._moving = folder.path / MOVING_FOLDER
+
+    async def _receive(self, stream: ByteStream, lines: Lines) -> V:
+        shape = self._parse(await lines.read(SHAPE_SIZE_MAX_BYTES))
+        disks = await trio.to_thread.run_sync(self._make_room, shape)
+        limits = (MACHINE_SIZE_MAX_BYTES, _STATE_SIZE_MAX_BYTES, (self._request.memory_mib + MEMORY_STEP_MIB) * MIB)
+        paths = [self._moving / name for name in HYPERVISOR_FILES]
+        files = [*zip(paths, limits, strict=True), *zip(disks, shape.disks.values(), strict=True)]
+        await stream.send_all(OK)
+        for _ in range(_ROUND_COUNT):
+            await receive_round(lines, files)
+        await lines.expect_sent()
+        if read_machine(self._moving).disk_names() != tuple(shape.disks):
+            raise ConflictError("the guest has other disks than those that came", hint="see the sender's log")
+        for path in paths:
+            self._folder.give(f"{MOVING_FOLDER}/{path.name}", is_read_only=True)
+        vm = await self._start(self._moving)
+        await drop_moving(self._folder)
+        return vm
+
+    def _parse(self, line: bytes) -> Shape:
+        try:
+            shape = msgspec.json.decode(line, type=Shape)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+            raise ConflictError(f"the other node's word describes no machine: {exc}", hint="has it another version?") from exc
+        if shape.version != version_of(self._can):
+            text = f"the guest is of Cloud Hypervisor {shape.version}, and here is {self._can.version}"
+            raise ConflictError(text, hint="start the VM afresh")
+        check_disks(shape.disks, self._request)
+        return shape
+
+    def _make_room(self, shape: Shape) -> tuple[Path, ...]:
+        try:
+            self._folder.make()
+            self._folder.mark(ARRIVING_FILE)
+            self._folder.mark(PAUSED_FILE)
+            self._moving.mkdir(mode=0o700)
+        except OSError as exc:
+            raise HostError(f"cannot make room for the guest: {exc.strerror}", hint="is the node's disk full?") from exc
+        return self._folder.make_empty_disks(shape.disks)

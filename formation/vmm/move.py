@@ -1,0 +1,182 @@
+"""What two hypervisors' adapters say to one another while a guest moves, whichever program runs it.
+
+Theory of operation. On the channel `machine` the sender says the machine's shape, a line of JSON, and hears `ok` when the other
+end waits for it; in the end it says `sent` and hears `ok` when the guest is whole there. Instead of `ok` it may hear `no` and
+why. Until the guest is whole its folder bears the mark `arriving`: a node that dies before finds that, and removes it all. From
+then on it is a paused VM like any other, which this node's next life adopts: by then the sender may be gone.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+import structlog
+import trio
+
+from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
+from formation.core.units import GIB, format_size
+from formation.p2p.transport import ByteStream
+from formation.vmm.files import ARRIVING_FILE, VmFolder
+from formation.vmm.hardware import ROOT_DISK, Feature
+from formation.vmm.hypervisor import BootRequest, Capabilities, need_feature
+from formation.vmm.vm_verbs import ChangingVm
+from formation.vmm.words import printable
+
+log = structlog.get_logger(__name__)
+
+MACHINE = "machine"
+SENT = b"sent"
+OK = b"ok\n"
+# `no` and a sentence.
+ANSWER_SIZE_MAX_BYTES = 1024
+# One of 31 volumes takes 100 bytes.
+SHAPE_SIZE_MAX_BYTES = 16 * 1024
+
+V = TypeVar("V", bound=ChangingVm)
+
+
+class ProcessArrival(ABC, Generic[V]):
+    """The end that receives; see `Arrival`.
+
+    Args:
+      remove: ends the process and removes all of the VM.
+
+    Raises:
+      ConflictError: something of it is here already, or this hypervisor cannot.
+    """
+
+    def __init__(
+        self, folder: VmFolder, request: BootRequest, can: Capabilities, *, remove: Callable[[], Awaitable[None]]
+    ) -> None:
+        need_feature(can, Feature.MIGRATE)
+        if folder.path.exists():
+            raise ConflictError(f"something of {request.vm_id} is here already", hint="see the node's log")
+        self._folder = folder
+        self._request = request
+        self._can = can
+        self._remove = remove
+        self._meeting: trio.CancelScope | None = None
+        self._parted = trio.Event()
+        self._whole: V | None = None
+        self._is_taken = False
+        self._why = "its sender said nothing"
+
+    @abstractmethod
+    async def _receive(self, stream: ByteStream, lines: Lines) -> V:
+        """Hear the shape, say `OK`, and take the guest in until it is whole."""
+
+    async def accept(self, name: str, stream: ByteStream) -> None:
+        """See `Arrival`."""
+        if name != MACHINE or self._meeting is not None:
+            raise ConflictError(f"{self._request.vm_id} expects no channel {name[:40]!r}", hint="see the sender's log")
+        self._meeting = trio.CancelScope()
+        try:
+            with self._meeting:
+                await self._meet(stream)
+        finally:
+            self._parted.set()
+
+    async def _meet(self, stream: ByteStream) -> None:
+        try:
+            vm = await self._receive(stream, Lines(stream))
+            await trio.lowlevel.checkpoint_if_cancelled()
+            self._folder.unmark(ARRIVING_FILE)
+            self._whole = vm
+            await stream.send_all(OK)
+        except FormationError as exc:
+            self._why = exc.message
+            log.warning("vm.not_arrived", vm_id=self._request.vm_id, error=exc.message)
+            # It may be gone itself.
+            with suppress(UnavailableError):
+                await stream.send_all(b"no " + printable(exc.message.encode()).encode() + b"\n")
+
+    async def take(self) -> V:
+        """See `Arrival`."""
+        if self._whole is None:
+            raise HostError(f"{self._request.vm_id} did not come whole: {self._why}", hint="it goes on where it was")
+        self._is_taken = True
+        await self._whole.resume()
+        return self._whole
+
+    async def give_up(self) -> None:
+        """See `Arrival`."""
+        if not self._is_taken:
+            self._whole = None
+            if self._meeting is None:
+                self._meeting = trio.CancelScope()
+                self._parted.set()
+            self._meeting.cancel()
+            await self._parted.wait()
+            await self._remove()
+
+
+def check_disks(sizes_bytes: Mapping[str, int], request: BootRequest) -> None:
+    """Whether a guest that comes from another node brings no more than its owner wished; no disk is empty.
+
+    Raises:
+      ConflictError: names the disk.
+    """
+    allowed = {ROOT_DISK: request.disk_gib, **{volume.name: volume.size_gib for volume in request.volumes}}
+    for name, size_bytes in sizes_bytes.items():
+        if size_bytes > allowed.get(name, 0) * GIB:
+            raise ConflictError(
+                f"its disk {name} of {format_size(size_bytes)} is not what its owner wished",
+                hint="detach it first, or stop the VM and start it here",
+            )
+
+
+async def ask(channel: ByteStream, line: bytes) -> None:
+    """Say a line and hear `ok`.
+
+    Raises:
+      HostError: the other node says `no`.
+    """
+    await channel.send_all(line + b"\n")
+    answer = await Lines(channel).read(ANSWER_SIZE_MAX_BYTES)
+    if answer != b"ok":
+        why = printable(answer.removeprefix(b"no ")) or "it did not say why"
+        raise HostError(f"the other node does not take the guest: {why}", hint="it goes on here")
+
+
+class Lines:
+    """The lines of a stream."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream = stream
+        self._rest = b""
+
+    async def read(self, size_max_bytes: int) -> bytes:
+        """The next line without its end; what there is of it where the stream ends or the line is too long."""
+        while b"\n" not in self._rest and len(self._rest) < size_max_bytes:
+            data = await self._stream.receive_some(size_max_bytes)
+            if not data:
+                break
+            self._rest += data
+        line, _, self._rest = self._rest.partition(b"\n")
+        return line
+
+    async def read_exactly(self, size_bytes: int) -> bytes:
+        """The next bytes, whatever they are.
+
+        Raises:
+          UnavailableError: the stream ends before.
+        """
+        while len(self._rest) < size_bytes:
+            data = await self._stream.receive_some(size_bytes - len(self._rest))
+            if not data:
+                raise UnavailableError("its sender gave up", hint="see the sender's log")
+            self._rest += data
+        data, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
+        return data
+
+    async def expect_sent(self) -> None:
+        """Hear the sender's last word.
+
+        Raises:
+          HostError: it says another, or none.
+        """
+        if await self.read(ANSWER_SIZE_MAX_BYTES) != SENT:
+            raise HostError("its sender gave up", hint="see the sender's log")
