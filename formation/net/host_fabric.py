@@ -70,9 +70,7 @@ class HostFabric:
         wireguard = self._wireguard or await self._choose()
         await wireguard.start()
         with Netlink(self.namespace) as inside:
-            links = await inside.links()
-            if self._name not in links:
-                raise HostError("the tunnels' interface is gone", hint="it is made again in a moment")
+            links = {name: await _find(inside, name) for name in ("lo", self._name)}
             for name in ("lo", self._name):
                 if not links[name].is_up or (name == self._name and links[name].mtu != MTU):
                     await inside.raise_link(links[name].index, mtu=MTU if name == self._name else links[name].mtu)
@@ -160,7 +158,7 @@ class HostFabric:
     async def _make_tap(self, inside: Netlink, tap: str) -> None:
         with open_tap(self.namespace, tap, stays=True):
             pass
-        link = (await inside.links())[tap]
+        link = await _find(inside, tap)
         await inside.set_mac(link.index, _GATEWAY_MAC)
         await inside.add_address(link.index, GATEWAY)
         # Last, for only then it counts as made.
@@ -205,10 +203,15 @@ def open_tap(namespace: Path, tap: str, *, stays: bool = False) -> Iterator[int]
         os.close(fd)
 
 
+async def _find(inside: Netlink, name: str) -> Link:
+    link = await inside.link(name)
+    if link is None:
+        raise HostError(f"the interface {name} is gone", hint="it is made again in a moment")
+    return link
+
+
 async def _set_route(inside: Netlink, route: Route, *, is_wanted: bool) -> None:
     tap, address = route
-    links: dict[str, Link] = await inside.links()
-    if tap not in links:
-        raise HostError(f"the interface {tap} is gone", hint="it is made again in a moment")
+    link = await _find(inside, tap)
     to = IPv6Network((IPv6Address(address), 128))
-    await (inside.add_route if is_wanted else inside.remove_route)(links[tap].index, to)
+    await (inside.add_route if is_wanted else inside.remove_route)(link.index, to)

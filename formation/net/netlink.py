@@ -4,9 +4,10 @@ Rules: (1) one request at a time, and its answer is read to the end even when th
 read it; (2) each error carries the kernel's own words where it has some (extended acknowledgements); (3) what is so already is
 no error.
 
-Theory of operation. A message is a header, a fixed part, and attributes: length, type, payload, padded to four bytes. The few
-that are needed here are written by hand: 40 lines, where a library would bring its own event loop, and half a second of
-imports. Source: netlink(7), rtnetlink(7); Linux, include/uapi/linux/{netlink,rtnetlink,if_link}.h.
+Theory of operation. A message is a header, a fixed part, and attributes: length, type, payload, padded to four bytes.
+Those of links, addresses and routes are written and read by pyroute2, whose sockets we do not use: they are asyncio's.
+WireGuard's peers come by thousands, and are put together of plain `attribute`s.
+Source: netlink(7), rtnetlink(7); Linux, include/uapi/linux/{netlink,rtnetlink,if_link}.h.
 """
 
 from __future__ import annotations
@@ -17,12 +18,18 @@ import socket
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
-from ipaddress import IPv6Address, IPv6Interface, IPv6Network
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Interface, IPv6Network
 from itertools import count
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 import trio
+from pyroute2.netlink import rtnl
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from formation.core.errors import HostError
 from formation.net.namespace import within
@@ -35,22 +42,13 @@ _SOL_NETLINK, _CAP_ACK, _EXT_ACK = 270, 10, 11
 _ERROR, _DONE = 2, 3
 _REQUEST, _ACK, DUMP, _REPLACE, _EXCLUSIVE, _CREATE = 0x1, 0x4, 0x300, 0x100, 0x200, 0x400
 _CAPPED, _HAS_TEXT = 0x100, 0x200
-_NEW_LINK, _DEL_LINK, _GET_LINK = 16, 17, 18
-_NEW_ADDRESS, _NEW_ROUTE, _DEL_ROUTE, GET_ROUTE = 20, 24, 25, 26
 
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 _TYPE_MASK, _NESTED = 0x3FFF, 0x8000
-# struct ifinfomsg, ifaddrmsg, rtmsg.
-_LINK = struct.Struct("=BxHiII")
-_ADDRESS = struct.Struct("=BBBBI")
-ROUTE = struct.Struct("=BBBBBBBBI")
 _IS_UP = 1
-_LINK_ADDRESS, _LINK_NAME, _LINK_MTU, _LINK_INFO, _LINK_NAMESPACE = 1, 3, 4, 18, 28
-_LINK_KIND = 1
 _NO_DUPLICATE_CHECK = 2
-_MAIN_TABLE, _BOOT_PROTOCOL, _LINK_SCOPE, _UNIVERSE, _UNICAST = 254, 3, 253, 0, 1
-_ROUTE_TO, _ROUTE_DEVICE = 1, 4
+_MAIN_TABLE, _LOCAL_TABLE, _BOOT_PROTOCOL, _UNICAST, _LOCAL = 254, 255, 3, 1, 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,14 +94,13 @@ class Netlink:
 
     async def links(self) -> dict[str, Link]:
         """All interfaces, by name."""
-        found = {}
-        for body in await self.ask(_GET_LINK, _LINK.pack(0, 0, 0, 0, 0), flags=DUMP, what="list interfaces"):
-            _, _, index, flags, _ = _LINK.unpack_from(body)
-            attributes = dict(attributes_in(body[_LINK.size :]))
-            name = attributes[_LINK_NAME].rstrip(b"\0").decode()
-            mtu = int.from_bytes(attributes[_LINK_MTU], "little")
-            found[name] = Link(index=index, name=name, mtu=mtu, is_up=bool(flags & _IS_UP))
-        return found
+        answers = await self.ask(rtnl.RTM_GETLINK, _write(ifinfmsg), flags=DUMP, what="list interfaces")
+        return {link.name: link for link in map(_read_link, answers)}
+
+    async def link(self, name: str) -> Link | None:
+        """One interface; None: there is none of that name."""
+        body = _write(ifinfmsg, IFLA_IFNAME=name)
+        return next(map(_read_link, await self.ask(rtnl.RTM_GETLINK, body, what=f"find {name}", passes=errno.ENODEV)), None)
 
     async def raise_link(self, index: int, *, mtu: int) -> None:
         """Give an interface its MTU and let packets through.
@@ -111,8 +108,8 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        body = _LINK.pack(0, 0, index, _IS_UP, _IS_UP) + attribute(_LINK_MTU, struct.pack("=I", mtu))
-        await self.ask(_NEW_LINK, body, what="raise an interface")
+        body = _write(ifinfmsg, index=index, flags=_IS_UP, change=_IS_UP, IFLA_MTU=mtu)
+        await self.ask(rtnl.RTM_NEWLINK, body, what="raise an interface")
 
     async def set_mac(self, index: int, mac: bytes) -> None:
         """Give an interface a hardware address, six bytes.
@@ -120,7 +117,7 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        await self.ask(_NEW_LINK, _LINK.pack(0, 0, index, 0, 0) + attribute(_LINK_ADDRESS, mac), what="set a MAC address")
+        await self.ask(rtnl.RTM_NEWLINK, _write(ifinfmsg, index=index, IFLA_ADDRESS=mac.hex(":")), what="set a MAC address")
 
     async def add_link(self, name: str, kind: str) -> None:
         """Make an interface of a kind that the kernel has. Idempotent.
@@ -128,9 +125,8 @@ class Netlink:
         Raises:
           KernelError: it has no such kind (EOPNOTSUPP), or refuses.
         """
-        body = _LINK.pack(0, 0, 0, 0, 0) + attribute(_LINK_NAME, name.encode() + b"\0")
-        body += attribute(_LINK_INFO, attribute(_LINK_KIND, kind.encode()))
-        await self.ask(_NEW_LINK, body, flags=_CREATE | _EXCLUSIVE, what=f"make {name}", passes=errno.EEXIST)
+        body = _write(ifinfmsg, IFLA_IFNAME=name, IFLA_LINKINFO={"attrs": [("IFLA_INFO_KIND", kind)]})
+        await self.ask(rtnl.RTM_NEWLINK, body, flags=_CREATE | _EXCLUSIVE, what=f"make {name}", passes=errno.EEXIST)
 
     async def move_link(self, index: int, to: Path) -> None:
         """Put an interface into another namespace.
@@ -140,8 +136,8 @@ class Netlink:
         """
         fd = os.open(to, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            body = _LINK.pack(0, 0, index, 0, 0) + attribute(_LINK_NAMESPACE, struct.pack("=I", fd))
-            await self.ask(_NEW_LINK, body, what="move an interface")
+            body = _write(ifinfmsg, index=index, IFLA_NET_NS_FD=fd)
+            await self.ask(rtnl.RTM_NEWLINK, body, what="move an interface")
         finally:
             os.close(fd)
 
@@ -151,8 +147,8 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        body = _LINK.pack(0, 0, 0, 0, 0) + attribute(_LINK_NAME, name.encode() + b"\0")
-        await self.ask(_DEL_LINK, body, what=f"remove {name}", passes=errno.ENODEV)
+        body = _write(ifinfmsg, IFLA_IFNAME=name)
+        await self.ask(rtnl.RTM_DELLINK, body, what=f"remove {name}", passes=errno.ENODEV)
 
     async def add_address(self, index: int, address: IPv6Interface) -> None:
         """Give an interface an address, to be used at once. Idempotent.
@@ -160,9 +156,11 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        body = _ADDRESS.pack(socket.AF_INET6, address.network.prefixlen, _NO_DUPLICATE_CHECK, _UNIVERSE, index)
-        body += attribute(1, address.ip.packed)
-        await self.ask(_NEW_ADDRESS, body, flags=_CREATE | _REPLACE, what=f"add the address {address}")
+        length, text = address.network.prefixlen, str(address.ip)
+        body = _write(
+            ifaddrmsg, family=socket.AF_INET6, prefixlen=length, flags=_NO_DUPLICATE_CHECK, index=index, IFA_ADDRESS=text
+        )
+        await self.ask(rtnl.RTM_NEWADDR, body, flags=_CREATE | _REPLACE, what=f"add the address {address}")
 
     async def add_route(self, index: int, to: IPv6Network) -> None:
         """Send what is for these addresses through an interface. Idempotent.
@@ -170,7 +168,16 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        await self.ask(_NEW_ROUTE, _route(index, to), flags=_CREATE | _REPLACE, what=f"add the route to {to}")
+        await self.ask(rtnl.RTM_NEWROUTE, _route(index, to), flags=_CREATE | _REPLACE, what=f"add the route to {to}")
+
+    async def add_local_route(self, index: int, to: IPv6Network) -> None:
+        """Take what is for any of these addresses as for this machine. Idempotent.
+
+        Raises:
+          HostError: the kernel refuses.
+        """
+        body = _route(index, to, table=_LOCAL_TABLE, kind=_LOCAL)
+        await self.ask(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"take {to} as its own")
 
     async def remove_route(self, index: int, to: IPv6Network) -> None:
         """No longer do so. Idempotent.
@@ -178,19 +185,24 @@ class Netlink:
         Raises:
           HostError: the kernel refuses.
         """
-        await self.ask(_DEL_ROUTE, _route(index, to), what=f"remove the route to {to}", passes=errno.ESRCH)
+        await self.ask(rtnl.RTM_DELROUTE, _route(index, to), what=f"remove the route to {to}", passes=errno.ESRCH)
 
     async def routes(self) -> set[tuple[int, IPv6Network]]:
         """(interface's index, where to) of all IPv6 routes of the main table."""
-        found = set()
-        body = ROUTE.pack(socket.AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0)
-        for answer in await self.ask(GET_ROUTE, body, flags=DUMP, what="list routes"):
-            _, length, _, _, table, *_ = ROUTE.unpack_from(answer)
-            attributes = dict(attributes_in(answer[ROUTE.size :]))
-            if table == _MAIN_TABLE and _ROUTE_DEVICE in attributes:
-                to = IPv6Address(attributes.get(_ROUTE_TO, bytes(16)))
-                found.add((int.from_bytes(attributes[_ROUTE_DEVICE], "little"), IPv6Network((to, length))))
-        return found
+        answers = await self.ask(rtnl.RTM_GETROUTE, _write(rtmsg, family=socket.AF_INET6), flags=DUMP, what="list routes")
+        return {route for route in map(_read_route, answers) if route is not None}
+
+    async def way_to(self, to: IPv4Address) -> tuple[int, IPv4Address, IPv4Address] | None:
+        """(interface's index, next hop, own address) by which packets leave for an address; None: there is no way."""
+        body = _write(rtmsg, family=socket.AF_INET, dst_len=32, RTA_DST=str(to))
+        try:
+            (answer,) = await self.ask(rtnl.RTM_GETROUTE, body, what=f"find the way to {to}")
+        except KernelError:
+            return None
+        told = _read(rtmsg, answer).get_attr
+        return (
+            (told("RTA_OIF"), IPv4Address(told("RTA_GATEWAY", to)), IPv4Address(own)) if (own := told("RTA_PREFSRC")) else None
+        )
 
     async def ask(self, kind: int, body: bytes, *, flags: int = 0, what: str, passes: int = 0) -> list[bytes]:
         """What the kernel answers: the messages' bodies.
@@ -234,11 +246,43 @@ def _open(protocol: int) -> socket.socket:
     return stream
 
 
-def _route(index: int, to: IPv6Network) -> bytes:
-    head = (socket.AF_INET6, to.prefixlen, 0, 0, _MAIN_TABLE, _BOOT_PROTOCOL, _UNIVERSE, _UNICAST, 0)
-    return (
-        ROUTE.pack(*head) + attribute(_ROUTE_TO, to.network_address.packed) + attribute(_ROUTE_DEVICE, struct.pack("=I", index))
+def _write(kind: Any, **parts: object) -> bytes:
+    """The body of a message of one of pyroute2's kinds: its fields in lower case, its attributes in upper case."""
+    message = kind()
+    message.update({name: value for name, value in parts.items() if name.islower()})
+    message["attrs"] = [(name, value) for name, value in parts.items() if name.isupper()]
+    message.encode()
+    return bytes(message.data[_HEADER.size :])
+
+
+def _read(kind: Any, body: bytes) -> Any:
+    message = kind(_HEADER.pack(_HEADER.size + len(body), 0, 0, 0, 0) + body)
+    message.decode()
+    return message
+
+
+def _read_link(body: bytes) -> Link:
+    link = _read(ifinfmsg, body)
+    return Link(
+        index=link["index"],
+        name=link.get_attr("IFLA_IFNAME"),
+        mtu=link.get_attr("IFLA_MTU"),
+        is_up=bool(link["flags"] & _IS_UP),
     )
+
+
+# Each look at the mesh reads all routes, four for each VM, and they seldom change.
+@lru_cache(maxsize=4096)
+def _read_route(body: bytes) -> tuple[int, IPv6Network] | None:
+    route = _read(rtmsg, body)
+    if route["table"] != _MAIN_TABLE or (index := route.get_attr("RTA_OIF")) is None:
+        return None
+    return index, IPv6Network((route.get_attr("RTA_DST", "::"), route["dst_len"]))
+
+
+def _route(index: int, to: IPv6Network, *, table: int = _MAIN_TABLE, kind: int = _UNICAST) -> bytes:
+    fields = {"family": socket.AF_INET6, "dst_len": to.prefixlen, "table": table, "proto": _BOOT_PROTOCOL, "type": kind}
+    return _write(rtmsg, **fields, RTA_DST=str(to.network_address), RTA_OIF=index)
 
 
 def nested(kind: int, payload: bytes) -> bytes:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import socket
-import struct
 from collections.abc import Collection
 from ipaddress import IPv4Address
 from pathlib import Path
 
 import trio
 
-from formation.net.netlink import GET_ROUTE, ROUTE, KernelError, Netlink, attribute, attributes_in
+from formation.net.netlink import Netlink
 from formation.net.nftables import run_commands
 from formation.net.relay_rules import Flow, Hop, write_relay_rules
 from formation.net.wireguard import Endpoint
 
 TABLE_PREFIX = "formation_relay_"
 _HERE = Path("/proc/thread-self/ns/net")
-_TO, _DEVICE, _ROUTER, _OWN = 1, 4, 5, 7
 
 
 class KernelRelay:
@@ -59,21 +56,10 @@ def remove_relay_rules(name: str) -> None:
 
 async def _find_hop(home: Netlink, names: dict[int, str], to: IPv4Address) -> Hop | None:
     """How packets leave for an address; None: there is no way."""
-    body = ROUTE.pack(socket.AF_INET, 32, 0, 0, 0, 0, 0, 0, 0) + attribute(_TO, to.packed)
-    try:
-        answers = await home.ask(GET_ROUTE, body, what=f"find the way to {to}")
-    except KernelError:
+    way = await home.way_to(to)
+    if way is None or way[0] not in names:
         return None
-    for answer in answers:
-        found = dict(attributes_in(answer[ROUTE.size :]))
-        device = names.get(struct.unpack("=i", found[_DEVICE])[0], "")
-        if device and _OWN in found:
-            return Hop(
-                device=device,
-                next_address=IPv4Address(found.get(_ROUTER, to.packed)),
-                own_address=IPv4Address(found[_OWN]),
-            )
-    return None
+    return Hop(device=names[way[0]], next_address=way[1], own_address=way[2])
 
 
 def _ipv4(place: Endpoint) -> IPv4Address:

@@ -97,7 +97,7 @@ class WireGuardGo:
         if not await self.is_running():
             await self._run_program()
         with Netlink() as home:
-            link = (await home.links()).get(self.name)
+            link = await home.link(self.name)
             if link is not None:
                 await home.move_link(link.index, self.namespace)
 
@@ -121,7 +121,7 @@ class WireGuardGo:
     async def _is_in_reach(self) -> bool:
         """Whether its interface is where it belongs, or not yet moved there."""
         with Netlink() as home, Netlink(self.namespace) as inside:
-            return self.name in await home.links() or self.name in await inside.links()
+            return await inside.link(self.name) is not None or await home.link(self.name) is not None
 
     async def _wait_for_end(self, *, is_to_end: bool) -> None:
         try:

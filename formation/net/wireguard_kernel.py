@@ -59,7 +59,7 @@ class WireGuardKernel:
           KernelError: the kernel has no WireGuard (EOPNOTSUPP), or refuses.
         """
         with Netlink(self.namespace) as inside:
-            if self.name in await inside.links():
+            if await inside.link(self.name) is not None:
                 return
         with Netlink() as home:
             await home.add_link(self.name, "wireguard")
