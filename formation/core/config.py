@@ -118,6 +118,9 @@ SETTINGS: dict[str, Setting] = {
     "node.image_mbit": Setting(int, "Mbit/s of the line that images may take, each way; 0: all, after everything else"),
     "node.vm_mbit": Setting(int, "Mbit/s of the line that each VM may take, each way; 0: all"),
     "node.vm_disk_mib": Setting(int, "MiB/s that each VM may read and write on its disks; 0: what they can"),
+    "node.vm_reach": Setting(
+        list, "what VMs may reach of this machine and its private networks: 192.168.1.0/24, 10.0.0.5:5432, …", may_be_empty=True
+    ),
     "node.gpus": Setting(
         list,
         "GPUs given to VMs: 01:00.0, 10de:2b85=RTX5090, …, or none; not set: those that nothing here uses",
@@ -212,6 +215,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.image_mbit": 0,
         "node.vm_mbit": 0,
         "node.vm_disk_mib": 0,
+        "node.vm_reach": [],
         "node.gpus": [],
         "node.shares": [],
         "node.log_level": "info",

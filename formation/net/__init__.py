@@ -14,7 +14,5 @@ Ways between the tunnels, whatever stands between two nodes: `paths` finds them 
 Names: `names` knows who is behind each, `names_feed` keeps it level with the state, `zone` makes records of it and `dns_wire`
 packets; `dns` serves them, and `dns_forward` asks others for theirs.
 
-Limit worth knowing: libslirp lets a guest reach services that listen on the node's loopback address (as 10.0.2.2); on root's
-nodes `vmm.loopback` refuses it.
-Nothing of Formation trusts loopback, but other programs on the node may.
+What a guest reaches of its node's machine and LAN by its first device, `reach` says; only root's nodes can hold it to that.
 """

@@ -236,7 +236,7 @@ def _confinement(_: Host) -> Finding:
         text
         for is_there, text in (
             (jail.has_groups and not find_groups().why, "its share of memory and processors is not limited"),
-            (jail.hides_loopback, "it can reach what listens on this machine's loopback addresses"),
+            (jail.hides_nearby, "it can reach this machine's own services and its LAN"),
         )
         if not is_there
     ]

@@ -21,6 +21,7 @@ from formation.net.dns import DnsSettings, Place
 from formation.net.ingress_service import ROLE as INGRESS_ROLE
 from formation.net.ingress_service import IngressSettings
 from formation.net.names import is_host_name
+from formation.net.reach import Places, parse_places
 from formation.p2p.kad import KadMode
 from formation.vmm.gpu import Named, parse_named
 from formation.vmm.hardware import Share
@@ -94,6 +95,8 @@ class NodeSettings:
     """What each VM may take of the line, each way, in Mbit/s; 0: what it has."""
     vm_disk_mib: int = 0
     """What it may read and write, in MiB/s; 0: what it can."""
+    vm_reach: tuple[Places, ...] = ()
+    """What it may reach of this machine and its private networks."""
     gpus: tuple[Named, ...] | None = None
     """GPUs that its operator gives to VMs; None: those that nothing here uses."""
     shares: tuple[Share, ...] = ()
@@ -155,6 +158,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         api_certificate=_absolute(value("api_certificate")) if value("api_certificate") else None,
         hypervisor=str(value("hypervisor")),
         accelerator=str(value("accelerator")),
+        vm_reach=_places(value("vm_reach")),
         gpus=_gpus(value("gpus")),
         shares=_shares(value("shares")),
         log_level=str(value("log_level")),
@@ -224,6 +228,11 @@ def _labels(value: object) -> dict[str, str]:
 def _shares(value: object) -> tuple[Share, ...]:
     assert isinstance(value, list)
     return parse_offered(value)
+
+
+def _places(value: object) -> tuple[Places, ...]:
+    assert isinstance(value, list)
+    return parse_places(value, what="node.vm_reach")
 
 
 def _gpus(value: object) -> tuple[Named, ...] | None:

@@ -133,7 +133,7 @@ async def build_node(settings: NodeSettings) -> Node:
         settings.hypervisor,
         accelerator=settings.accelerator,
         data_dir=settings.data_dir,
-        quota=Quota(line_mbit=settings.vm_mbit, disk_mib=settings.vm_disk_mib),
+        quota=Quota(line_mbit=settings.vm_mbit, disk_mib=settings.vm_disk_mib, reach=settings.vm_reach),
     )
     host_devices = await find_host_devices(
         settings.gpus, can=hypervisor.capabilities, folder=settings.data_dir / "vms", shares=settings.shares

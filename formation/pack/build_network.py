@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import subprocess
 from pathlib import Path
@@ -15,11 +14,6 @@ _SLIRP = "slirp4netns"
 _SLIRP_START_S = 20.0
 NAME_SERVER = "10.0.2.3"
 """slirp4netns's own, which asks this machine's."""
-# Private and special networks (RFC 6890): whatever trusts who comes is there. slirp's own 10.0.2.0/24 is a nearer route.
-NETWORKS_REFUSED = (
-    *("10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16", "198.18.0.0/15"),
-    *("224.0.0.0/4", "240.0.0.0/4"),
-)
 
 
 def start_network(process: int) -> subprocess.Popen[bytes]:
@@ -65,15 +59,8 @@ def set_up_loopback() -> None:
     Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
 
 
-def own_addresses() -> tuple[str, ...]:
-    """This machine's IPv4 addresses, as its routing table has them: each stands in the line before the word LOCAL."""
-    lines = Path("/proc/net/fib_trie").read_text().splitlines()
-    local = (before.split()[-1] for before, line in itertools.pairwise(lines) if line.endswith("host LOCAL"))
-    return tuple(dict.fromkeys(address for address in local if not address.startswith("127.")))
-
-
 def refuse_networks(networks: tuple[str, ...]) -> None:
-    """Let nothing in the worker's network reach these.
+    """Let nothing in the worker's network reach these; slirp's own 10.0.2.0/24 is a nearer route.
 
     Raises:
       HostError: iproute2 is missing, or cannot.

@@ -48,11 +48,10 @@ from formation.core.kernel import (
     call,
     hold_to_parent,
 )
+from formation.core.nearby import PRIVATE_NETWORKS, own_addresses
 from formation.pack.build_ids import write_maps
 from formation.pack.build_network import (
     NAME_SERVER,
-    NETWORKS_REFUSED,
-    own_addresses,
     refuse_networks,
     set_up_loopback,
     start_network,
@@ -87,7 +86,7 @@ def enter_worker_room(*, has_network: bool) -> None:
       HostError: this machine does not allow it, or lacks a program.
       OSError: the kernel refuses.
     """
-    near = (*NETWORKS_REFUSED, *own_addresses()) if has_network else ()
+    near = (*PRIVATE_NETWORKS, *own_addresses()) if has_network else ()
     outside, inside = socket.socketpair()
     child = os.fork()
     if child:

@@ -14,7 +14,7 @@
 | | `cloud_hypervisor_move` (over `file_sync`), `move` (what all that move say), `uplink` (its guests' way to the world) |
 | | `console` (serial log and live streams), `words` (what guests say, as sentences), `pvh` (tiny guests) |
 | | `jail` and `limits` (what confines a VM's process); in it `guard`, `confine`, `cgroup`, `share_server` |
-| | `loopback` and `line` (what it may do in the network), over `bpf` |
+| | `egress` and `line` (what it may do in the network), over `bpf` |
 | | `agent` (programs in guests), `agent_wire`, `agent_twin`, `readiness` (what a guest says of itself) |
 | what it needs below | `needs` (of state and pack), `ledger` (what this node holds) |
 | Device Manager | `devices`, `request` (what a hypervisor is asked for a VM) |

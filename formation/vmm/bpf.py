@@ -10,22 +10,25 @@ import struct
 
 _SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
 _MAP_CREATE, _PROG_LOAD, _PROG_ATTACH = 0, 5, 8
-_MAP_TYPE_ARRAY = 2
+_MAP_TYPE_ARRAY, _MAP_TYPE_LRU_HASH = 2, 9
 # Whatever the machine attached above holds too.
 _ALLOW_MULTI = 2
 
+Step = tuple[int, int, int, int, int]
+"""struct bpf_insn: (operation, changed register, read register, offset or how many steps to jump over, value)."""
 
-def attach(group_fd: int, code: bytes, *, kind: int, place: int) -> None:
+
+def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None:
     """Have the kernel run a program for a control group.
 
     Args:
-      code: struct bpf_insn, each of eight bytes.
       kind: BPF_PROG_TYPE_…
       place: BPF_CGROUP_…, where it is asked.
 
     Raises:
       OSError: the kernel cannot, or this process may not.
     """
+    code = b"".join(struct.pack("<BBhI", op, read << 4 | to, at, value & 0xFFFF_FFFF) for op, to, read, at, value in program)
     steps, licence = ctypes.create_string_buffer(code, len(code)), ctypes.create_string_buffer(b"Apache-2.0")
     # prog_type, insn_cnt, insns, license, log_level, log_size, log_buf, kern_version, prog_flags, prog_name, prog_ifindex,
     # expected_attach_type.
@@ -50,6 +53,15 @@ def make_word() -> int:
     """
     # map_type, key_size, value_size, max_entries, map_flags.
     return _bpf(_MAP_CREATE, struct.pack("<IIIII", _MAP_TYPE_ARRAY, 4, 8, 1, 0))
+
+
+def make_recent(count_max: int) -> int:
+    """A descriptor of a table from eight bytes to eight bytes, which forgets what was used longest ago.
+
+    Raises:
+      OSError: as `attach`.
+    """
+    return _bpf(_MAP_CREATE, struct.pack("<IIIII", _MAP_TYPE_LRU_HASH, 8, 8, count_max, 0))
 
 
 def _bpf(command: int, attributes: bytes) -> int:

@@ -38,7 +38,7 @@ from formation.core.kernel import (
     set_capabilities,
     syscall,
 )
-from formation.vmm import cgroup, loopback
+from formation.vmm import cgroup, egress
 
 # The same number on every architecture that we run on; glibc has names for them only since 2.36.
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_OPENAT2, _SYS_MOUNT_SETATTR = 428, 429, 437, 442
@@ -90,8 +90,8 @@ class Room:
         """Whether it may listen on ports below 1024."""
         self.network = True
         """Whether it sees the machine's network; else it has none."""
-        self.loopback = True
-        """Whether it may connect to the machine's loopback addresses."""
+        self.reach: list[str] = []
+        """Rules of where it may connect and send to; see `egress`. Empty: anywhere."""
         self.mbit = 0
         """What it may send and receive, in Mbit/s; 0: what it can."""
         self.tap = ""
@@ -124,7 +124,6 @@ class Room:
             f"memory_node={self.memory_node}",
             f"low_ports={self.low_ports:d}",
             f"network={self.network:d}",
-            f"loopback={self.loopback:d}",
             f"mbit={self.mbit}",
             f"tap={self.tap}",
             f"uplink={self.uplink}",
@@ -136,6 +135,7 @@ class Room:
         words += [f"device={path}" for path in self.device]
         words += [f"share={share}" for share in self.share]
         words += [f"forward={forward}" for forward in self.forward]
+        words += [f"reach={rule}" for rule in self.reach]
         words += [f"limit={limit}" for limit in self.limit]
         return words
 
@@ -145,7 +145,7 @@ class Room:
         room = cls()
         for word in words:
             name, _, value = word.partition("=")
-            if name in ("read", "device", "share", "forward", "limit"):
+            if name in ("read", "device", "share", "forward", "reach", "limit"):
                 getattr(room, name).append(value)
             else:
                 setattr(room, name, value if name in ("folder", "run", "tap", "uplink", "likeness", "place") else int(value))
@@ -159,8 +159,8 @@ class Room:
         """
         if self.place:
             cgroup.make_place(self.place, self.limit, is_scope=self.is_scope)
-            if not self.loopback:
-                loopback.keep_off(f"{self.place}/{cgroup.MEMBER}")
+            if self.reach:
+                egress.restrict(f"{self.place}/{cgroup.MEMBER}", self.reach)
             if self.mbit:
                 from formation.vmm import line
 

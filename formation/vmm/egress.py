@@ -1,80 +1,81 @@
-"""Keeps a VM's process off the services that listen on its machine's loopback addresses.
+"""Keeps a VM's process to the addresses that its guest may reach; which those are, `net.reach` says.
 
-Guests reach the world through sockets of their hypervisor (libslirp), and would reach 127.0.0.1 as 10.0.2.2; people let
-things listen there that trust whoever comes. Rules: (1) answers to who connects *to* the VM's published ports pass; (2) so do
-questions to port 53, for the machine's own resolver may listen there.
+Guests reach the world through sockets of their hypervisor (libslirp), and so would reach whatever its machine does. Rules: (1)
+answers to who comes *to* the VM's published ports pass; (2) nothing goes by IPv6, which guests have on the mesh only.
 
-Theory of operation. Four small programs (`bpf`) look at each address that a process of the VM's control group connects or
-sends to.
+Theory of operation. Small programs (`bpf`) look at each address that a process of the VM's control group connects or sends to.
+Answers by TCP are not looked at. Of UDP one more program notes who was heard from, and there it may send.
 Source: Linux, include/uapi/linux/bpf.h (struct bpf_sock_addr).
 """
 
 import os
-import struct
 
 from formation.vmm import bpf
 
+# Askers of its published UDP ports that wait for an answer; those heard longest ago are forgotten first.
+HEARD_COUNT_MAX = 4096
+
 _TYPE_CGROUP_SOCK_ADDR = 18
-_CONNECT4, _CONNECT6, _SENDMSG4, _SENDMSG6 = 10, 11, 14, 15
-# Offsets in struct bpf_sock_addr; all values there are in network byte order, both machines little-endian.
-_IP4, _IP6, _PORT = 4, 8, 24
-_LOOPBACK_BYTE, _MAPPED_WORD, _ONE_WORD, _DNS_PORT = 127, 0xFFFF0000, 0x01000000, 0x3500
-
-# Operation codes: r2 = *(u32 *)(r1 + value); r2 &= value; jump if w2 == value, if w2 != value; r0 = value; exit.
-_LOAD, _AND, _IF, _IF_NOT, _RETURN, _EXIT = 0x61, 0x57, 0x16, 0x56, 0xB7, 0x95
-
-# Steps (code, value, where to jump), and places to jump to. 0 refuses with EPERM.
-_END = (
-    "loopback",
-    *((_LOAD, _PORT, ""), (_IF, _DNS_PORT, "other")),
-    *((_RETURN, 0, ""), (_EXIT, 0, "")),
-    "other",
-    *((_RETURN, 1, ""), (_EXIT, 0, "")),
-)
-_IP4_PROGRAM = ((_LOAD, _IP4, ""), (_AND, 0xFF, ""), (_IF_NOT, _LOOPBACK_BYTE, "other"), *_END)
-# ::1 and ::ffff:127.0.0.0/104.
-_IP6_PROGRAM = (
-    *((_LOAD, _IP6, ""), (_IF_NOT, 0, "other")),
-    *((_LOAD, _IP6 + 4, ""), (_IF_NOT, 0, "other")),
-    *((_LOAD, _IP6 + 8, ""), (_IF, _MAPPED_WORD, "mapped"), (_IF_NOT, 0, "other")),
-    *((_LOAD, _IP6 + 12, ""), (_IF, _ONE_WORD, "loopback"), (_IF_NOT, _ONE_WORD, "other")),
-    "mapped",
-    *((_LOAD, _IP6 + 12, ""), (_AND, 0xFF, ""), (_IF_NOT, _LOOPBACK_BYTE, "other")),
-    *_END,
-)
-
-_PROGRAMS = {_CONNECT4: _IP4_PROGRAM, _SENDMSG4: _IP4_PROGRAM, _CONNECT6: _IP6_PROGRAM, _SENDMSG6: _IP6_PROGRAM}
+_CONNECT4, _CONNECT6, _SENDMSG4, _SENDMSG6, _RECVMSG4 = 10, 11, 14, 15, 19
+# Offsets in struct bpf_sock_addr; all values there are in network byte order.
+_IP4, _PORT = 4, 24
+_PASS = [(0xB7, 0, 0, 0, 1), (0x95, 0, 0, 0, 0)]
+_REFUSE = [(0xB7, 0, 0, 0, 0), (0x95, 0, 0, 0, 0)]
+"""With EPERM."""
+_READ_PLACE = [
+    (0x61, 6, 1, _IP4, 0),  # r6 = the address
+    (0xDC, 6, 0, 0, 32),  # - as a number
+    (0x61, 7, 1, _PORT, 0),  # r7 = the port
+    (0xDC, 7, 0, 0, 16),
+]
 
 
-def keep_off(group: str) -> None:
-    """Refuse what the processes of that control group connect or send to loopback addresses; they get EPERM.
+def restrict(group: str, rules: list[str]) -> None:
+    """Hold the processes of that control group to these rules.
+
+    Args:
+      rules: `ADDRESS/MASK/PORT/PASSES`, all numbers, port 0 for any. The first that fits counts; without one it passes.
 
     Raises:
       OSError: the kernel cannot, or this process may not.
     """
     group_fd = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        for place, program in _PROGRAMS.items():
-            bpf.attach(group_fd, _assemble(program), kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+        heard_fd = bpf.make_recent(HEARD_COUNT_MAX)
+        try:
+            for place, steps in _programs(rules, heard_fd).items():
+                bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+        finally:
+            os.close(heard_fd)
     finally:
         os.close(group_fd)
 
 
-def _assemble(program: "tuple[str | tuple[int, int, str], ...]") -> bytes:
-    """Struct bpf_insn for each step; a jump counts from the next one."""
-    places: dict[str, int] = {}
-    steps: list[tuple[int, int, str]] = []
-    for step in program:
-        if isinstance(step, str):
-            places[step] = len(steps)
-        else:
-            steps.append(step)
-    code = b""
-    for index, (operation, value, place) in enumerate(steps):
-        # Registers: source in the upper half, what is changed or compared in the lower.
-        if operation == _LOAD:
-            code += struct.pack("<BBhI", operation, 0x12, value, 0)
-        else:
-            register = 0 if operation in (_RETURN, _EXIT) else 2
-            code += struct.pack("<BBhI", operation, register, places[place] - index - 1 if place else 0, value)
-    return code
+def _programs(rules: list[str], heard_fd: int) -> dict[int, list[bpf.Step]]:
+    judge = [step for rule in rules for step in _rule(*map(int, rule.split("/")))] + _PASS
+    key = [
+        (0x63, 10, 6, -8, 0),  # address and port, on the stack
+        (0x63, 10, 7, -4, 0),
+        (0x18, 1, 1, 0, heard_fd),  # r1 = those that were heard, in two steps
+        (0x00, 0, 0, 0, 0),
+        (0xBF, 2, 10, 0, 0),  # r2 = that place on the stack
+        (0x07, 2, 0, 0, -8),
+    ]
+    note = [(0xBF, 3, 2, 0, 0), (0xB7, 4, 0, 0, 0), (0x85, 0, 0, 0, 2)]  # bpf_map_update_elem(r1, r2, r2, BPF_ANY)
+    pass_if_heard = [(0x85, 0, 0, 0, 1), (0x15, 0, 0, len(_PASS), 0), *_PASS]  # bpf_map_lookup_elem(r1, r2)
+    return {
+        _CONNECT4: [*_READ_PLACE, *judge],
+        _SENDMSG4: [*_READ_PLACE, *key, *pass_if_heard, *judge],
+        _RECVMSG4: [*_READ_PLACE, *key, *note, *_PASS],
+        _CONNECT6: _REFUSE,
+        _SENDMSG6: _REFUSE,
+    }
+
+
+def _rule(address: int, mask: int, port: int, passes: int) -> list[bpf.Step]:
+    """Steps that end the program where the rule fits."""
+    rest = _PASS if passes else _REFUSE
+    if port:
+        rest = [(0x56, 7, 0, len(rest), port), *rest]  # if w7 != port: on to the next
+    # if w6 & mask != address: the same
+    return [(0xBC, 2, 6, 0, 0), (0x54, 2, 0, 0, mask), (0x56, 2, 0, len(rest), address), *rest]

@@ -12,6 +12,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from formation.core.spec import ROOT_DISK as ROOT_DISK
+from formation.net.reach import Places
 
 
 class Feature(StrEnum):
@@ -43,6 +44,8 @@ class Quota:
     """Mbit/s, each way."""
     disk_mib: int = 0
     """MiB/s that it reads and writes, all its disks together."""
+    reach: tuple[Places, ...] = ()
+    """What it may reach of the machine and its private networks."""
 
 
 NO_QUOTA = Quota()

@@ -32,6 +32,9 @@ from types import MappingProxyType
 import structlog
 
 from formation.core.errors import HostError
+from formation.core.nearby import own_addresses
+from formation.net.host_dns import machine_resolvers
+from formation.net.reach import Places, reach_rules
 from formation.vmm.confine import Room
 from formation.vmm.devices import RUN_FOLDER
 from formation.vmm.guard import LEASE_FILE
@@ -78,15 +81,15 @@ class Jail:
     kind: Kind
     has_groups: bool = False
     """Whether VMs' processes have control groups."""
-    hides_loopback: bool = False
-    """Whether guests are kept off what listens on the machine's loopback addresses."""
+    hides_nearby: bool = False
+    """Whether guests are kept off the machine itself and its private networks."""
     why: str = ""
     """Why it is no better; empty: it cannot be."""
 
     @property
     def can_limit_line(self) -> bool:
-        """Whether it can limit what VMs take of the line: by programs in the kernel as those that hide loopback addresses."""
-        return self.hides_loopback
+        """Whether it can limit what VMs take of the line: by programs in the kernel as those that hide what is near."""
+        return self.hides_nearby
 
 
 @functools.cache
@@ -101,7 +104,7 @@ def find_jail() -> Jail:
     else:
         jail = Jail(kind=Kind.NONE)
     if why:
-        log.warning("vm.less_confined", user=jail.kind, limits=jail.has_groups, loopback=not jail.hides_loopback, why=why)
+        log.warning("vm.less_confined", user=jail.kind, limits=jail.has_groups, reaches_lan=not jail.hides_nearby, why=why)
     return replace(jail, why=why)
 
 
@@ -110,7 +113,7 @@ def _candidates() -> Iterator[Jail]:
     kind = Kind.OWN_USER if os.geteuid() == 0 else Kind.USER_NAMESPACE
     if find_groups().base is not None:
         if kind is Kind.OWN_USER:
-            yield Jail(kind=kind, has_groups=True, hides_loopback=True)
+            yield Jail(kind=kind, has_groups=True, hides_nearby=True)
         yield Jail(kind=kind, has_groups=True)
     yield Jail(kind=kind)
 
@@ -147,6 +150,7 @@ def make_room(
     ports: Iterable[int] = (),
     tap: str = "",
     mbit: int = 0,
+    reach: Iterable[Places] = (),
     limits: Mapping[str, str] = MappingProxyType({}),
 ) -> Room | None:
     """The room of a VM's process; None where the machine has none to offer.
@@ -162,6 +166,7 @@ def make_room(
       ports: on which it listens for the guest; those below 1024 cost a right.
       tap: interface of another network namespace that it is given, `NAMESPACE:NAME`; only where it has a user of its own.
       mbit: what it may send and receive, in Mbit/s; 0: what it can. Only where `can_limit_line`.
+      reach: what it may reach although it is near. Only where `hides_nearby`.
       limits: of its control group, by `limits_of`.
 
     Raises:
@@ -170,7 +175,7 @@ def make_room(
     jail = find_jail()
     if jail.kind is Kind.NONE:
         return None
-    room = _room(jail, folder, program)
+    room = _room(jail, folder, program, reach)
     room.read += map(str, readable)
     room.device += devices
     _add_pci(room, pci)
@@ -201,7 +206,7 @@ def _add_pci(room: Room, addresses: Iterable[str]) -> None:
         room.locks_memory = True
 
 
-def _room(jail: Jail, folder: Path, program: Path) -> Room:
+def _room(jail: Jail, folder: Path, program: Path, reach: Iterable[Places] = ()) -> Room:
     room = Room()
     room.user = _user_of(folder) if jail.kind is Kind.OWN_USER else -1
     assert room.user, "own_folder() first"
@@ -213,7 +218,8 @@ def _room(jail: Jail, folder: Path, program: Path) -> Room:
     room.device = list(_DEVICES)
     if jail.has_groups:
         room.place, room.is_scope = str(place_of(folder)), find_groups().is_systemds
-        room.loopback = not jail.hides_loopback
+    if jail.hides_nearby:
+        room.reach = reach_rules(reach, own=own_addresses(), resolvers=(host for host, _ in machine_resolvers()))
     return room
 
 

@@ -10,7 +10,6 @@ Source: the generic cell rate algorithm (ITU-T I.371); Linux, samples/bpf/hbm.c,
 """
 
 import os
-import struct
 
 from formation.vmm import bpf
 
@@ -44,10 +43,9 @@ def limit(group: str, mbit: int) -> None:
         os.close(group_fd)
 
 
-def _program(word_fd: int, cost: int, drop: int) -> bytes:
-    # (operation, changed register, read register, how many steps to jump over, value). The packet comes in r1; a call gives r0
-    # and spoils r1 to r5.
-    steps = (
+def _program(word_fd: int, cost: int, drop: int) -> list[bpf.Step]:
+    # The packet comes in r1; a call gives r0 and spoils r1 to r5.
+    return [
         (0xBF, 6, 1, 0, 0),  # r6 = packet
         (0x85, 0, 0, 0, 5),  # r0 = bpf_ktime_get_ns()
         (0x18, 7, 2, 0, word_fd),  # r7 = address of the word, in two steps
@@ -67,5 +65,4 @@ def _program(word_fd: int, cost: int, drop: int) -> bytes:
         (0x95, 0, 0, 0, 0),
         (0xB7, 0, 0, 0, drop),
         (0x95, 0, 0, 0, 0),
-    )
-    return b"".join(struct.pack("<BBhi", code, read << 4 | changed, jump, value) for code, changed, read, jump, value in steps)
+    ]

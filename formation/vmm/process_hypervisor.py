@@ -251,6 +251,7 @@ class ProcessHypervisor(Generic[V]):
             ports=(port.host_port for port in request.nic.ports) if request.nic is not None else (),
             tap=f"{mesh.namespace}:{mesh.tap}" if mesh is not None else "",
             mbit=self._quota.line_mbit,
+            reach=self._quota.reach,
             limits=limits_of(vcpus=request.vcpus, memory_mib=request.memory_mib),
         )
 

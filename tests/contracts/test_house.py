@@ -64,7 +64,19 @@ PURE_MODULES = [
     *(f"vmm/{name}" for name in ("allocator", "cloud_hypervisor_wire", "devices", "lifecycle", "plan", "pvh", "qmp", "words")),
     *(
         f"net/{name}"
-        for name in ("dns_foreign", "dns_records", "dns_wire", "ipam", "mesh", "names", "policy", "ports", "wireguard", "zone")
+        for name in (
+            "dns_foreign",
+            "dns_records",
+            "dns_wire",
+            "ipam",
+            "mesh",
+            "names",
+            "policy",
+            "ports",
+            "reach",
+            "wireguard",
+            "zone",
+        )
     ),
 ]
 # The clock's real face is one method that imports `time` itself; `Random` as an argument's type rolls no dice.
@@ -76,6 +88,7 @@ IMPORTERS = {
         f"p2p/libp2p_{part}"
         for part in ("admission", "control", "gossip", "host", "patches", "pnet", "routes", "setup", "stream", "muxer")
     },
+    "pyroute2": {"net/netlink"},
     "sqlite3": {"state/sqlite"},
     "cbor2": {"core/codec"},
     "nacl": {"core/codec", "core/keys", "core/tunnel_key"},

@@ -17,8 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, UsageError
 from formation.core.kernel import LANDLOCK_WITH_SCOPES, landlock_version
+from formation.net.namespace import make_namespace, remove_namespace, within
+from formation.net.reach import parse_places
 from formation.vmm.confine import Room
 from formation.vmm.devices import DISK_FILE
 from formation.vmm.files import VmFolder
@@ -110,7 +112,7 @@ def test_who_takes_a_hypervisor_over_gets_nowhere(machine: Machine) -> None:
     """Nothing of what it can do outside; and what a hypervisor needs, works."""
     # It sees the machine's network. Only root can keep it off loopback addresses, only a newer kernel off abstract sockets.
     left = ["connect to an abstract socket"] * (landlock_version() < LANDLOCK_WITH_SCOPES)
-    left += ["connect to the loopback address"] * (not find_jail().hides_loopback)
+    left += ["connect to the loopback address"] * (not find_jail().hides_nearby)
     assert machine.try_all(machine.room) == (left, NEEDS)
     outside, could = machine.try_all(None)
     assert len(outside) == 15 - (os.geteuid() != 0)
@@ -207,7 +209,7 @@ def test_a_vm_takes_its_part_of_the_line(machine: Machine, mbit: int, counts: se
     """What it sends or gets beyond that is lost."""
     room = make_room(machine.folder.path, PYTHON, readable=(Path(sys.base_prefix).resolve(),), mbit=mbit)
     assert room is not None
-    room.loopback = True
+    room.reach = []
     read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as world, os.fdopen(read_fd) as said:
         world.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
@@ -227,3 +229,54 @@ def test_a_vm_takes_its_part_of_the_line(machine: Machine, mbit: int, counts: se
             while world.recv(1 << 16):
                 sent += 1
         assert sent in counts
+
+
+# Says where it may not send to, by TCP and by UDP; then answers one datagram.
+REACHING = """import json, socket, sys
+def is_refused(kind, place):
+    host, port = place.rsplit(":", 1)
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind) as line:
+        try:
+            line.connect((host, int(port))) if kind == socket.SOCK_STREAM else line.sendto(b"", (host, int(port)))
+        except OSError as exc:
+            return isinstance(exc, PermissionError)
+published = socket.socket(type=socket.SOCK_DGRAM)
+published.bind(("", 4000))
+kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
+print(json.dumps([[place for place in sys.argv[1:] if is_refused(kind, place)] for kind in kinds]), file=sys.stderr)
+published.sendto(*published.recvfrom(100))
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can keep VMs off its LAN")
+def test_a_guest_reaches_nothing_near_unless_it_may(machine: Machine) -> None:
+    """Neither machine, LAN nor metadata service; but the internet, what is allowed, and who has asked it something."""
+    near = ["127.0.0.1:80", "0.0.0.0:80", "192.168.1.1:80", "169.254.169.254:80", "10.0.0.5:22", "172.31.7.7:53", "::1:80"]
+    near += ["::ffff:127.0.0.1:80", "203.0.113.1:4701"]
+    others = ["203.0.113.2:443", "10.0.0.5:5432", "192.168.7.9:1"]
+    reach = parse_places(["10.0.0.5:5432", "192.168.7.0/24"], what="reach")
+    name = f"fmt{os.getpid()}"
+    read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+    try:
+        # A network without a way out.
+        with within(make_namespace(name)), socket.socket(type=socket.SOCK_DGRAM) as asker, os.fdopen(read_fd) as said:
+            subprocess.run(("ip", "-batch", "-"), input=b"link set lo up\naddress add 203.0.113.1/32 dev lo\n", check=True)
+            room = make_room(machine.folder.path, PYTHON, readable=(Path(sys.base_prefix).resolve(),), reach=reach)
+            argv = (str(PYTHON), "-I", "-S", "-c", REACHING, *near, *others)
+            process = start_process(argv, folder=machine.folder.path, stderr_fd=write_fd, room=room)
+            os.close(write_fd)
+            assert json.loads(said.readline()) == [near, near]
+            asker.settimeout(30)
+            asker.sendto(b"hello", ("127.0.0.1", 4000))
+            assert asker.recv(100) == b"hello"
+            process.exit_status()
+            process.close()
+    finally:
+        remove_namespace(name)
+
+
+@pytest.mark.parametrize("text", ["lan", "10.0.0.5:", "10.0.0.5:0", "10.0.0.5:70000", "10.0.0.5/8", "fd00::/8"])
+def test_what_is_no_place(text: str) -> None:
+    """Nothing is opened by a slip of the pen."""
+    with pytest.raises(UsageError, match="is no IPv4 network"):
+        parse_places([text], what="reach")
