@@ -55,7 +55,7 @@ def publish(
     """Have the ingress nodes lead a hostname or TCP port to a VM or service. It is whose who asks first."""
     from formation.core.event import ClaimMade
     from formation.core.ids import check_label
-    from formation.core.ingress import PORT_MAX, Publication, publication_note
+    from formation.core.ingress import PORT_MAX, Publication, proof_name, publication_note
 
     if (hostname is None) == (tcp is None) or (tcp is not None and tls_port is not None):
         raise UsageError("publish what?", hint="--host HOSTNAME, with or without --tls-port, or --tcp PORT")
@@ -78,6 +78,8 @@ def publish(
     elif hostname is not None:
         this = "this one, or " if is_here else ""
         cli.out.hint(f"Its DNS record has to lead to an ingress node: {this}formation peer list --role ingress")
+        if not is_here and not key.endswith(".internal"):
+            cli.out.hint(f"That it is yours, they see by another: {proof_name(key)} TXT {own_id(cli)}")
 
 
 @command(group, "unpublish", examples=("formation net unpublish shop.example.org", "formation net unpublish 5432"))

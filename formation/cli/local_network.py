@@ -41,6 +41,8 @@ class LocalNode:
     folder: Path
     key: KeyPair
     process: subprocess.Popen[bytes] | None = None
+    launcher: tuple[str, ...] = ()
+    """A command that becomes the node somewhere else, such as `nsenter …`."""
 
     @property
     def socket(self) -> Path:
@@ -118,7 +120,7 @@ class LocalNetwork:
         assert not node.is_running
         with (node.folder / "node.log").open("ab") as log:
             node.process = subprocess.Popen(
-                [sys.executable, "-m", "formation", "node", "--config", str(node.folder / "config.toml")],
+                [*node.launcher, sys.executable, "-m", "formation", "node", "--config", str(node.folder / "config.toml")],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -64,6 +64,16 @@ def mesh(cli: Cli) -> None:
     cli.out.rows(found["peers"], TUNNELS, name="name", empty="No other node is on the mesh.")
 
 
+@command(group, "rotate-key", examples=("formation net rotate-key",))
+def rotate_key(
+    cli: Cli,
+    force: bool = typer.Option(False, "--force", help="Although laptops and phones that joined here must be invited again."),
+) -> None:
+    """Give this node's tunnels a new key. Connections between VMs go on."""
+    found = cli.client.post_json("/v1/net/mesh/key", {"force": force})
+    cli.out.record(found, (Column("New public key", lambda row: row["key"]),), name="key")
+
+
 @command(group, "clean", examples=("formation net clean", "formation net clean --all"), common=False, output=False)
 def clean(
     cli: Cli,

@@ -90,6 +90,12 @@ SETTINGS: dict[str, Setting] = {
     "node.ingress_certificates": Setting(
         str, "folder with certificates and keys (NAME.pem, or as certbot leaves them) for published hostnames; empty: none"
     ),
+    "node.ingress_acme": Setting(
+        str, "directory URL of an authority to get certificates from by ACME, agreeing to its terms; empty: none"
+    ),
+    "node.ingress_proof": Setting(
+        str, "how an account shows that a hostname is its own; dns: by a TXT record", choices=("dns", "off")
+    ),
     "node.mesh": Setting(
         str, "let VMs reach their owner's VMs on other nodes, by tunnels; auto: where this machine can", choices=("auto", "off")
     ),
@@ -199,6 +205,8 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         # Where no service of the machine is: an account's port must never be there while one of those restarts.
         "node.ingress_tcp": ["32000-32767"],
         "node.ingress_certificates": "",
+        "node.ingress_acme": "",
+        "node.ingress_proof": "dns",
         "node.mesh": "auto",
         "node.mesh_port": 0,
         "node.mesh_relay": "auto",

@@ -52,6 +52,11 @@ def publication_in(note: str) -> Publication | None:
     return publication if publication_note(publication) == note and (publication.port or publication.tls_port) else None
 
 
+def proof_name(hostname: str) -> str:
+    """Where DNS has the id of the account that may publish a hostname, as TXT."""
+    return f"_formation.{hostname}"
+
+
 def why_not_published(key: str) -> str:
     """Empty, or why nobody can claim this at the ingress: it is neither a port nor a hostname."""
     if key.isascii() and key.isdigit():

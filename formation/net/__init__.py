@@ -6,7 +6,7 @@ The room hands out leases (`service`), planned by a pure function (`ports`).
 
 The mesh: where a node can take part, each VM has a second device by which it reaches its owner's other VMs. What that shall be
 is planned in `mesh`, `ipam`, `policy` and `rate`, and done by `mesh_service` through `host_fabric`: a network namespace with a
-WireGuard device and the VMs' taps.
+WireGuard device and the VMs' taps. Without root a `keeper` holds that: `rootless`.
 
 Ways between the tunnels, whatever stands between two nodes: `paths` finds them and `path_service` does what it says, with
 `probe`s on the tunnel's own port. `relay_service` passes on what others cannot send directly, by the kernel's rules if it can.

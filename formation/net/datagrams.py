@@ -128,11 +128,7 @@ class TunnelPort:
 
     def own_address(self, towards: Address) -> Address | None:
         """See `SharedPort`."""
-        family = socket.AF_INET if towards.version == 4 else socket.AF_INET6
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((str(towards), _ANY_PORT))
-            return from_text(probe.getsockname()[0])
-        return None
+        return own_address(towards)
 
     def close(self) -> None:
         """See `Datagrams`."""
@@ -191,6 +187,15 @@ class LoopbackPort(OwnPort):
         self._socket.bind((str(LOOPBACK), 0))
         _prepare(self._socket)
         self.place = Endpoint(LOOPBACK, self._socket.getsockname()[1])
+
+
+def own_address(towards: Address) -> Address | None:
+    """See `SharedPort`."""
+    family = socket.AF_INET if towards.version == 4 else socket.AF_INET6
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((str(towards), _ANY_PORT))
+        return from_text(probe.getsockname()[0])
+    return None
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)

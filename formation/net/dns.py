@@ -21,7 +21,7 @@ import errno
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,7 @@ from formation.net.dns_wire import (
     udp_size_max_bytes,
     write_truncated,
 )
-from formation.net.namespace import within
+from formation.net.namespace import open_socket
 from formation.net.zone import Zone
 from formation.p2p.rate import Rate
 from formation.p2p.transport import TaskStatus
@@ -55,6 +55,8 @@ Place = tuple[str, int]
 BATCH_S = 0.0005
 # Fifty a second: a household or an office behind one address, whose own resolver keeps answers.
 SHARE_PER_MINUTE_MAX = 3_000
+# Five hundred a second: guests keep no answers, and ask for each connection.
+GUEST_PER_MINUTE_MAX = 30_000
 # Of all strangers; it bounds what is remembered of them.
 STRANGERS_PER_MINUTE_MAX = 300_000
 CONNECTION_COUNT_MAX = 64
@@ -87,11 +89,19 @@ class DnsService:
 
     Args:
       zone: what is answered; kept level by others.
-      namespace: where it listens instead of in the machine's own network; who asks there is let in by others, has no limit, and
-        is told what this machine's own programs are.
+      namespace: where it listens instead of in the machine's own network; who asks there is let in by others, has a share
+        of its own, and is told what this machine's own programs are.
+      accounts_of: the address of who asks there -> whose names on the mesh it is told.
     """
 
-    def __init__(self, zone: Zone, settings: DnsSettings, *, namespace: Path | None = None) -> None:
+    def __init__(
+        self,
+        zone: Zone,
+        settings: DnsSettings,
+        *,
+        namespace: Path | None = None,
+        accounts_of: Callable[[str], Collection[str]] = lambda _: (),
+    ) -> None:
         self.zone = zone
         self.forwarder = Forwarder(settings.resolvers)
         self.responder = Responder(zone, recurses=self.forwarder.is_on)
@@ -104,7 +114,9 @@ class DnsService:
         self.fault_count = 0
         self._settings = settings
         self._namespace = namespace
-        self._rate = Rate(count_max=STRANGERS_PER_MINUTE_MAX, per_key_max=SHARE_PER_MINUTE_MAX)
+        self._accounts_of = accounts_of
+        share = SHARE_PER_MINUTE_MAX if namespace is None else GUEST_PER_MINUTE_MAX
+        self._rate = Rate(count_max=STRANGERS_PER_MINUTE_MAX, per_key_max=share)
         self._connections: Counter[str] = Counter()
         self._waiting_count = 0
 
@@ -118,9 +130,7 @@ class DnsService:
             pairs = []
             for place in self._settings.listen:
                 try:
-                    # A socket stays where it was made.
-                    with within(self._namespace) if self._namespace is not None else contextlib.nullcontext():
-                        pairs.append(stack.enter_context(bound(place)))
+                    pairs.append(stack.enter_context(bound(place, self._namespace)))
                 except OSError as exc:
                     self._refuse(place, exc)
             self.places = tuple(datagrams.getsockname()[:2] for datagrams, _ in pairs)
@@ -148,7 +158,7 @@ class DnsService:
     async def _serve_datagrams(self, nursery: trio.Nursery, line: socket.socket) -> None:
         receive, send, respond = line.recvfrom, line.sendto, self.responder.respond
         own = line.getsockname()[0]
-        is_trusted = self._namespace is not None or _is_loopback(own)
+        is_trusted = _is_loopback(own)
         while True:
             await trio.lowlevel.wait_readable(line.fileno())
             end_s = time.perf_counter() + BATCH_S
@@ -160,7 +170,7 @@ class DnsService:
                     break
                 is_here = is_trusted or asker[0] == own
                 try:
-                    reply = respond(data, is_here=is_here) if is_here or self._may(asker[0]) else self._slip(data)
+                    reply = respond(data, is_here=True) if is_here else self._respond_within_share(data, asker[0])
                 except Exception:  # noqa: BLE001 - strangers' bytes must never end the node
                     self._note_fault()
                     continue
@@ -177,6 +187,12 @@ class DnsService:
         finally:
             self._waiting_count -= 1
         _send(line.sendto, reply, asker)
+
+    def _respond_within_share(self, data: bytes, host: str) -> bytes | Question | None:
+        is_guest = self._namespace is not None
+        if not (self._rate.take(host, now_s=trio.current_time()) if is_guest else self._may(host)):
+            return self._slip(data)
+        return self.responder.respond(data, is_here=is_guest, accounts=self._accounts_of(host))
 
     def _may(self, host: str) -> bool:
         """Whether a stranger's network still has its share."""
@@ -204,7 +220,9 @@ class DnsService:
                 return
             self._connections[asker] += 1
             try:
-                await self._answer_stream(stream, is_here=self._namespace is not None or _is_loopback(own) or asker == own)
+                await self._answer_stream(
+                    stream, asker, is_here=self._namespace is not None or _is_loopback(own) or asker == own
+                )
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 pass
             except Exception:  # noqa: BLE001 - strangers' bytes must never end the node
@@ -214,7 +232,7 @@ class DnsService:
                 # Only those above 0 are kept.
                 self._connections += Counter()
 
-    async def _answer_stream(self, stream: trio.SocketStream, *, is_here: bool) -> None:
+    async def _answer_stream(self, stream: trio.SocketStream, asker: str, *, is_here: bool) -> None:
         received = bytearray()
         while True:
             with trio.move_on_after(IDLE_S) as scope:
@@ -228,7 +246,7 @@ class DnsService:
             size = 2 + int.from_bytes(received[:2], "big")
             packet = bytes(received[2:size])
             del received[:size]
-            reply = self.responder.respond(packet, is_here=is_here, is_stream=True)
+            reply = self.responder.respond(packet, is_here=is_here, is_stream=True, accounts=self._accounts_of(asker))
             if isinstance(reply, Question):
                 reply = await self.forwarder.respond(packet, reply, size_max_bytes=TCP_SIZE_MAX_BYTES)
             if reply is None:
@@ -264,7 +282,7 @@ def _send(send: Callable[[bytes, Place], int], reply: bytes, asker: Place) -> No
 
 
 @contextlib.contextmanager
-def bound(place: Place) -> Iterator[tuple[socket.socket, socket.socket]]:
+def bound(place: Place, namespace: Path | None = None) -> Iterator[tuple[socket.socket, socket.socket]]:
     """Sockets for UDP and TCP on one port.
 
     Raises:
@@ -273,7 +291,10 @@ def bound(place: Place) -> Iterator[tuple[socket.socket, socket.socket]]:
     host, port = place
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for left_count in reversed(range(1 if port else _BIND_TRY_COUNT)):
-        with socket.socket(family, socket.SOCK_DGRAM) as datagrams, socket.socket(family, socket.SOCK_STREAM) as listener:
+        with (
+            open_socket(namespace, family, socket.SOCK_DGRAM) as datagrams,
+            open_socket(namespace, family, socket.SOCK_STREAM) as listener,
+        ):
             datagrams.setblocking(False)
             datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
             datagrams.bind(place)

@@ -66,7 +66,9 @@ class Forwarder:
 
     async def respond(self, data: bytes, question: Question, *, size_max_bytes: int) -> bytes:
         """The answer to a packet whose question is for others; at worst that it failed."""
-        key = b".".join(question.labels) + b"\0" + data[question.end - 4 : question.end] + question.wants
+        # With their lengths: a label may have dots in it, and what one guest hears of it must not be told to others of theirs.
+        name = b"".join(bytes((len(label),)) + label for label in question.labels)
+        key = name + b"\0" + data[question.end - 4 : question.end] + question.wants
         kept = self._cache.get(key, now_s=trio.current_time())
         if kept is None:
             answer = await self._look_up(key, data, question)

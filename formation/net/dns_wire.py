@@ -20,6 +20,7 @@ answers.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
@@ -282,8 +283,14 @@ class Responder:
         self._serial = 0
         self._soa = b""
 
-    def respond(self, data: bytes, *, is_here: bool, is_stream: bool = False) -> bytes | Question | None:
-        """The answer to a packet; None: nothing is said; the question itself: it is for others to answer."""
+    def respond(
+        self, data: bytes, *, is_here: bool, is_stream: bool = False, accounts: Collection[str] = ()
+    ) -> bytes | Question | None:
+        """The answer to a packet; None: nothing is said; the question itself: it is for others to answer.
+
+        Args:
+          accounts: whose names on the mesh the asker is told.
+        """
         names = self._zone.names
         if self._serial != names.serial:
             self._serial, self._soa = names.serial, self._zone.soa()
@@ -294,7 +301,7 @@ class Responder:
         if made is not None and made.order_count > 1:
             made = self._kept.get(key + _order(data, made.order_count))
         if made is None:
-            fresh = self._make(data, is_here=is_here, is_stream=is_stream)
+            fresh = self._make(data, is_here=is_here, is_stream=is_stream, accounts=accounts)
             if not isinstance(fresh, Made):
                 return fresh
             made = fresh
@@ -310,7 +317,7 @@ class Responder:
         if made.order_count > 1:
             self._kept[key + _order(data, made.order_count)] = made
 
-    def _make(self, data: bytes, *, is_here: bool, is_stream: bool) -> Made | Question | None:
+    def _make(self, data: bytes, *, is_here: bool, is_stream: bool, accounts: Collection[str]) -> Made | Question | None:
         try:
             question = read_question(data)
         except BadQuestion as bad:
@@ -319,15 +326,17 @@ class Responder:
             return None
         recurses = self._recurses and is_here
         found = self._zone.find(question.labels, question.kind, is_here=is_here, seed=_seed(data))
-        if found is None:
-            if recurses:
-                return question
+        if found is None and recurses:
+            return question
+        owner = self._zone.private_to(question.labels)
+        may_keep = not question.has_options and owner is None
+        if found is None or (owner is not None and owner not in accounts):
             refusal = write_code(data, Code.REFUSED, end=question.end, has_edns=question.edns_size_bytes > 0)
-            return Made(Code.REFUSED, refusal[2:], not question.has_options)
+            return Made(Code.REFUSED, refusal[2:], may_keep)
         size_max_bytes = TCP_SIZE_MAX_BYTES if is_stream else udp_size_max_bytes(question)
         answer = write_answer(data, question, found, soa=self._soa, size_max_bytes=size_max_bytes, recurses=recurses)
         code = Code.OK if found.exists else Code.NO_SUCH_NAME
-        return Made(code, answer[2:], not question.has_options, found.order_count)
+        return Made(code, answer[2:], may_keep, found.order_count)
 
 
 def _seed(data: bytes) -> int:

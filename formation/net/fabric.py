@@ -30,6 +30,10 @@ class Fabric(Protocol):
         """
         ...
 
+    def use_key(self, secret: bytes) -> None:
+        """Have another secret, Curve25519, from the next `start` on."""
+        ...
+
     async def ended(self) -> None:
         """Until something is missing that only `start` can repair."""
         ...
@@ -75,11 +79,17 @@ class FabricTwin:
     def __init__(self) -> None:
         self._seen = Seen()
         self._wireguard = WireGuardTwin()
+        self.secret = b""
+        """The last that `use_key` gave."""
         self.done: list[Change] = []
         """All that was asked of it."""
 
     async def start(self) -> None:
         """See `Fabric`."""
+
+    def use_key(self, secret: bytes) -> None:
+        """See `Fabric`."""
+        self.secret = secret
 
     async def ended(self) -> None:
         """See `Fabric`."""

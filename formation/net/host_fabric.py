@@ -11,27 +11,26 @@ interface here, or into the tunnel, which knows the peer for each address. Nothi
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from ipaddress import IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path
+from typing import Protocol
 
 import trio
 
 from formation.core.errors import HostError
 from formation.core.ids import NetworkId
-from formation.core.interfaces import TUN, attach_tap
-from formation.net.ipam import node_address, node_prefix, vm_prefix
+from formation.net.ipam import name_server_address, node_address, node_prefix, vm_prefix
 from formation.net.mesh import MTU, Change, ChangePolicy, Route, Seen, SetPeers, SetPolicy, SetRoute, SetTap
-from formation.net.namespace import FOLDER, remove_namespace, within
+from formation.net.namespace import FOLDER, open_tap, remove_namespace, write_setting
 from formation.net.netlink import KernelError, Link, Netlink
 from formation.net.nftables import PacketFilter, run_commands
 from formation.net.policy import TAP_PREFIX
 from formation.net.rate import write_rates
 from formation.net.remains import claim_end, remove_end, unused_ends
-from formation.net.wireguard import Device
+from formation.net.wireguard import Device, WireGuard
 from formation.net.wireguard_go import WireGuardGo
 from formation.net.wireguard_kernel import WireGuardKernel
 
@@ -42,6 +41,32 @@ _GATEWAY_MAC = bytes.fromhex("020000000001")
 _SETTINGS = {"all/forwarding": "1", "default/accept_ra": "0", "default/accept_redirects": "0", "all/accept_redirects": "0"}
 
 
+class Tunnels(WireGuard, Protocol):
+    """A device that is made and removed."""
+
+    async def start(self) -> None:
+        """Have it in its place. Idempotent."""
+
+    async def stop(self) -> None:
+        """Remove it. Idempotent."""
+
+    async def ended(self) -> None:
+        """Until it needs `start` again."""
+
+
+async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> Tunnels:
+    """The kernel's, where it has one; whatever runs stays, for a change would cut all tunnels."""
+    if await program.is_running():
+        return program
+    try:
+        await kernel.start()
+    except KernelError as exc:
+        if exc.number != errno.EOPNOTSUPP:
+            raise
+        return program
+    return kernel
+
+
 class HostFabric:
     """See `Fabric`.
 
@@ -50,24 +75,37 @@ class HostFabric:
       secret: of the tunnel, Curve25519.
       port: UDP, where peers send to.
       vm_mbit: what each VM may send and receive, in Mbit/s; 0: what it can.
+      namespace: its place, where that is not by its name.
     """
 
-    def __init__(self, name: str, *, network_id: NetworkId, node_id: str, secret: bytes, port: int, vm_mbit: int = 0) -> None:
-        self.namespace = FOLDER / name
+    def __init__(
+        self,
+        name: str,
+        *,
+        network_id: NetworkId,
+        node_id: str,
+        secret: bytes,
+        port: int,
+        vm_mbit: int = 0,
+        namespace: Path | None = None,
+    ) -> None:
+        self.namespace = namespace or FOLDER / name
         self._name = name
         self._address = node_address(network_id, node_id)
         self._prefixes = (vm_prefix(network_id), node_prefix(network_id))
+        self._name_server = name_server_address(network_id)
         self._secret = secret
         self._port = port
         self._vm_mbit = vm_mbit
-        self._wireguard: WireGuardKernel | WireGuardGo | None = None
+        self._wireguard: Tunnels | None = None
         self._filter = PacketFilter(self.namespace, tunnel=name)
         self._hold_fd = -1
 
     async def start(self) -> None:
         """See `Fabric`."""
-        await trio.to_thread.run_sync(self._make_namespace)
-        wireguard = self._wireguard or await self._choose()
+        await self._claim()
+        await trio.to_thread.run_sync(self._write_settings)
+        wireguard = self._wireguard = self._wireguard or await self._choose()
         await wireguard.start()
         with Netlink(self.namespace) as inside:
             links = {name: await _find(inside, name) for name in ("lo", self._name)}
@@ -76,6 +114,7 @@ class HostFabric:
                     await inside.raise_link(links[name].index, mtu=MTU if name == self._name else links[name].mtu)
             # It listens only once its interface is up.
             await wireguard.set_own(self._secret, self._port)
+            await inside.add_address(links["lo"].index, IPv6Interface((self._name_server, 128)))
             index = links[self._name].index
             routes = {to for device, to in await inside.routes() if device == index}
             if not routes.issuperset(self._prefixes):
@@ -83,38 +122,40 @@ class HostFabric:
                 for prefix in self._prefixes:
                     await inside.add_route(index, prefix)
 
-    async def _choose(self) -> WireGuardKernel | WireGuardGo:
-        """The kernel's, where it has one; whatever runs stays, for a change would cut all tunnels."""
-        program = WireGuardGo(self._name, self.namespace)
-        self._wireguard = program
-        if not await program.is_running():
-            kernel = WireGuardKernel(self._name, self.namespace)
-            try:
-                await kernel.start()
-                self._wireguard = kernel
-            except KernelError as exc:
-                if exc.number != errno.EOPNOTSUPP:
-                    raise
+    def use_key(self, secret: bytes) -> None:
+        """See `Fabric`."""
+        self._secret = secret
+
+    async def _choose(self) -> Tunnels:
+        return await choose_tunnels(WireGuardGo(self._name, self.namespace), WireGuardKernel(self._name, self.namespace))
+
+    def _device(self) -> Tunnels:
+        if self._wireguard is None:
+            raise HostError("the tunnels are gone", hint="they are made again in a moment")
         return self._wireguard
 
-    def _device(self) -> WireGuardKernel | WireGuardGo:
-        assert self._wireguard is not None, "start() first"
-        return self._wireguard
+    def _write_settings(self) -> None:
+        # Its name server may begin before the addresses are there.
+        write_setting(self.namespace, "/proc/sys/net/ipv6/ip_nonlocal_bind", "1")
+        for name, value in _SETTINGS.items():
+            write_setting(self.namespace, f"/proc/sys/net/ipv6/conf/{name}", value)
+
+    async def _claim(self) -> None:
+        """Have the namespace there, as this node's."""
+        if self._hold_fd < 0:
+            await trio.to_thread.run_sync(self._make_namespace)
 
     def _make_namespace(self) -> None:
-        if self._hold_fd < 0:
-            self._hold_fd = claim_end(self._name)
-            for end in unused_ends():
-                remove_end(end.name)
-            # An earlier life of the node may have had other ones.
-            run_commands(write_rates(self._vm_mbit), namespace=self.namespace)
-        with within(self.namespace):
-            for name, value in _SETTINGS.items():
-                Path("/proc/sys/net/ipv6/conf", name).write_text(value)
+        self._hold_fd = claim_end(self._name)
+        for end in unused_ends():
+            remove_end(end.name)
+        # An earlier life of the node may have had other ones.
+        run_commands(write_rates(self._vm_mbit), namespace=self.namespace)
 
     async def ended(self) -> None:
         """See `Fabric`."""
-        await self._device().ended()
+        if self._wireguard is not None:
+            await self._wireguard.ended()
 
     async def read_device(self) -> Device:
         """See `Fabric`."""
@@ -166,6 +207,7 @@ class HostFabric:
 
     def let_go(self) -> None:
         """No longer use it, but leave it as it is. Idempotent."""
+        self._filter.close()
         if self._hold_fd >= 0:
             os.close(self._hold_fd)
             self._hold_fd = -1
@@ -176,31 +218,6 @@ class HostFabric:
         if self._wireguard is not None:
             await self._wireguard.stop()
         await trio.to_thread.run_sync(remove_namespace, self._name)
-
-
-@contextlib.contextmanager
-def open_tap(namespace: Path, tap: str, *, stays: bool = False) -> Iterator[int]:
-    """A descriptor of an interface in that namespace, which is made if it is not there.
-
-    Args:
-      stays: whether the interface is still there when nobody has it open any more.
-
-    Raises:
-      HostError: the kernel refuses, or somebody else has it open.
-    """
-    fd = -1
-    try:
-        with within(namespace):
-            fd = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
-        attach_tap(fd, tap, stays=stays)
-    except OSError as exc:
-        if fd >= 0:
-            os.close(fd)
-        raise HostError(f"cannot open the interface {tap}: {exc.strerror}", hint=f"is there a {TUN}?") from exc
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 async def _find(inside: Netlink, name: str) -> Link:

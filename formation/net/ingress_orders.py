@@ -38,6 +38,8 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
 
     hosts: dict[str, Route] = {}
     ports: dict[int, Route] = {}
+    challenges: dict[str, str] = {}
+    """Hostname and path -> what an authority for certificates is told there."""
 
 
 class Orders(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Where it cannot listen, or which certificate it cannot use, and why."""
     certificates: tuple[str, ...] = ()
     """Names that it ends TLS for."""
+    challenges: tuple[str, ...] = ()
+    """Those of its table."""
     connection_count: int = 0
     open_count: int = 0
     request_count: int = 0

@@ -100,6 +100,7 @@ class Program:
         report = Report(
             lacks={**self._lacks, **{lack.partition(": ")[0]: lack.partition(": ")[2] for lack in self._certificates.lacks}},
             certificates=self._certificates.names(),
+            challenges=tuple(server.table.challenges),
             connection_count=server.connection_count,
             open_count=len(server.watch),
             request_count=server.request_count,

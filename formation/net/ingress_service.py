@@ -12,18 +12,23 @@ import sys
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import structlog
 import trio
 
-from formation.net.ingress_orders import Listening, Orders, Report, Table
+from formation.net.ingress_orders import Listening, Orders, Place, Report, Table
+from formation.net.ingress_proof import Proofs
 from formation.net.ingress_stream import IngressStreams
-from formation.net.ingress_table import PortRange, Published, is_published, published_at, put_route
+from formation.net.ingress_table import PortRange, Published, is_foreign, is_published, published_at, put_route
 from formation.net.names import Names
 from formation.net.service import NetService
 from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
+
+if TYPE_CHECKING:
+    from formation.net.ingress_acme import Acme
 
 log = structlog.get_logger(__name__)
 
@@ -36,6 +41,8 @@ TURN_CLAIM_COUNT = 32
 _PAUSE_RATIO = 10
 # A thousand certificates with long names. The program may be in a stranger's hands.
 REPORT_SIZE_MAX_BYTES = 1024 * 1024
+# It does so at once, unless it is just being started.
+SHOW_TIMEOUT_S = 30.0
 # A program that cannot start must not cost a core.
 RESTART_S = 2.0
 _ANY_ADDRESS = "0.0.0.0"
@@ -53,6 +60,11 @@ class IngressSettings:
     port_ranges: tuple[PortRange, ...] = ()
     """TCP ports that accounts may have."""
     certificates: Path | None = None
+    resolvers: tuple[Place, ...] | None = None
+    """Who is asked whether hostnames are their publishers'; None: they are believed."""
+    acme: str = ""
+    """URL of an authority's directory, from which certificates are got; empty: none."""
+    acme_key: Path | None = None
 
 
 class IngressService:
@@ -72,21 +84,38 @@ class IngressService:
         self._suffix = suffix
         self._node_id = node_id
         self._net = net
+        self._proofs = Proofs(settings.resolvers or ())
+        self._acme: Acme | None = None
+        self._challenges: dict[str, str] = {}
+        self._table = Table()
+        """What the program was told last."""
         self._streams = IngressStreams(p2p=p2p, is_published=partial(is_published, names, suffix=suffix), place_of=net.place_of)
+
+    def lacks(self) -> dict[str, str]:
+        """What does not work here, and why."""
+        return self.report.lacks | (self._acme.lacks() if self._acme is not None else {})
 
     async def published(self) -> list[Published]:
         """All that accounts publish, by hostname or port, and what becomes of it."""
         found = []
         for count, key in enumerate(sorted(self._names.published), 1):
             if (each := published_at(self._names, key, suffix=self._suffix)) is not None:
-                found.append(each)
+                found.append(self._judged(each))
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
         return found
 
+    def _needs_proof(self, key: str) -> bool:
+        return self.settings.is_on and self.settings.resolvers is not None and is_foreign(key, suffix=self._suffix)
+
+    def _judged(self, each: Published) -> Published:
+        lack = self._proofs.lack(each.key, each.owner) if self._needs_proof(each.key) else ""
+        return msgspec.structs.replace(each, lack=lack, is_rightful=False) if lack else each
+
     async def orders(self) -> Orders:
         """What the program is to do now."""
-        settings, table = self.settings, Table()
+        settings, table = self.settings, Table(challenges=self._challenges)
+        self._proofs.want((key, lease.owner) for key, lease in self._names.published.items() if self._needs_proof(key))
         for count, each in enumerate(await self.published(), 1):
             put_route(
                 table,
@@ -107,8 +136,45 @@ class IngressService:
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Take connections until cancelled, if this node is for that."""
         task_status.started(None)
-        while self.settings.is_on:
+        if self.settings.is_on:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._keep_program)
+                nursery.start_soon(self._keep_proofs)
+                if self.settings.acme:
+                    nursery.start_soon(self._keep_certificates)
+
+    async def _keep_proofs(self) -> None:
+        while True:
+            await self._proofs.look()
+            await trio.sleep(LOOK_S)
+
+    async def _keep_certificates(self) -> None:
+        # Only a node that gets certificates pays for the import.
+        from formation.net.ingress_acme import Acme
+
+        settings = self.settings
+        assert settings.certificates is not None
+        assert settings.acme_key is not None
+        self._acme = Acme(settings.acme, folder=settings.certificates, key_path=settings.acme_key, show=self._show)
+        while True:
+            await trio.sleep(RESTART_S)
+            ended_here = (host for host, route in self._table.hosts.items() if route.backends and not route.tls_backends)
+            # No authority of the internet knows the network's own names, unless they end with a domain.
+            await self._acme.look(
+                [host for host in ended_here if not host.endswith(".internal")], covered=self.report.certificates
+            )
+
+    async def _show(self, challenges: dict[str, str]) -> None:
+        self._challenges = challenges
+        with trio.fail_after(SHOW_TIMEOUT_S):
+            while not challenges.keys() <= set(self.report.challenges):  # noqa: ASYNC110 - it is told at the next look
+                await trio.sleep(LOOK_S)
+
+    async def _keep_program(self) -> None:
+        while True:
             try:
+                if self.settings.acme and self.settings.certificates is not None:
+                    self.settings.certificates.mkdir(mode=0o700, parents=True, exist_ok=True)
                 await self._run_program()
             except OSError as exc:
                 log.warning("ingress.program_failed", reason=exc.strerror)
@@ -141,16 +207,16 @@ class IngressService:
 
     async def _tell(self, stream: trio.abc.SendStream) -> None:
         told: Orders | None = None
-        serial = -1
+        seen: object = None
         while True:
             pause_s = LOOK_S
             # Live nodes and VMs' states are part of what the names know, and so of their serial.
-            if serial != self._names.serial:
-                serial, began_s = self._names.serial, trio.current_time()
+            if seen != (news := (self._names.serial, self._proofs.serial, self._challenges)):
+                seen, began_s = news, trio.current_time()
                 orders = await self.orders()
                 pause_s = max(pause_s, _PAUSE_RATIO * (trio.current_time() - began_s))
                 if orders != told:
-                    told = orders
+                    told, self._table = orders, orders.table
                     try:
                         await stream.send_all(msgspec.json.encode(orders) + b"\n")
                     except trio.BrokenResourceError:

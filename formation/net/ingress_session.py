@@ -117,6 +117,12 @@ class Session:
         request = read_request(head)
         if self.only_host and request.host != self.only_host:
             raise BadMessage(421, "this connection is for another name")
+        challenges = self.served.table.challenges
+        if challenges and (answer := challenges.get(request.host + request.target.decode(), "").encode()):
+            await self.line.send(
+                b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s" % (len(answer), answer)
+            )
+            return False
         route = self.served.table.hosts.get(request.host)
         if route is None:
             raise BadMessage(404, "nothing is published under this name")

@@ -3,7 +3,7 @@
 `names` knows what was published, and which machines are behind it. Rules:
 
 1. A hostname below the network's own ending is served for the account whose the name is there, whoever claimed it here. Of all
-   others the claim alone decides: the first in the final order has it.
+   others the first claim in the final order counts, and is served once it is proven (`ingress_proof`).
 2. A hostname whose guests are gone or away stays in the table: whoever asks for it hears that nobody answers *now*. A port is
    closed then.
 3. A port is served where this node's operator lets accounts have it.
@@ -109,8 +109,13 @@ def is_allowed(port: int, ranges: tuple[PortRange, ...]) -> bool:
     return any(first <= port <= last for first, last in ranges)
 
 
+def is_foreign(key: str, *, suffix: str) -> bool:
+    """Whether it is a hostname, and none of the network's own."""
+    return not key.isdigit() and not f".{key}".endswith(f".{suffix}")
+
+
 def _is_rightful(names: Names, key: str, owner: str, *, suffix: str) -> bool:
-    if not f".{key}".endswith(f".{suffix}"):
+    if key.isdigit() or is_foreign(key, suffix=suffix):
         return True
     return names.account_at(key.removesuffix(f".{suffix}").rpartition(".")[2]) == owner
 

@@ -50,6 +50,11 @@ def vm_address_text(network_id: NetworkId, vm_id: str) -> str:
     return str(vm_address(network_id, vm_id))
 
 
+def name_server_address(network_id: NetworkId) -> IPv6Address:
+    """Where a VM asks its node for names: the same on all nodes, for a guest that moves does not know."""
+    return vm_prefix(network_id)[0x53]
+
+
 def vm_at(network_id: NetworkId, address: IPv6Address) -> VmId | None:
     """The VM that has an address, if there is one of that id; None: it is no VM's."""
     if address not in vm_prefix(network_id):
@@ -57,6 +62,7 @@ def vm_at(network_id: NetworkId, address: IPv6Address) -> VmId | None:
     return VmId(_VM_ID_KIND + base64.b32encode(address.packed[-_HOST_SIZE_BYTES:]).decode().lower())
 
 
+@lru_cache(maxsize=_CACHE_COUNT_MAX)
 def node_address(network_id: NetworkId, node_id: str) -> IPv6Address:
     """A node's address; its keys for the tunnels may change, this does not.
 

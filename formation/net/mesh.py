@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from types import MappingProxyType
 
@@ -167,12 +167,18 @@ def place_of(node: NodeRecord) -> Endpoint | None:
     At the one that its operator wrote, else at that of its own which is known furthest.
     """
     assert node.mesh is not None
-    hosts = (node.public_address, *(place[0] for address in node.addresses if (place := endpoint_of(address))))
+    return _best_place(node.public_address, node.addresses, node.mesh.port)
+
+
+# One for each node of a large network: all are looked at after each change.
+@lru_cache(maxsize=4096)
+def _best_place(public_address: str, addresses: tuple[str, ...], port: int) -> Endpoint | None:
+    hosts = (public_address, *(place[0] for address in addresses if (place := endpoint_of(address))))
     usable = list(filter(_is_usable, hosts))
     if not usable:
         return None
-    is_given = usable[0] == node.public_address and scope_of(usable[0]) > Scope.HOST
-    return Endpoint(ip_of(usable[0] if is_given else max(usable, key=scope_of)), node.mesh.port)
+    is_given = usable[0] == public_address and scope_of(usable[0]) > Scope.HOST
+    return Endpoint(ip_of(usable[0] if is_given else max(usable, key=scope_of)), port)
 
 
 def _is_usable(host: str) -> bool:
@@ -204,8 +210,6 @@ def plan(wanted: Wanted, seen: Seen, *, now_ms: int) -> tuple[Change, ...]:
 
 
 def _plan_peers(wanted: Mapping[bytes, Peer], seen: Mapping[bytes, Peer], *, now_ms: int) -> Iterable[PeerChange]:
-    for key in sorted(seen.keys() - wanted.keys()):
-        yield PeerChange(key=key, is_gone=True)
     for key, peer in sorted(wanted.items()):
         there = seen.get(key)
         if there is None:
@@ -216,3 +220,6 @@ def _plan_peers(wanted: Mapping[bytes, Peer], seen: Mapping[bytes, Peer], *, now
         added, removed = peer.addresses - there.addresses, there.addresses - peer.addresses
         if is_elsewhere or added or removed:
             yield PeerChange(key=key, endpoint=peer.endpoint if is_elsewhere else None, added=added, removed=removed)
+    # Last: where a node has a new key, its addresses go over to that without a moment in which they are nobody's.
+    for key in sorted(seen.keys() - wanted.keys()):
+        yield PeerChange(key=key, is_gone=True)

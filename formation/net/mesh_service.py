@@ -3,11 +3,16 @@
 Rules: (1) a change of the state only says "look now"; what was missed is found by the next look, `SWEEP_S` later at most; (2)
 the mesh outlives this process as guests do, so a node that was killed finds its tunnels as they were; it goes with the last VM
 and an orderly end; (3) a machine that cannot take part runs VMs all the same, with user-mode networks, and says what it lacks.
+
+A new key. It is on disk before anybody hears of it, and the old one stays until the state has the new one: whatever crashes,
+this node has the key that its peers expect. The device takes it a moment before they hear of it. WireGuard then still reads
+what comes under the old sessions and holds back what it has to send (128 packets for each peer); a peer that hears the news
+shakes hands at once, and that goes out. Where the news finds no quorum, the device has the old key again until it does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from hashlib import sha256
@@ -18,7 +23,7 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.errors import FormationError, HostError, NotFoundError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.files import replace_durably
 from formation.core.ids import NetworkId, NodeId
 from formation.core.keys import KeyPair, read_key_file, write_key_file
@@ -27,7 +32,7 @@ from formation.core.tunnel_key import prove_tunnel, public_of, tunnel_secret
 from formation.net.access import Networks
 from formation.net.devices import Devices, as_vm
 from formation.net.fabric import Fabric
-from formation.net.ipam import node_address, vm_address, vm_prefix
+from formation.net.ipam import name_server_address, node_address, vm_address_text, vm_prefix
 from formation.net.mesh import derive, place_of, plan, tunnel_of
 from formation.net.path_peer import PeerEnd
 from formation.net.path_service import PathService
@@ -49,7 +54,7 @@ SWEEP_S = 20.0
 # After a failure, which is mostly a machine that is busy.
 RETRY_S = 2.0
 _REMOVE_DEADLINE_S = 4.0
-_KEY_FILE, _PORT_FILE = "tunnel.key", "tunnel.port"
+_KEY_FILE, _NEXT_KEY_FILE, _PORT_FILE = "tunnel.key", "tunnel-next.key", "tunnel.port"
 
 
 class MeshNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,6 +68,8 @@ class MeshNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     tap: str
     namespace: str
     """In which the tap is: a path."""
+    name_server: str = ""
+    """Where it asks its node for names."""
 
 
 class MeshService:
@@ -109,6 +116,12 @@ class MeshService:
         self.paths = paths
         self._devices = devices
         self._secret = b""
+        """What the device has."""
+        self._keys: list[KeyPair] = []
+        """The one that the state has; and the next, until it has that."""
+        self._is_rotating = False
+        self._accounts: Mapping[str, Collection[str]] = {}
+        self.name_server = str(name_server_address(network_id))
         self._fabric: Fabric | None = None
         self._lock = trio.Lock()
         self._changed = trio.Event()
@@ -163,6 +176,7 @@ class MeshService:
             mac=mac_of(vm_id, device=1),
             tap=tap_of(vm_id),
             namespace=str(self._fabric.namespace),
+            name_server=self.name_server,
         )
 
     def detach_nowait(self, vm_id: str) -> None:
@@ -170,6 +184,40 @@ class MeshService:
         if vm_id in self._attached:
             self._attached.remove(vm_id)
             self._changed.set()
+
+    async def rotate_key(self, tell: Callable[[MeshEnd], Awaitable[None]]) -> None:
+        """Give the tunnels a new key; see the module.
+
+        Args:
+          tell: has it certified in this node's record, or raises soon.
+
+        Raises:
+          HostError: this node is not on the mesh, or the key cannot be written.
+          ConflictError: it is being done.
+        """
+        if self._fabric is None or self.end is None:
+            raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
+        if self._is_rotating:
+            raise ConflictError("its key is just being changed", hint="try again in a moment")
+        self._is_rotating = True
+        try:
+            async with self._lock:
+                self._keys[1:] = [await trio.to_thread.run_sync(_load_key, self._data_dir / _NEXT_KEY_FILE)]
+                self.end = self._end_at(self.end.port)
+            await self._reconcile(self._fabric)
+            await tell(self.end)
+        finally:
+            self._is_rotating = False
+            self._changed.set()
+
+    @property
+    def device_count(self) -> int:
+        """Of those that have joined here: each has this node's key in a file."""
+        return len(self._joined())
+
+    def accounts_of(self, address: str) -> Collection[str]:
+        """The owner of the VM or device of this node that has an address, and the accounts that are joined with it."""
+        return self._accounts.get(address, ())
 
     async def peers(self) -> list[tuple[NodeRecord, Peer | None]]:
         """All other nodes that take part, each with its tunnel as it is.
@@ -179,7 +227,7 @@ class MeshService:
         """
         if self._fabric is None:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
-        there = (await self._fabric.read_device()).peers
+        there = await self.tunnels()
         known = ((node, tunnel_of(node)) for node in self._nodes() if node.node_id != self._node_id)
         return [(node, there.get(key)) for node, key in known if key is not None]
 
@@ -189,7 +237,8 @@ class MeshService:
         Raises:
           HostError: its end does not answer.
         """
-        return (await self._fabric.read_device()).peers if self._fabric is not None else {}
+        with _host_errors():
+            return (await self._fabric.read_device()).peers if self._fabric is not None else {}
 
     @property
     def namespace(self) -> Path | None:
@@ -213,7 +262,7 @@ class MeshService:
 
     def vm_address(self, vm_id: str) -> str:
         """A VM's address on the mesh, whether it is there or not."""
-        return str(vm_address(self._network_id, vm_id))
+        return vm_address_text(self._network_id, vm_id)
 
     def node_address(self, node_id: str) -> str:
         """A node's address on the mesh, whether it takes part or not."""
@@ -221,8 +270,9 @@ class MeshService:
 
     async def _start(self, make_fabric: Callable[[bytes, int], Fabric]) -> Fabric:
         """Join with the port that peers know, else with any free one."""
-        key = await trio.to_thread.run_sync(_load_key, self._data_dir / _KEY_FILE)
-        secret = self._secret = tunnel_secret(key)
+        names = (_KEY_FILE, _NEXT_KEY_FILE) if (self._data_dir / _NEXT_KEY_FILE).exists() else (_KEY_FILE,)
+        self._keys = [await trio.to_thread.run_sync(_load_key, self._data_dir / name) for name in names]
+        secret = self._secret = tunnel_secret(self._keys[0])
         first = self._port or _read_port(self._data_dir / _PORT_FILE) or PORT
         for port in (first, *(() if self._port else range(PORT, PORT + PORT_COUNT))):
             try:
@@ -234,9 +284,25 @@ class MeshService:
         else:
             raise HostError(f"UDP port {first} is taken", hint="choose another with node.mesh_port")
         await trio.to_thread.run_sync(_write_port, self._data_dir / _PORT_FILE, port)
-        self.end = MeshEnd(key=key.public_key, proof=prove_tunnel(key, self._node_id), port=port)
+        self.end = self._end_at(port)
         log.info("mesh.joined", address=self.node_address(self._node_id), port=port)
         return fabric
+
+    def _end_at(self, port: int) -> MeshEnd:
+        return MeshEnd(key=self._keys[-1].public_key, proof=prove_tunnel(self._keys[-1], self._node_id), port=port)
+
+    def _choose_key(self, fabric: Fabric, nodes: Iterable[NodeRecord]) -> None:
+        if len(self._keys) == 1:
+            return
+        if any(node.node_id == self._node_id and node.mesh == self.end for node in nodes):
+            # A crash that undoes this has it done again.
+            (self._data_dir / _NEXT_KEY_FILE).replace(self._data_dir / _KEY_FILE)
+            del self._keys[0]
+            log.info("mesh.key_rotated")
+        self._secret = tunnel_secret(self._keys[-1 if self._is_rotating else 0])
+        fabric.use_key(self._secret)
+        if self.paths is not None:
+            self.paths.use_key(self._secret)
 
     async def _follow(self) -> None:
         while True:
@@ -269,18 +335,23 @@ class MeshService:
             self.lack = None
 
     async def _make_as_wanted(self, fabric: Fabric) -> None:
-        await fabric.start()
         nodes = tuple(self._nodes())
+        self._choose_key(fabric, nodes)
+        await fabric.start()
         if self.paths is not None:
             self.paths.set_peers(self._ends(nodes))
         devices = self._joined()
         # Most changes of a large network are nothing to a node without VMs.
         is_needed = bool(self._attached or devices)
+        vms = (*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else ()
+        here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
+        near = {owner: self._networks.accounts_near([owner]) for owner in {vm.owner for vm in here}}
+        self._accounts = {self.vm_address(vm.vm_id): near[vm.owner] for vm in here}
         wanted = derive(
             own_id=self._node_id,
             network_id=self._network_id,
             nodes=nodes,
-            vms=(*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else (),
+            vms=vms,
             attached=self._attached,
             networks=self._networks,
             endpoints=self.paths.endpoints() if self.paths is not None else {},

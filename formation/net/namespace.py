@@ -3,6 +3,8 @@
 The mesh lives in one: its interfaces, routes, rules and settings concern nothing else of the machine, no program of the machine
 listens there, and when the namespace is removed all of it is gone. Rules: (1) a namespace is a thread's, so what is done
 `within` one never awaits; (2) a socket stays in the namespace where it was made.
+The namespace of a node that is not root has no name and cannot be entered: its place is the socket of its `keeper`.
+`open_socket`, `open_tap`, `write_setting` and `serve_in` take either kind.
 Source: network_namespaces(7), setns(2).
 """
 
@@ -12,13 +14,20 @@ import contextlib
 import ctypes
 import errno
 import os
-from collections.abc import Iterator
+import socket
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
+import trio
+
 from formation.core.errors import HostError
+from formation.core.interfaces import TUN, attach_tap
+from formation.net.keeper_line import ask, connect
 
 FOLDER = Path("/run/netns")
 
+# A keeper that was lost is started again by the next look at the mesh.
+_RETRY_S = 2.0
 _CLONE_NEWNET = 0x40000000
 _MS_BIND, _MNT_DETACH = 0x1000, 2
 
@@ -70,6 +79,70 @@ def is_namespace(path: Path) -> bool:
         return path.stat().st_dev == os.stat("/proc/self/ns/net").st_dev
     except FileNotFoundError:
         return False
+
+
+def open_socket(namespace: Path | None, family: int, kind: int, protocol: int = 0) -> socket.socket:
+    """A socket of that network; None: of the one where this thread is.
+
+    Raises:
+      OSError: there is none, or the kernel refuses.
+      HostError: this process may not.
+    """
+    if namespace is not None and namespace.is_socket():
+        return socket.socket(family, kind, protocol, ask(namespace, "socket", family, kind, protocol))
+    with within(namespace) if namespace is not None else contextlib.nullcontext():
+        return socket.socket(family, kind, protocol)
+
+
+@contextlib.contextmanager
+def open_tap(namespace: Path, tap: str, *, stays: bool = False) -> Iterator[int]:
+    """A descriptor of an interface in that namespace, which is made if it is not there.
+
+    Args:
+      stays: whether the interface is still there when nobody has it open any more.
+
+    Raises:
+      HostError: the kernel refuses, or somebody else has it open.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            if namespace.is_socket():
+                stack.callback(os.close, fd := ask(namespace, "tap", tap, stays))
+            else:
+                with within(namespace):
+                    stack.callback(os.close, fd := os.open(TUN, os.O_RDWR))
+                attach_tap(fd, tap, stays=stays)
+        except OSError as exc:
+            raise HostError(f"cannot open the interface {tap}: {exc.strerror}", hint=f"is there a {TUN}?") from exc
+        yield fd
+
+
+def write_setting(namespace: Path, path: str, value: str) -> None:
+    """Write a file below /proc/sys/net, as that network has it. Raises as `open_socket`."""
+    if namespace.is_socket():
+        ask(namespace, "set", path, value)
+        return
+    with within(namespace):
+        Path(path).write_text(value)
+
+
+async def serve_in(namespace: Path, serve: Callable[..., Awaitable[None]]) -> None:
+    """Run a task that has sockets there until cancelled; anew whenever a keeper has ended, for its network goes with it.
+
+    Args:
+      serve: as `nursery.start` wants it; it opens its sockets before it has started.
+    """
+    is_kept = namespace.is_socket()
+    while True:
+        async with trio.open_nursery() as nursery:
+            if not is_kept:
+                await nursery.start(serve)
+                return
+            with contextlib.suppress(OSError), connect(namespace) as line:
+                await nursery.start(serve)
+                await trio.lowlevel.wait_readable(line.fileno())
+            nursery.cancel_scope.cancel()
+        await trio.sleep(_RETRY_S)
 
 
 @contextlib.contextmanager

@@ -32,7 +32,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from formation.core.errors import HostError
-from formation.net.namespace import within
+from formation.net.namespace import open_socket
 
 # The kernel answers at once; without one, something is wrong with us or with it.
 ANSWER_DEADLINE_S = 5.0
@@ -77,12 +77,7 @@ class Netlink:
     """
 
     def __init__(self, namespace: Path | None = None, *, protocol: int = socket.NETLINK_ROUTE) -> None:
-        if namespace is None:
-            stream = _open(protocol)
-        else:
-            with within(namespace):
-                stream = _open(protocol)
-        self._socket = trio.socket.from_stdlib_socket(stream)
+        self._socket = trio.socket.from_stdlib_socket(_open(namespace, protocol))
         self._lock = trio.Lock()
         self._sequence = count(1)
 
@@ -238,8 +233,8 @@ class Netlink:
                 found.append(body)
 
 
-def _open(protocol: int) -> socket.socket:
-    stream = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
+def _open(namespace: Path | None, protocol: int) -> socket.socket:
+    stream = open_socket(namespace, socket.AF_NETLINK, socket.SOCK_RAW, protocol)
     stream.bind((0, 0))
     for option in (_CAP_ACK, _EXT_ACK):
         stream.setsockopt(_SOL_NETLINK, option, 1)

@@ -5,7 +5,8 @@ A change is all or nothing, errors come as text, and no process is started.
 Rules: (1) whoever writes commands has validated each word: an unknown word where an address belongs makes the library ask DNS
 for it; (2) what we wrote is believed to be there as long as nobody else wrote anything: the kernel counts the changes in a
 namespace, and reading that number costs far less than reading the rules. Whatever else was done, by a person or by a process
-of ours that was killed, is answered by writing all anew.
+of ours that was killed, is answered by writing all anew; (3) sockets stay open between changes: closing one waits until
+no packet sees what was taken away, ten times as long as the change itself. Without root, nft(8) is run by the `keeper`.
 Sources: libnftables(3); Linux, include/uapi/linux/netfilter/nf_tables.h (NFT_MSG_GETGEN).
 """
 
@@ -14,18 +15,23 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
+import os
 import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import trio
 
 from formation.core.errors import HostError
+from formation.net.keeper_line import ask
 from formation.net.namespace import within
 from formation.net.netlink import Netlink, attributes_in
 from formation.net.policy import Element, Policy, write_changes, write_table
 
 LIBRARY = "libnftables.so.1"
 INSTALL_HINT = "apt install nftables"
+# A tenth of a second for a thousand elements; the machine may be busy.
+_PROGRAM_DEADLINE_S = 30.0
 # The library has globals.
 _lock = threading.Lock()
 # NETLINK_NETFILTER, which Python has no name for.
@@ -46,6 +52,14 @@ class PacketFilter:
         self._tunnel = tunnel
         self._policy: Policy | None = None
         self._generation = 0
+        self._opened = contextlib.ExitStack()
+        self._kernel: Netlink | None = None
+        self._runner: Callable[[str], None] | None = None
+
+    def close(self) -> None:
+        """Let go of the namespace, which open sockets keep; the next call finds it anew. Idempotent."""
+        self._opened.close()
+        self._policy = self._kernel = self._runner = None
 
     async def policy(self) -> Policy | None:
         """What holds; None: nobody knows, for it was never written in this life, or others changed something.
@@ -77,14 +91,15 @@ class PacketFilter:
 
     async def _run(self, commands: str, after: Policy) -> None:
         self._policy = None
-        await trio.to_thread.run_sync(lambda: run_commands(commands, namespace=self._namespace))
+        self._runner = self._runner or self._opened.enter_context(_open_runner(self._namespace))
+        await trio.to_thread.run_sync(self._runner, commands)
         before, self._generation = self._generation, await self._read_generation()
         # More than one change: somebody else's came between.
         self._policy = after if self._generation == before + 1 else None
 
     async def _read_generation(self) -> int:
-        with Netlink(self._namespace, protocol=_NETFILTER) as kernel:
-            (body,) = await kernel.ask(_GET_GENERATION, _HEAD, what="read the packet filter's generation")
+        self._kernel = self._kernel or self._opened.enter_context(Netlink(self._namespace, protocol=_NETFILTER))
+        (body,) = await self._kernel.ask(_GET_GENERATION, _HEAD, what="read the packet filter's generation")
         return int.from_bytes(dict(attributes_in(body[len(_HEAD) :]))[_GENERATION])
 
 
@@ -94,18 +109,51 @@ def run_commands(commands: str, *, namespace: Path) -> None:
     Raises:
       HostError: the library or the kernel refuses; says which command.
     """
+    with _open_runner(namespace) as run:
+        run(commands)
+
+
+@contextlib.contextmanager
+def _open_runner(namespace: Path) -> Iterator[Callable[[str], None]]:
+    if namespace.is_socket():
+        yield functools.partial(_run_by_keeper, namespace)
+        return
     library = _load()
-    with _lock, contextlib.ExitStack() as stack:
-        stack.enter_context(within(namespace))
+    with _lock, within(namespace):
         context = ctypes.c_void_p(library.nft_ctx_new(0))
-        if context.value is None:
-            raise HostError("the packet filter cannot be reached", hint="it needs root")
-        stack.callback(library.nft_ctx_free, context)
+    if context.value is None:
+        raise HostError("the packet filter cannot be reached", hint="it needs root")
+
+    def run(commands: str) -> None:
+        # It looks interfaces up where it is.
+        with _lock, within(namespace):
+            if library.nft_run_cmd_from_buffer(context, commands.encode()):
+                raise _refusal(library.nft_ctx_get_error_buffer(context).decode(errors="replace"))
+
+    try:
         library.nft_ctx_buffer_output(context)
         library.nft_ctx_buffer_error(context)
-        if library.nft_run_cmd_from_buffer(context, commands.encode()):
-            why = library.nft_ctx_get_error_buffer(context).decode(errors="replace").strip().partition("\n")[0]
-            raise HostError(f"the packet filter refuses: {why}", hint="has the kernel nftables? formation doctor")
+        yield run
+    finally:
+        with _lock:
+            library.nft_ctx_free(context)
+
+
+def _run_by_keeper(door: Path, commands: str) -> None:
+    with open(os.memfd_create("nft"), "w+b") as file:
+        file.write(commands.encode())
+        file.seek(0)
+        try:
+            status, said = ask(door, "run", ("nft", "-f", "-"), fd=file.fileno(), deadline_s=_PROGRAM_DEADLINE_S)
+        except OSError as exc:
+            raise HostError(f"cannot run nft: {exc.strerror or exc}", hint=INSTALL_HINT) from exc
+    if status:
+        raise _refusal(said)
+
+
+def _refusal(said: str) -> HostError:
+    why = said.strip().partition("\n")[0]
+    return HostError(f"the packet filter refuses: {why}", hint="has the kernel nftables? formation doctor")
 
 
 @functools.cache

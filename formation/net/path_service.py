@@ -104,7 +104,8 @@ class PathService:
           secret: of this node's tunnels, Curve25519.
           port: theirs, UDP.
         """
-        self._secret, self._sender, self._port_number = secret, public_of(secret)[:SENDER_SIZE_BYTES], port
+        self.use_key(secret)
+        self._port_number = port
         try:
             self._port = self._open_port(port)
         except HostError as exc:
@@ -124,6 +125,12 @@ class PathService:
             self._nursery = None
             self._port.close()
 
+    def use_key(self, secret: bytes) -> None:
+        """This node's tunnels have that secret from now on; the ways stay."""
+        self._secret, self._sender = secret, public_of(secret)[:SENDER_SIZE_BYTES]
+        for peer in self._peers.values():
+            peer.key = shared_key(secret, peer.end.tunnel)
+
     def set_peers(self, ends: Mapping[NodeId, PeerEnd]) -> None:
         """All others that are on the mesh, as the state has them."""
         self._ends = ends
@@ -133,13 +140,11 @@ class PathService:
             self._forget(self._peers[node_id])
         for node_id, end in ends.items():
             peer = self._peers.get(node_id)
-            if peer is not None and peer.end.tunnel != end.tunnel:
-                self._forget(peer)
-                peer = None
             if peer is None:
                 self._meet(node_id, end)
             elif peer.end != end:
-                peer.end = end
+                # With a new key it is where it was.
+                peer.end, peer.key = end, shared_key(self._secret, end.tunnel)
                 peer.finder.place = end.place
                 peer.finder.search_nowait()
         # Two nodes of one operator may name the same tunnel: one of them is heard, also when the other has gone.

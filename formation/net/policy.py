@@ -2,7 +2,7 @@
 
 Rules: (1) what is not allowed is dropped; what is allowed is `access`'s to say; (2) a VM sends from its own address only, and
 a node for its own VMs only (the tunnels see to that); (3) nothing on the mesh reaches the machine: its namespace has no way
-out, and what is for the node's own address is answered to pings alone, and to devices (`devices`) that ask for a name; (4) what
+out, and what is for the node's own address is answered to pings alone, and to its VMs and devices that ask for a name; (4) what
 comes out of one tunnel goes into another only from or to a device of this node's.
 
 Theory of operation. VMs that may reach the same have one number, their group's; a packet is marked with its sender's. Where two
@@ -249,6 +249,8 @@ table inet {TABLE} {{
   chain to_node {{
     type filter hook input priority filter; policy drop
     icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert, echo-request, echo-reply, destination-unreachable }} accept
+    iifname "lo" accept
+    iifname "{TAP_PREFIX}*" meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
     ip6 saddr @laptops meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
   }}
 }}

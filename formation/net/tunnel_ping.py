@@ -12,11 +12,13 @@ from pathlib import Path
 import trio
 
 from formation.core.errors import HostError
-from formation.net.namespace import within
+from formation.net.namespace import open_socket
 
 # Kind, code, checksum (the kernel's), identifier, sequence.
 _HEAD = struct.Struct("!BBHHH")
 _REQUEST, _REPLY = 128, 129
+# The first is lost where the tunnel is just being made.
+_AGAIN_S = 1.0
 _SIZE_MAX_BYTES = 2048
 
 
@@ -30,18 +32,20 @@ async def ping_through(namespace: Path, address: IPv6Address) -> float:
       HostError: no packet can leave.
     """
     try:
-        with within(namespace):
-            stream = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+        stream = open_socket(namespace, socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
     except OSError as exc:
         raise HostError(f"cannot send an echo request: {os.strerror(exc.errno or 0)}", hint="formation doctor") from exc
     with trio.socket.from_stdlib_socket(stream) as echo:
-        word = secrets.token_bytes(8)
-        begun_s = trio.current_time()
+        sent_s: dict[bytes, float] = {}
         try:
-            await echo.sendto(_HEAD.pack(_REQUEST, 0, 0, 0, 1) + word, (str(address), 0))
             while True:
-                data, _ = await echo.recvfrom(_SIZE_MAX_BYTES)
-                if data[:1] == bytes((_REPLY,)) and data[_HEAD.size :] == word:
-                    return trio.current_time() - begun_s
+                word = secrets.token_bytes(8)
+                sent_s[word] = trio.current_time()
+                await echo.sendto(_HEAD.pack(_REQUEST, 0, 0, 0, 1) + word, (str(address), 0))
+                with trio.move_on_after(_AGAIN_S):
+                    while True:
+                        data, _ = await echo.recvfrom(_SIZE_MAX_BYTES)
+                        if data[:1] == bytes((_REPLY,)) and data[_HEAD.size :] in sent_s:
+                            return trio.current_time() - sent_s[data[_HEAD.size :]]
         except OSError as exc:
             raise HostError(f"cannot send to {address}: {exc.strerror}", hint="formation net mesh") from exc

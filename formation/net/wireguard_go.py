@@ -24,6 +24,7 @@ import socket
 import struct
 import subprocess
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import IPv6Address, IPv6Network, ip_address
 from pathlib import Path
 
@@ -51,6 +52,8 @@ _ANSWER_DEADLINE_S = 10.0
 _ANSWER_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # It keeps buffers that it once needed, 330 MB after a fast transfer; with less than this it is slower (measured).
 _MEMORY_LIMIT = "256MiB"
+# Addresses of a large network: each look reads them all, and Python takes 15 us for one.
+_KNOWN_COUNT = 16_384
 _MS_PER_S = 1000
 
 
@@ -76,12 +79,13 @@ class WireGuardGo:
     Args:
       name: of its interface, 15 letters at most, unique on this machine.
       namespace: where the interface is.
+      sockets: where this process sees the folder of the program's sockets.
     """
 
-    def __init__(self, name: str, namespace: Path) -> None:
+    def __init__(self, name: str, namespace: Path, *, sockets: Path = _SOCKETS) -> None:
         self.name = name
         self.namespace = namespace
-        self._socket = _SOCKETS / f"{name}.sock"
+        self._socket = sockets / f"{name}.sock"
         self._child: subprocess.Popen[bytes] | None = None
 
     async def start(self) -> None:
@@ -199,27 +203,26 @@ class WireGuardGo:
         if self._child is not None:
             self._child.poll()
         environment = {"LOG_LEVEL": "silent", "GOMEMLIMIT": _MEMORY_LIMIT, "PATH": os.environ.get("PATH", os.defpath)}
-        null = subprocess.DEVNULL
         try:
-            self._child = subprocess.Popen(  # noqa: ASYNC220 - trio's own would end with us
-                (program, "-f", self.name),
-                cwd="/",
-                env=environment,
-                stdin=null,
-                stdout=null,
-                stderr=null,
-                start_new_session=True,
-            )
+            self._spawn((program, "-f", self.name), environment)
         except OSError as exc:
             raise HostError(f"cannot start {program}: {exc.strerror}", hint=INSTALL_HINT) from exc
         with trio.move_on_after(_START_DEADLINE_S):
-            while self._child.poll() is None:
+            while self._child is None or self._child.poll() is None:
                 if await self.is_running():
                     return
                 await trio.sleep(_LOOK_PAUSE_S)
-        self._child.kill()
-        self._child.wait()
-        raise HostError(f"{PROGRAM} does not start", hint="is there a /dev/net/tun, and is this node root?")
+        if self._child is not None:
+            self._child.kill()
+            self._child.wait()
+        raise HostError(f"{PROGRAM} does not start", hint="is there a /dev/net/tun?")
+
+    def _spawn(self, arguments: tuple[str, ...], environment: dict[str, str]) -> None:
+        null = subprocess.DEVNULL
+        # trio's own would end with us.
+        self._child = subprocess.Popen(
+            arguments, cwd="/", env=environment, stdin=null, stdout=null, stderr=null, start_new_session=True
+        )
 
     async def _exchange(self, question: str) -> bytes:
         """Its answer. A daemon that hangs must not hang us."""
@@ -295,7 +298,7 @@ def parse_device(text: str) -> Device:
             if name == "public_key":
                 peers.append((value, {}, []))
             elif name == "allowed_ip":
-                peers[-1][2].append(IPv6Network(value).network_address)
+                peers[-1][2].append(_read_address(value))
             else:
                 (peers[-1][1] if peers and name != "errno" else own)[name] = value
         if own.get("errno") != "0":
@@ -309,14 +312,21 @@ def parse_device(text: str) -> Device:
         raise HostError(f"{PROGRAM} answers what nobody understands: {exc}", hint=INSTALL_HINT) from exc
 
 
+@lru_cache(maxsize=_KNOWN_COUNT)
+def _read_address(text: str) -> IPv6Address:
+    return IPv6Network(text).network_address
+
+
+@lru_cache(maxsize=_KNOWN_COUNT)
+def _read_endpoint(text: str) -> Endpoint:
+    host, _, port = text.rpartition(":")
+    return Endpoint(ip_address(host.strip("[]")), int(port))
+
+
 def _peer(about: dict[str, str], addresses: list[IPv6Address]) -> Peer:
-    endpoint = None
-    if "endpoint" in about:
-        host, _, port = about["endpoint"].rpartition(":")
-        endpoint = Endpoint(ip_address(host.strip("[]")), int(port))
     seconds, nanoseconds = int(about.get("last_handshake_time_sec", 0)), int(about.get("last_handshake_time_nsec", 0))
     return Peer(
-        endpoint=endpoint,
+        endpoint=_read_endpoint(about["endpoint"]) if "endpoint" in about else None,
         addresses=frozenset(addresses),
         heard_ms=seconds * _MS_PER_S + nanoseconds // 1_000_000,
         received_bytes=int(about.get("rx_bytes", 0)),

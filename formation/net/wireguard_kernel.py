@@ -45,9 +45,11 @@ class WireGuardKernel:
     Args:
       name: of its interface, 15 letters at most, unique on this machine.
       namespace: where the interface is.
+      home: where its UDP port is; None: in the machine's own network.
     """
 
-    def __init__(self, name: str, namespace: Path) -> None:
+    def __init__(self, name: str, namespace: Path, *, home: Path | None = None) -> None:
+        self._home = home
         self.name = name
         self.namespace = namespace
         self._family = 0
@@ -61,9 +63,10 @@ class WireGuardKernel:
         with Netlink(self.namespace) as inside:
             if await inside.link(self.name) is not None:
                 return
-        with Netlink() as home:
+        with Netlink(self._home) as home:
             await home.add_link(self.name, "wireguard")
-            await home.move_link((await home.links())[self.name].index, self.namespace)
+            if self._home != self.namespace:
+                await home.move_link((await home.links())[self.name].index, self.namespace)
 
     async def stop(self) -> None:
         """Remove it. Idempotent."""

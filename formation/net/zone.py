@@ -16,9 +16,8 @@ Rules:
 2. Who is ill, or whose node is silent, is left out while others are well. If none is, all are told, and for a short time: a
    doubtful address is better than none.
 3. Whom what is told: `_is_told`. The address of a node and its ports are no secret, the state tells every node; so any asker is
-   answered, but for loopback addresses, which mean another machine everywhere else. Addresses on the mesh are told on this
-   machine only, through whose resolver its VMs ask. Which VM asks cannot be seen there, so all of them are told; the mesh
-   itself lets none but the owner's through.
+   answered, but for loopback addresses, which mean another machine everywhere else. Names below `mesh` are told to VMs and
+   devices of their owner, and of accounts that are joined with it: `private_to`.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address
 from math import gcd
 
-from formation.core.dns_alias import SERVER_LABEL, Address, Alias
+from formation.core.dns_alias import MESH_LABEL, SERVER_LABEL, Address, Alias
 from formation.core.spec import PortMap
 from formation.net.dns_records import (
     Kind,
@@ -117,6 +116,13 @@ class Zone:
         if kind == Kind.ANY and found.exists:
             return Found(answers=(_ANYTHING,), apex=found.apex)
         return found
+
+    def private_to(self, labels: tuple[bytes, ...]) -> str | None:
+        """The account whose name on the mesh this is or would be; empty: nobody's; None: it is no such name."""
+        below = labels[: -len(self._labels)]
+        if len(below) < 2 or below[-1] != MESH_LABEL.encode() or labels[len(below) :] != self._labels:
+            return None
+        return self.names.account_at(below[-2].decode("latin-1")) or ""
 
     def soa(self) -> bytes:
         """Data of the SOA record: server, person, serial, refresh, retry, expiry, time of negative answers."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import binascii
-import dataclasses
 from base64 import b64decode, b64encode
 from ipaddress import ip_address
 from typing import Any
@@ -14,11 +13,8 @@ from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.core.ids import AccountId
 from formation.core.vm_networks import Device
 from formation.net.devices import device_id
-from formation.net.dns import DnsService
-from formation.net.host_dns import machine_resolvers
 from formation.net.ipam import vm_prefix
 from formation.net.mesh import MTU
-from formation.net.policy import DNS_PORT
 from formation.node.reads import Reads
 from formation.node.remote_door import JOIN_PATH, LEAVE_PATH
 from formation.node.settings import split_host_port
@@ -120,17 +116,6 @@ class DeviceApi:
         if not ask.account_id:
             raise DeniedError("no invitation has signed this", hint="formation net join INVITE")
         return ask.account_id
-
-
-def device_names(reads: Reads) -> DnsService | None:
-    """Answers devices that have joined through this node, as its machine's resolver does for its VMs; None: none can join."""
-    settings, namespace = reads.settings, reads.mesh.namespace
-    if not settings.api_tcp or namespace is None:
-        return None
-    place = reads.mesh.node_address(reads.node_id), DNS_PORT
-    resolvers = settings.dns.resolvers or machine_resolvers()
-    listen = dataclasses.replace(settings.dns, listen=(place,), must_listen=False, resolvers=resolvers)
-    return DnsService(reads.dns.zone, listen, namespace=namespace)
 
 
 def _read_key(body: bytes) -> bytes:

@@ -90,7 +90,7 @@ def _ingress(reads: Reads) -> Finding:
     ingress = reads.ingress
     if not ingress.settings.is_on:
         return ok("not wanted: other nodes take in what is published")
-    lacks = [f"{what}: {why}" for what, why in sorted(ingress.report.lacks.items())]
+    lacks = [f"{what}: {why}" for what, why in sorted(ingress.lacks().items())]
     if not lacks:
         return ok("takes in what is published")
     fix = (

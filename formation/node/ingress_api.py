@@ -26,7 +26,7 @@ class IngressApi:
             "is_ingress": ingress.settings.is_on,
             "http_port": ingress.settings.http_port,
             "https_port": ingress.settings.https_port,
-            "lacks": ingress.report.lacks,
+            "lacks": ingress.lacks(),
             "certificates": list(ingress.report.certificates),
             "published": [self._shown(each) for each in await ingress.published()],
         }
@@ -51,4 +51,4 @@ class IngressApi:
             return ""
         if not is_allowed(int(key), ingress.settings.port_ranges):
             return "this node lets no account have the port: node.ingress_tcp"
-        return ingress.report.lacks.get(f"tcp port {key}", "")
+        return ingress.lacks().get(f"tcp port {key}", "")

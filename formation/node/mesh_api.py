@@ -5,13 +5,15 @@ Findings have the form of the doctor's: `name`, `mark` (ok, warn, fail), `text`,
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
 import trio
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import NotFoundError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.ids import NodeId
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.core.units import format_duration
@@ -22,8 +24,9 @@ from formation.net.networks_feed import read_networks
 from formation.net.path_peer import PathReport
 from formation.net.wireguard import Peer
 from formation.node.doctor import Finding, Mark, ok, shown
+from formation.node.own_record import tell_change
 from formation.node.reads import Reads
-from formation.node.state_api import Answer, Ask, StateRoute
+from formation.node.state_api import Answer, Ask, StateRoute, check_local
 from formation.node.state_reads import StateReads
 
 # A handshake that was lost is tried again after 5 s.
@@ -40,6 +43,13 @@ NAT_TEXTS = {
 PORT_FIX = "open UDP port {port} of {name} in its firewall, or forward it in its router: then packets go directly"
 
 
+class KeyWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A new key for a node's tunnels."""
+
+    force: bool = False
+    """Although devices have the old one."""
+
+
 class MeshApi:
     """Handlers of one node."""
 
@@ -53,6 +63,7 @@ class MeshApi:
         return (
             StateRoute("GET", "/v1/net/mesh", self.get_mesh),
             StateRoute("POST", "/v1/net/mesh/{ref}/ping", self.post_ping),
+            StateRoute("POST", "/v1/net/mesh/key", self.post_key, body=KeyWish),
             StateRoute("GET", "/v1/net/why", self.get_why, query=("from", "to")),
         )
 
@@ -98,6 +109,30 @@ class MeshApi:
             )
         way = self._way(self._report(node_id))
         return {"node_id": node_id, "name": name, "latency_ms": round(latency_s * _MS_PER_S, 2), **way}
+
+    async def post_key(self, ask: Ask) -> Answer:
+        """Give this node's tunnels a new key, while they carry packets.
+
+        Raises:
+          DeniedError: not its operator.
+          ConflictError: it is not on the mesh, or devices would lose their tunnels.
+          QuorumError: its peers cannot be told.
+        """
+        check_local(ask, "a node's keys are changed on its own machine", hint="ask by its unix socket")
+        try:
+            wish = msgspec.json.decode(ask.body, type=KeyWish)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+            raise UsageError(f"not a wish for a key: {exc}", hint='{"force": false}') from exc
+        if self._mesh.end is None:
+            raise ConflictError("this node is not on the mesh", hint="formation net status says why")
+        if (count := self._mesh.device_count) and not wish.force:
+            raise ConflictError(
+                f"laptops or phones ({count}) have this node's present key", hint="--force, then invite them again"
+            )
+        if not self._reads.state.status().has_quorum:
+            raise QuorumError("without a quorum no other node would hear of a new key", hint="formation status")
+        await self._mesh.rotate_key(lambda end: tell_change(self._reads, what="this node has a new key", mesh=end))
+        return {"key": b64encode(self._mesh.tunnel_key).decode()}
 
     def _nat(self) -> str:
         return self._mesh.paths.nat().value if self._mesh.paths is not None else "unknown"

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from hashlib import sha256
+from pathlib import Path
+
+import structlog
 
 from formation.core.errors import HostError
 from formation.core.ids import NetworkId, NodeId
+from formation.net.datagrams import SharedPort, TunnelPort
 from formation.net.fabric import Fabric
 from formation.net.host_fabric import HostFabric
+from formation.net.relay_kernel import KernelRelay
 from formation.net.remains import NAME_PREFIX
+from formation.net.rootless import DOOR_FILE, KeptPort, RootlessFabric
 from formation.node.settings import NodeSettings
 from formation.vmm.hardware import Feature
 from formation.vmm.hypervisor import Capabilities
 from formation.vmm.jail import Kind, find_jail
+
+log = structlog.get_logger(__name__)
 
 MakeFabric = Callable[[bytes, int], Fabric]
 """(secret of the tunnels, UDP port) -> this machine's end of the mesh; raises HostError where it can have none."""
@@ -31,8 +40,14 @@ def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: Netw
     def make(secret: bytes, port: int) -> Fabric:
         if Feature.JOIN_MESH not in can.features:
             raise HostError("this node's hypervisor gives VMs no place on it", hint="set node.hypervisor to qemu")
-        if find_jail().kind is not Kind.OWN_USER:
-            raise HostError("it needs a network namespace of its own, and a user for each VM", hint="run the node as root")
+        if (jail := find_jail()).kind is Kind.NONE:
+            hint = "run the node as root, or allow user namespaces; its VMs have published ports all the same"
+            raise HostError(f"this machine gives it no namespaces: {jail.why}", hint=hint)
+        if os.geteuid():
+            log.info("mesh.rootless", lost="tunnels over IPv6, some speed, and a wall between guests and this machine's LAN")
+            return RootlessFabric(
+                interface_of(node_id), door=_door(settings), network_id=network_id, node_id=node_id, secret=secret, port=port
+            )
         return HostFabric(
             interface_of(node_id),
             network_id=network_id,
@@ -43,6 +58,20 @@ def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: Netw
         )
 
     return make
+
+
+def share_port(settings: NodeSettings, port: int) -> SharedPort:
+    """The tunnels' port, for probes."""
+    return KeptPort(_door(settings)) if os.geteuid() else TunnelPort(port)
+
+
+def choose_shortcut(settings: NodeSettings, node_id: NodeId) -> KernelRelay | None:
+    """What passes on others' tunnels faster than this process does; only root has it."""
+    return None if os.geteuid() else KernelRelay(interface_of(node_id), rate_mbit=settings.mesh_relay_mbit)
+
+
+def _door(settings: NodeSettings) -> Path:
+    return settings.data_dir / "net" / DOOR_FILE
 
 
 def interface_of(node_id: NodeId) -> str:

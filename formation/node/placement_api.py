@@ -5,19 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-import trio
 
-from formation.core.errors import DecodeError, QuorumError, UsageError
-from formation.core.event import NodeAdvertised, VmRequested, parse_event
+from formation.core.errors import DecodeError, UsageError
+from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, VmSpec, check_vm_spec
+from formation.node.own_record import tell_change
 from formation.node.reads import Reads
 from formation.node.state_api import Answer, Ask, StateRoute, check_local
-from formation.state.feed import Level
-
-# With a quorum it takes milliseconds.
-TELL_TIMEOUT_S = 10.0
 
 
 class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -87,23 +83,8 @@ class PlacementApi:
         except msgspec.MsgspecError as exc:
             raise UsageError(f"not a cordon: {exc}", hint='{"cordon": "open", "cordoned" or "draining"}') from exc
         await self._reads.vmm.set_cordon(cordon)
-        await self._tell(cordon)
+        await tell_change(self._reads, what=f"this node is {cordon}", cordon=cordon)
         return {"cordon": cordon}
-
-    async def _tell(self, cordon: Cordon) -> None:
-        state, node_id = self._reads.state, self._reads.node_id
-        known = state.view.node(node_id, Level.OBSERVED)
-        if known is None or known.cordon is cordon:
-            # It has not told anything of itself yet, and will with this.
-            return
-        fields = {name: getattr(known, name) for name in NodeAdvertised.__struct_fields__}
-        with trio.move_on_after(TELL_TIMEOUT_S) as scope:
-            await state.append_event(NodeAdvertised(**fields | {"cordon": cordon}), node_id, level=Level.CERTIFIED)
-        if scope.cancelled_caught:
-            raise QuorumError(
-                f"this node is {cordon}, but no quorum has heard so within {TELL_TIMEOUT_S:.0f} s",
-                hint="it will when there is one: formation status",
-            )
 
     def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> dict[str, Any]:
         decision, verdicts = self._reads.vmm.explain(vm_id, owner, spec)

@@ -22,6 +22,7 @@ import socket
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -35,12 +36,15 @@ from formation.core.clock import NS_PER_S
 from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.event import NodeAdvertised
 from formation.core.files import replace_durably
+from formation.net.dns import DnsService
+from formation.net.host_dns import machine_resolvers
+from formation.net.namespace import serve_in
+from formation.net.policy import DNS_PORT
 from formation.node.api import ApiParts, make_api
 from formation.node.asker import Application, MachineDoor
 from formation.node.bulk import SOCKET_NAME, BulkDoor, view_reads
 from formation.node.certificate import check_certificate, own_certificate
 from formation.node.dashboard import Dashboard
-from formation.node.device_api import device_names
 from formation.node.http_connection import use_connections
 from formation.node.identity import prepare_data_dir
 from formation.node.remote_door import RemoteDoor
@@ -114,8 +118,7 @@ async def _start_rooms(rooms: trio.Nursery, node: Node) -> None:
     await rooms.start(node.names_feed.run)
     await rooms.start(node.dns.run)
     await rooms.start(node.host_dns.run, node.dns.places)
-    if (names := device_names(node.reads)) is not None:
-        await rooms.start(names.run)
+    rooms.start_soon(_answer_on_mesh, node)
     rooms.start_soon(node.dispatch.run)
     rooms.start_soon(_advertise, node, addresses)
     door = BulkDoor(state=node.state, reads=view_reads(lambda: node.state.view), path=node.settings.data_dir / SOCKET_NAME)
@@ -123,6 +126,17 @@ async def _start_rooms(rooms: trio.Nursery, node: Node) -> None:
     await _start_api(rooms, node)
     # Last: no port that an account has may be one of the node's own.
     await rooms.start(node.ingress.run)
+
+
+async def _answer_on_mesh(node: Node) -> None:
+    """Be the name server of this node's VMs and devices."""
+    mesh, settings = node.mesh, node.settings.dns
+    if mesh.namespace is None:
+        return
+    places = tuple((address, DNS_PORT) for address in (mesh.name_server, mesh.node_address(node.key.node_id)))
+    settings = replace(settings, listen=places, must_listen=False, resolvers=settings.resolvers or machine_resolvers())
+    names = DnsService(node.dns.zone, settings, namespace=mesh.namespace, accounts_of=mesh.accounts_of)
+    await serve_in(mesh.namespace, names.run)
 
 
 async def _advertise(node: Node, addresses: tuple[str, ...]) -> None:

@@ -18,6 +18,7 @@ from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec import PORT_MAX, Resources, parse_labels
 from formation.core.units import GIB, MIB
 from formation.net.dns import DnsSettings, Place
+from formation.net.host_dns import machine_resolvers
 from formation.net.ingress_service import ROLE as INGRESS_ROLE
 from formation.net.ingress_service import IngressSettings
 from formation.net.names import is_host_name
@@ -123,6 +124,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
     assert isinstance(listen, list)
     counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "image_mbit", "vm_mbit", "vm_disk_mib", "mesh_relay_mbit")
     numbers = {key: value(key) for key in counted}
+    dns = _dns(value("dns_suffix"), value("dns_listen"), value("dns_forward"))
     return NodeSettings(
         name=check_label(name, what="node.name"),
         data_dir=_absolute(value("data_dir")),
@@ -141,15 +143,9 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         labels=_labels(value("labels")),
         relay=str(value("relay")),
         public_address=str(value("public_address")),
-        dns=_dns(value("dns_suffix"), value("dns_listen"), value("dns_forward")),
+        dns=dns,
         dns_host=value("dns_host") != "off",
-        ingress=IngressSettings(
-            is_on=INGRESS_ROLE in _roles(value("roles")),
-            http_port=_port(value("ingress_http"), "node.ingress_http"),
-            https_port=_port(value("ingress_https"), "node.ingress_https"),
-            port_ranges=_port_ranges(value("ingress_tcp"), "node.ingress_tcp"),
-            certificates=_absolute(value("ingress_certificates")) if value("ingress_certificates") else None,
-        ),
+        ingress=_ingress(value, dns),
         mesh=value("mesh") != "off",
         mesh_port=_port(value("mesh_port"), "node.mesh_port"),
         mesh_relay=str(value("mesh_relay")),
@@ -164,6 +160,24 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         log_level=str(value("log_level")),
         log_format=str(value("log_format")),
         **{key: number for key, number in numbers.items() if isinstance(number, int)},
+    )
+
+
+def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSettings:
+    acme, own = str(value("ingress_acme")), _absolute(value("data_dir")) / "net"
+    if acme and not (acme.startswith("https://") and value("ingress_http")):
+        hint = "write https://acme-v02.api.letsencrypt.org/directory; the authority comes to node.ingress_http, which is not 0"
+        raise UsageError(f"node.ingress_acme: no certificates can be had from {acme[:80]!r}", hint=hint)
+    given = value("ingress_certificates")
+    return IngressSettings(
+        is_on=INGRESS_ROLE in _roles(value("roles")),
+        http_port=_port(value("ingress_http"), "node.ingress_http"),
+        https_port=_port(value("ingress_https"), "node.ingress_https"),
+        port_ranges=_port_ranges(value("ingress_tcp"), "node.ingress_tcp"),
+        certificates=_absolute(given) if given else own / "certificates" if acme else None,
+        resolvers=None if value("ingress_proof") == "off" else dns.resolvers or machine_resolvers(),
+        acme=acme,
+        acme_key=own / "acme.key",
     )
 
 

@@ -28,7 +28,6 @@ from formation.net.names import Names
 from formation.net.names_feed import NamesFeed
 from formation.net.networks_feed import NetworksFeed
 from formation.net.path_service import PathService
-from formation.net.relay_kernel import KernelRelay
 from formation.net.relay_service import RelayService
 from formation.net.service import NetService
 from formation.net.zone import Zone
@@ -40,7 +39,7 @@ from formation.node.health import Liveness
 from formation.node.identity import load_or_make_key, read_network_key
 from formation.node.image_needs import image_needs
 from formation.node.image_relay import ImageRelay
-from formation.node.mesh_choice import MakeFabric, choose_fabric, interface_of
+from formation.node.mesh_choice import MakeFabric, choose_fabric, choose_shortcut, share_port
 from formation.node.migrate import Migrate
 from formation.node.reads import Reads
 from formation.node.settings import NodeSettings, offered_capacity
@@ -191,7 +190,7 @@ def assemble(
         is_member=lambda node_id: (node := state.view.node(node_id)) is not None and node.mesh is not None,
         is_willing=lambda: _relays_tunnels(settings, p2p),
         rate_mbit=settings.mesh_relay_mbit,
-        shortcut=KernelRelay(interface_of(key.node_id), rate_mbit=settings.mesh_relay_mbit),
+        shortcut=choose_shortcut(settings, key.node_id),
     )
     devices = Devices(
         settings.data_dir / "net" / "devices.json",
@@ -212,7 +211,7 @@ def assemble(
         port=settings.mesh_port,
         make_fabric=make_fabric,
         attached=net.vms_on_mesh(),
-        paths=PathService(node_id=key.node_id, p2p=p2p, relay=relay, clock=clock),
+        paths=PathService(node_id=key.node_id, p2p=p2p, relay=relay, clock=clock, open_port=partial(share_port, settings)),
         devices=devices,
     )
     net.use_mesh(mesh)

@@ -56,8 +56,8 @@ _READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_PROGRAMS = 1, 2, 4, 8
 _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 47, 2
 _CAP_NET_BIND_SERVICE = 10
 _RLIMIT_MEMLOCK, _UNLIMITED = 8, 2**64 - 1
-# S_IFMT and S_IFDIR; `stat` would be one more module.
-_FORMAT, _FOLDER = 0o170000, 0o040000
+# S_IFMT, S_IFDIR and S_IFSOCK; `stat` would be one more module.
+_FORMAT, _FOLDER, _SOCKET = 0o170000, 0o040000, 0o140000
 # set_mempolicy(2) and MPOL_BIND.
 _SYS_SET_MEMPOLICY, _BIND = {"x86_64": 238, "aarch64": 237}, 2
 # Names of directories and mount points, nothing else.
@@ -243,6 +243,10 @@ def _bind_memory(node: int) -> None:
 def _open_tap(tap: str) -> int:
     """A descriptor of an interface in another network namespace; what is done with it needs no right there."""
     namespace, _, name = tap.rpartition(":")
+    if os.stat(namespace).st_mode & _FORMAT == _SOCKET:
+        from formation.net.keeper_line import ask
+
+        return int(ask(namespace, "tap", name, False))
     home_fd, there_fd = os.open("/proc/self/ns/net", os.O_RDONLY), os.open(namespace, os.O_RDONLY)
     call("setns", there_fd, CLONE_NEWNET)
     tap_fd = os.open(TUN, os.O_RDWR)

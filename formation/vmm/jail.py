@@ -164,7 +164,7 @@ def make_room(
       shares: folders that are served to its guest; only where it has a user of its own.
       has_network: False: it sees no network at all.
       ports: on which it listens for the guest; those below 1024 cost a right.
-      tap: interface of another network namespace that it is given, `NAMESPACE:NAME`; only where it has a user of its own.
+      tap: interface of another network namespace that it is given, `NAMESPACE:NAME`.
       mbit: what it may send and receive, in Mbit/s; 0: what it can. Only where `can_limit_line`.
       reach: what it may reach although it is near. Only where `hides_nearby`.
       limits: of its control group, by `limits_of`.

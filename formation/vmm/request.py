@@ -6,7 +6,7 @@ from formation.core.codec import encode, sha256
 from formation.core.secret import Secrets
 from formation.core.spec import VmRecord, VmSpec, VolumeSpec
 from formation.net.service import NicLease
-from formation.pack.guest import VmGuestConfig, vm_config_cpio
+from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.hardware import Volume
 from formation.vmm.hypervisor import BootRequest
 from formation.vmm.needs import Image
@@ -48,7 +48,7 @@ def boot_request(
 
 
 def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secrets | None) -> VmGuestConfig:
-    mesh = (nic.mesh.address, nic.mesh.prefix) if nic is not None and nic.mesh is not None else None
+    mesh = nic.mesh if nic is not None else None
     known = secrets.secrets if secrets is not None else ()
     volumes = tuple((volume.name, volume.path, volume.is_read_only) for volume in spec.volumes)
     shares = tuple((share.name, share.path, share.is_read_only) for share in spec.shares)
@@ -58,7 +58,9 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         env=spec.env,
         secrets={secret.name: secret.value for secret in known},
         secret_env=tuple(secret.name for secret in known if secret.is_variable),
-        mesh=mesh,
+        mesh=(mesh.address, mesh.prefix) if mesh is not None else None,
+        # The second one answers while its node does not run.
+        dns=(mesh.name_server, NAME_SERVER) if mesh is not None and mesh.name_server else (NAME_SERVER,),
         volumes=volumes,
         shares=shares,
     )

@@ -89,6 +89,8 @@ IMPORTERS = {
         for part in ("admission", "control", "gossip", "host", "patches", "pnet", "routes", "setup", "stream", "muxer")
     },
     "pyroute2": {"net/netlink"},
+    "acme": {"net/ingress_acme"},
+    "dns": {"net/ingress_proof"},
     "sqlite3": {"state/sqlite"},
     "cbor2": {"core/codec"},
     "nacl": {"core/codec", "core/keys", "core/tunnel_key"},

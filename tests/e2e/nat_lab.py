@@ -63,12 +63,13 @@ class NatLab:
     def __init__(self) -> None:
         self._prefix = f"fn{os.getpid()}"
         self._names: list[str] = []
+        self._parted: tuple[int, ...] = ()
         self._fabric = f"{self._prefix}f"
 
     def __enter__(self) -> NatLab:
         try:
             self._netns("f")
-            sh(f"ip -n {self._fabric} link add br0 type bridge", f"ip -n {self._fabric} link set br0 up")
+            sh(*(f"ip -n {self._fabric} link add {bridge} up type bridge" for bridge in ("br0", "br1")))
         except BaseException:
             self.close()
             raise
@@ -134,6 +135,11 @@ class NatLab:
     def unplug(self, number: int) -> None:
         """Cut a public host off, as if it had lost power."""
         sh(f"ip -n {self._fabric} link set p{number} down")
+
+    def part(self, numbers: tuple[int, ...]) -> None:
+        """Let these public hosts reach only one another, and no others be parted."""
+        sh(*(f"ip -n {self._fabric} link set p{n} master br{n in numbers:d}" for n in (*self._parted, *numbers)))
+        self._parted = numbers
 
     def forward_port(self, number: int, nat: str = EASY) -> None:
         """Forward PORT of a site's router to its host."""

@@ -23,7 +23,7 @@ TIMEOUT_S = 30
 def test_a_service_is_reached_by_its_hostname() -> None:
     """Whichever nodes its replicas run on, also when one is killed; and who asks while none is there hears just that."""
     http_port, tcp_port = free_port(), free_port()
-    settings = (f"ingress_http = {http_port}", "ingress_https = 0", 'ingress_tcp = ["1-65535"]')
+    settings = (f"ingress_http = {http_port}", "ingress_https = 0", 'ingress_proof = "off"', 'ingress_tcp = ["1-65535"]')
     network = LocalNetwork.found(read_draft(ROOT / "peers" / "demo.toml"), node_settings=settings)
     try:
         config = network.nodes[0].folder / "config.toml"

@@ -30,12 +30,20 @@ def test_vms_of_one_owner_reach_one_another(formation: Commands, tmp_path: Path)
     addresses = {vm["spec"]["name"]: vm["mesh_address"] for vm in formation.json("vm", "list", "--all")}
     assert not reaches(formation, "foreign", addresses["one"])
     assert not reaches(formation, "foreign", addresses["two"])
+    (name,) = (
+        each.replace(".formation.", ".mesh.formation.")
+        for each in formation("dns", "list", "-q").stdout.split()
+        if each.startswith("two.")
+    )
+    look_up = ("sh", "-c", f"nslookup -type=AAAA {name} $(awk 'NR == 1 {{ print $2 }}' /etc/resolv.conf)")
+    assert "REFUSED" in formation("vm", "exec", "foreign", "--", *look_up, status=None).stdout
     del network.env["FORMATION_ACCOUNT_KEY"]
     if own_key is not None:
         network.env["FORMATION_ACCOUNT_KEY"] = own_key
 
     wait_for(lambda: reaches(formation, "one", addresses["two"]), what="one reaches two")
     assert reaches(formation, "two", addresses["one"])
+    assert addresses["two"] in formation("vm", "exec", "one", "--", *look_up).stdout
     assert not reaches(formation, "one", addresses["foreign"])
     assert formation("vm", "exec", "one", "--", "wget", "-q", "-O", "-", f"http://[{addresses['two']}]/").stdout
 

@@ -47,9 +47,11 @@ def test_a_vm_is_found_by_its_name() -> None:
         for name in ("web.ada", "shop", "n1.node"):
             assert ask(name) == ask(name, by_tcp=True) == ("NOERROR", ["127.0.0.1"])
 
-        # Where this machine can take part in the mesh, the VM has an address there.
+        # Where this machine can take part in the mesh, the VM has an address there, which only VMs are told.
         own = formation.json("vm", "show", "web")["mesh_address"]
-        assert ask("web.ada.mesh", "AAAA") == ("NOERROR", [own] if own else [])
+        assert ask("web.ada.mesh", "AAAA") == ("REFUSED", [])
+        if own:
+            assert own in formation("vm", "exec", "web", "--", "ping6", "-c", "1", f"web.ada.mesh.{SUFFIX}").stdout
 
         code, (record,) = ask("_http._tcp.shop", "SRV")
         _, _, published, target = record.split()

@@ -42,7 +42,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, ip_address
 
 from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
@@ -63,6 +63,8 @@ AGENT_PORT_NAME = "org.formation.agent.0"
 KERNEL_ARGUMENTS = (
     "console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests no_timer_check memhp_default_state=online_movable swiotlb=1024"
 )
+NAME_SERVER = "10.0.2.3"
+"""libslirp's, which asks that of the host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,9 +86,9 @@ class VmGuestConfig:
     address: str = "10.0.2.15/24"
     """Address with prefix length; empty: no network."""
     gateway: str = "10.0.2.2"
-    dns: tuple[str, ...] = ("10.0.2.3",)
+    dns: tuple[str, ...] = (NAME_SERVER,)
     mesh: tuple[str, str] | None = None
-    """(its IPv6 address, prefix of all VMs) on the mesh, for its last network device; None: it has none."""
+    """(its IPv6 address, prefix of all VMs) on the mesh, for its second network device; None: it has none."""
     expose: tuple[tuple[int, str], ...] | None = None
     """(port, transport) that readiness waits for; None: the image's own."""
     volumes: tuple[tuple[str, str, bool], ...] = ()
@@ -175,7 +177,7 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
     if config.address:
         try:
             interface = IPv4Interface(config.address)
-            gateway, servers = IPv4Address(config.gateway), [IPv4Address(server) for server in config.dns]
+            gateway, servers = IPv4Address(config.gateway), [ip_address(server) for server in config.dns]
         except ValueError as exc:
             raise UsageError(f"network of {config.hostname}: {exc}", hint="write address as 10.0.2.15/24") from exc
         values["address"] = f"{interface.ip}\n".encode()

@@ -1,17 +1,29 @@
-"""What runs in a guest whose kernel has WireGuard, as root: the contract, and packets between two ends of the mesh."""
+"""What runs in a guest whose kernel has WireGuard, as root: the contract, and packets between ends of the mesh.
+
+Its argument is the port of an end outside, on the host.
+"""
 
 from __future__ import annotations
 
+import os
+import sys
+from functools import partial
+from pathlib import Path
+
 import trio
 
+from formation.core.spec import NodeRecord
 from formation.net.access import Networks
 from formation.net.host_fabric import HostFabric
 from formation.net.ipam import node_address
 from formation.net.mesh import Seen, SetPeers, derive, plan
 from formation.net.namespace import make_namespace
 from formation.net.netlink import Netlink
+from formation.net.rootless import DOOR_FILE, RootlessFabric
+from formation.net.tunnel_ping import ping_through
 from formation.net.wireguard import PortTakenError
 from formation.net.wireguard_kernel import WireGuardKernel
+from tests.e2e.as_user import USER
 from tests.unit.net.guests import pings
 from tests.unit.net.mesh_values import NETWORK, Member, member
 from tests.unit.net.wireguard_contract import check_contract
@@ -26,24 +38,34 @@ async def main() -> None:
     await check_contract(device)
     print("contract holds", flush=True)
 
-    members = [member(1, port=1001), member(2, port=1002)]
-    ends = [await joined(who, members) for who in members]
+    members = [member(1, port=1001), member(2, port=1002), member(3, port=2003)]
+    outside = member(4, port=int(sys.argv[1]))
+    nodes = [*(each.record() for each in members), outside.record(public_address="10.0.2.2")]
+    ends = [await joined(who, nodes) for who in members[:2]]
     assert pings(ends[0].namespace, str(node_address(NETWORK, members[1].node_id)), tries=60)
     print("packets pass", flush=True)
+    assert pings(ends[0].namespace, str(node_address(NETWORK, outside.node_id)), tries=60)
+    print("the end outside answers", flush=True)
 
     try:
         await device.set_own(members[0].secret, members[0].port)
     except PortTakenError:
         print("a taken port is said", flush=True)
-    for end in ends:
-        await end.remove()
+    await ends[1].remove()
+
+    os.setgid(USER)
+    os.setuid(USER)
+    end = await joined(members[2], nodes, door=Path("/tmp", DOOR_FILE))
+    with trio.fail_after(60):
+        await ping_through(end.namespace, node_address(NETWORK, members[0].node_id))
+    print("an ordinary user's end is answered", flush=True)
 
 
-async def joined(who: Member, members: list[Member]) -> HostFabric:
+async def joined(who: Member, nodes: list[NodeRecord], *, door: Path | None = None) -> HostFabric:
     """An end with its peers; it finds by itself that the kernel has WireGuard. The packet filter is not tried here."""
-    end = HostFabric(f"fm{who.port}", network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port)
+    make = partial(HostFabric) if door is None else partial(RootlessFabric, door=door)
+    end = make(f"fm{who.port}", network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port)
     await end.start()
-    nodes = [each.record() for each in members]
     wanted = derive(own_id=who.node_id, network_id=NETWORK, nodes=nodes, vms=(), attached=(), networks=Networks())
     await end.apply([change for change in plan(wanted, Seen(), now_ms=0) if isinstance(change, SetPeers)])
     return end

@@ -127,6 +127,14 @@ async def test_names_of_others_are_looked_up_once() -> None:
         assert len(asked) == 1
 
 
+async def test_a_label_with_a_dot_is_another_name() -> None:
+    """Else one guest could have the answer to its name told to all others."""
+    async with resolver(lambda query: (addressed(query),)) as (place, asked), serving(place) as service:
+        for name in (r"example\.org", "example.org"):
+            await ask(service, name)
+        assert len(asked) == 2
+
+
 async def test_who_guesses_is_not_believed() -> None:
     """An answer with another id, other capitals or another question is passed over, and the true one is waited for."""
 

@@ -24,12 +24,19 @@ OWNER = key_label(ADA)
 
 
 def ask(
-    zone: Zone | Responder, name: str, kind: str = "A", *, is_here: bool = True, is_stream: bool = False, **query: object
+    zone: Zone | Responder,
+    name: str,
+    kind: str = "A",
+    *,
+    is_here: bool = True,
+    is_stream: bool = False,
+    account: str = ADA,
+    **query: object,
 ) -> dns.message.Message:
     """The answer, checked for what every answer must be."""
     responder = zone if isinstance(zone, Responder) else Responder(zone, recurses=False)
     question = dns.message.make_query(name, kind, **query)  # type: ignore[arg-type]
-    wire = responder.respond(question.to_wire(), is_here=is_here, is_stream=is_stream)
+    wire = responder.respond(question.to_wire(), is_here=is_here, is_stream=is_stream, accounts=(account,))
     assert isinstance(wire, bytes)
     answer = dns.message.from_wire(wire, one_rr_per_rrset=False)
     assert question.is_response(answer)
@@ -178,7 +185,7 @@ def test_a_node_that_goes_by_a_host_name() -> None:
 
 
 def test_addresses_on_the_mesh() -> None:
-    """Below a label of their own, for VMs whose nodes take part, with the guests' own ports; told on this machine only."""
+    """Below a label of their own, for VMs whose nodes take part, with the guests' own ports; told to their owner's only."""
     on_mesh = node(mesh=MeshEnd(key=b"k" * 32, proof=b"p" * 64, port=51_820))
     own = zone(vm(), vm(1, "db", on=1), on_mesh, node(1))
     own.names.put_claim("handle", "ada", lease(ADA))
@@ -187,6 +194,8 @@ def test_addresses_on_the_mesh() -> None:
     for name in (f"web.ada.mesh.{SUFFIX}", f"web.{OWNER}.mesh.{SUFFIX}", f"shop.mesh.{SUFFIX}"):
         assert (texts(ask(own, name, "AAAA")), texts(ask(own, name))) == ([address], [])
         assert texts(ask(own, name, "AAAA", is_here=False)) == []
+        responder = Responder(own, recurses=True)
+        assert [code(ask(responder, name, "AAAA", account=who)) for who in (BOB, ADA, BOB)] == ["REFUSED", "NOERROR", "REFUSED"]
     assert texts(ask(own, f"_http._tcp.web.ada.mesh.{SUFFIX}", "SRV")) == [f"0 0 80 web.ada.mesh.{SUFFIX}."]
     assert texts(ask(own, f"web.ada.{SUFFIX}", "AAAA")) == []
     assert (code(ask(own, f"db.ada.mesh.{SUFFIX}", "AAAA")), texts(ask(own, f"db.ada.mesh.{SUFFIX}", "AAAA"))) == (
@@ -196,8 +205,8 @@ def test_addresses_on_the_mesh() -> None:
     for name, expected in (
         ("mesh", "NOERROR"),
         ("no.ada.mesh", "NXDOMAIN"),
-        ("n0.node.mesh", "NXDOMAIN"),
-        ("web.ada.mesh.mesh", "NXDOMAIN"),
+        ("n0.node.mesh", "REFUSED"),
+        ("web.ada.mesh.mesh", "REFUSED"),
     ):
         assert (name, code(ask(own, f"{name}.{SUFFIX}", "AAAA"))) == (name, expected)
 

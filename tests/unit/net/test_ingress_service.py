@@ -47,10 +47,10 @@ async def asked(port: int, data: bytes = GET) -> trio.SocketStream:
         return client
 
 
-def service_of(names: Names, net: NetService, *, port: int = 0) -> IngressService:
+def service_of(names: Names, net: NetService, *, port: int = 0, settings: IngressSettings | None = None) -> IngressService:
     transport = LoopbackNetwork(1).transport(NODES[0])
     return IngressService(
-        settings=IngressSettings(is_on=True, http_port=port, https_port=0),
+        settings=settings or IngressSettings(is_on=True, http_port=port, https_port=0),
         names=names,
         suffix=SUFFIX,
         node_id=NODES[0],

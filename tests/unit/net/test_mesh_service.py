@@ -4,13 +4,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
 
 from formation.core.clock import SystemClock
-from formation.core.errors import HostError
-from formation.core.spec import VmRecord
+from formation.core.errors import HostError, QuorumError
+from formation.core.spec import MeshEnd, VmRecord
 from formation.core.tunnel_key import proven_tunnel, public_of
 from formation.net.access import Networks
 from formation.net.fabric import Fabric, FabricTwin
@@ -31,6 +32,7 @@ class Rig:
         self.fabric = FabricTwin()
         self.taken = taken
         self.vms: list[VmRecord] = []
+        self.own = OWN.record()
         self.secrets: list[bytes] = []
         self.networks = Networks()
 
@@ -45,7 +47,7 @@ class Rig:
             data_dir=self.folder,
             network_id=NETWORK,
             node_id=OWN.node_id,
-            nodes=lambda: [OWN.record(), OTHER.record()],
+            nodes=lambda: [self.own, OTHER.record()],
             vms=lambda: self.vms,
             networks=self.networks,
             clock=SystemClock(),
@@ -153,3 +155,30 @@ async def test_trouble_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, a
         assert not any(
             isinstance(change, SetPeers) and any(peer.is_gone for peer in change.changes) for change in rig.fabric.done
         )
+
+
+async def test_a_new_key_that_finds_no_quorum(tmp_path: Path, autojump_clock: MockClock) -> None:
+    """The device has the one that peers know: the old one again, also in the node's next life, until the state has the new."""
+    rig, told = Rig(tmp_path), []
+
+    async def tell(end: MeshEnd) -> None:
+        told.append((end, rig.fabric.secret))
+        raise QuorumError("nobody hears")
+
+    async def secret_after_a_look(mesh: MeshService) -> bytes:
+        await mesh.attach(vm_id("a"))
+        return rig.fabric.secret
+
+    async with life(rig.service()) as mesh:
+        with pytest.raises(QuorumError):
+            await mesh.rotate_key(tell)
+        ((end, new),), (old,) = told, rig.secrets
+        assert proven_tunnel(OWN.node_id, key=end.key, proof=end.proof) == public_of(new) != public_of(old)
+        assert await secret_after_a_look(mesh) == old
+    async with life(rig.service()) as mesh:
+        assert (mesh.end, await secret_after_a_look(mesh)) == (end, old)
+        rig.own = msgspec.structs.replace(rig.own, mesh=end)
+        assert await secret_after_a_look(mesh) == new
+    async with life(rig.service()):
+        assert rig.secrets[-1] == new
+    assert len(list(tmp_path.glob("*.key"))) == 1

@@ -10,21 +10,26 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from formation.core.config import default_values
 from formation.net.nftables import LIBRARY
 from formation.pack.rootfs import module_depends, prepare_base
+from tests.unit.net.kernel_guest import joined
+from tests.unit.net.mesh_values import Member, member
+from tests.unit.net.wireguard_contract import free_port
 
 ROOT = Path(__file__).parents[3]
 CACHE = Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"])
 # What the tunnels' end loads by itself on a machine with modprobe.
-MODULES = ("wireguard", "nf_tables")
+MODULES = ("wireguard", "nf_tables", "tun", "virtio_pci", "virtio_net")
 PROGRAM = "tests.unit.net.kernel_guest"
 LIST_FILES = f"""
-import ctypes, os, runpy, sys, trio, {PROGRAM}
+import ctypes, os, runpy, sys, trio, formation.net.keeper, {PROGRAM}
 async def main(): await trio.to_thread.run_sync(int)
 trio.run(main)
 ctypes.CDLL("{LIBRARY}")
@@ -40,7 +45,9 @@ export PATH=/bin PYTHONPATH='{path}' PYTHONHOME='{home}' PYTHONDONTWRITEBYTECODE
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; mount -t tmpfs run /run
 for module in /modules/*; do insmod $module; done
 ifconfig lo 127.0.0.1 up
-{python} -u -m {program} 2>&1
+ifconfig eth0 10.0.2.15 up
+chmod 666 /dev/net/tun; chmod 777 /tmp; chmod 755 /
+{python} -u -m {program} {port} 2>&1
 echo "guest: ended with $?"
 poweroff -f
 """
@@ -95,8 +102,18 @@ def modules_for(name: str, files: dict[str, Path]) -> list[Path]:
     return list(dict.fromkeys([*needs, files[name]]))
 
 
-def test_the_kernels_own(tmp_path: Path) -> None:
-    """It keeps the contract of all devices, two of them pass packets, and a port that is taken is said."""
+@pytest.fixture
+def outside() -> Iterator[Member]:
+    """An end on this machine, by wireguard-go where its kernel has no WireGuard; it waits for the guest's first."""
+    who = member(4, port=free_port())
+    end = trio.run(joined, who, [member(1, port=free_port()).record()])
+    yield who
+    trio.run(end.remove)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root makes the end outside")
+def test_the_kernels_own(tmp_path: Path, outside: Member) -> None:
+    """It keeps the contract; packets pass to its like, to wireguard-go and without root; a taken port is said."""
     kernel = prepare_base(CACHE, report=print).kernel_path
     tree = Initramfs(tmp_path / "tree")
     python = os.path.realpath(sys.executable)
@@ -115,16 +132,24 @@ def test_the_kernels_own(tmp_path: Path) -> None:
         shutil.copy(module, tree.folder / f"modules/{index:02d}-{module.name}")
     home, path_ = sys.base_prefix, ":".join([str(ROOT), *(entry for entry in sys.path if "site-packages" in entry)])
     init = tree.folder / "init"
-    init.write_text(INIT.format(python=python, program=PROGRAM, home=home, path=path_))
+    init.write_text(INIT.format(python=python, program=PROGRAM, home=home, path=path_, port=outside.port))
     init.chmod(0o755)
     tree.write(tmp_path / "initramfs")
 
     command = ["qemu-system-x86_64", "-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-serial", "stdio"]
     command += ["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m", "1024"]
+    command += ["-netdev", "user,id=n,ipv6=off", "-device", "virtio-net-pci,netdev=n,romfile="]
     command += ["-kernel", str(kernel), "-initrd", str(tmp_path / "initramfs")]
     command += ["-append", "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests random.trust_cpu=on"]
     said = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
     ).stdout
-    for word in ("contract holds", "packets pass", "a taken port is said", "guest: ended with 0"):
+    for word in (
+        "contract holds",
+        "packets pass",
+        "outside answers",
+        "a taken port is said",
+        "user's end is answered",
+        "guest: ended with 0",
+    ):
         assert word in said, said

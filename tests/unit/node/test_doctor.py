@@ -96,7 +96,7 @@ def test_disk_and_memory(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (Jail(kind=Kind.OWN_USER, has_groups=True, hides_nearby=True), ""),
         (Jail(kind=Kind.OWN_USER, has_groups=False, hides_nearby=True), "not limited"),
-        (Jail(kind=Kind.USER_NAMESPACE, has_groups=True), "loopback"),
+        (Jail(kind=Kind.USER_NAMESPACE, has_groups=True), "its LAN"),
         (Jail(kind=Kind.NONE, why="no namespaces"), "no namespaces"),
     ],
 )

@@ -23,10 +23,9 @@ import trio
 
 from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.spec import PortMap
-from formation.net.host_fabric import open_tap
 from formation.net.mesh import MTU
 from formation.net.mesh_service import MeshNic
-from formation.net.namespace import make_namespace, remove_namespace, within
+from formation.net.namespace import make_namespace, open_tap, remove_namespace, within
 from formation.net.policy import tap_of
 from formation.net.service import NicLease
 from formation.vmm.cloud_hypervisor_api import BusyError, VmmApi

@@ -1,0 +1,160 @@
+"""Certificates for published hostnames, from an authority that speaks ACME (RFC 8555), by its challenge `http-01`.
+
+Theory of operation. The files are all that is remembered: a hostname needs a certificate when it has none, or two thirds of its
+time are over. The node asks, one hostname at a time and in a thread, by certbot's library; the ingress program only shows the
+answer to the challenge and finds the new file, as it finds the operator's. So the account's key is out of that program's reach.
+Authorities count failures: after each, a hostname waits twice as long.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+
+import structlog
+import trio
+from acme import challenges, client, crypto_util, errors, messages
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from josepy.jwa import ES256
+from josepy.jwk import JWKEC
+
+from formation.core.errors import HostError
+from formation.core.files import replace_durably
+
+log = structlog.get_logger(__name__)
+
+# Five tries in the first hour, which is what Let's Encrypt allows.
+RETRY_S_MIN, RETRY_S_MAX = 150.0, 24 * 3600.0
+# Between looks at a file: the shortest certificates last six days.
+LOOK_S = 3600.0
+RENEW_SHARE = 2 / 3
+_REQUEST_TIMEOUT_S = 20
+_ORDER_TIMEOUT = datetime.timedelta(seconds=90)
+_COMPLAINT_LENGTH_MAX = 300
+
+Show = Callable[[dict[str, str]], Awaitable[None]]
+"""Has the ingress answer so, by hostname and path, and no longer as before."""
+
+
+@dataclass(slots=True)
+class _Turn:
+    due_s: float = float("-inf")
+    pause_s: float = RETRY_S_MIN
+    lack: str = ""
+
+
+class Acme:
+    """One node's certificates.
+
+    Args:
+      directory: the authority's URL; who names it agrees to its terms.
+      folder: where the ingress program looks for certificates.
+      key_path: of the account, made at the first use.
+    """
+
+    def __init__(self, directory: str, *, folder: Path, key_path: Path, show: Show) -> None:
+        self._directory = directory
+        self._folder = folder
+        self._key_path = key_path
+        self._show = show
+        self._turns: dict[str, _Turn] = {}
+
+    def lacks(self) -> dict[str, str]:
+        """Why the last try failed, for people."""
+        return {f"certificate of {hostname}": turn.lack for hostname, turn in self._turns.items() if turn.lack}
+
+    async def look(self, hostnames: Collection[str], *, covered: Collection[str]) -> None:
+        """Get what is missing or old.
+
+        Args:
+          covered: names that the program has certificates for, the operator's and ours.
+        """
+        self._turns = {hostname: self._turns.get(hostname) or _Turn() for hostname in hostnames}
+        for hostname, turn in self._turns.items():
+            if turn.due_s > trio.current_time():
+                continue
+            is_covered = hostname in covered or "*." + hostname.partition(".")[2] in covered
+            try:
+                await trio.to_thread.run_sync(self._keep, hostname, is_covered, abandon_on_cancel=True)  # type: ignore[call-arg]
+            except Exception as exc:  # noqa: BLE001 - the library raises whatever a strange answer leads to
+                turn.lack, turn.due_s = _complaint(exc), trio.current_time() + turn.pause_s
+                turn.pause_s = min(2 * turn.pause_s, RETRY_S_MAX)
+                log.warning("ingress.no_certificate", hostname=hostname, reason=turn.lack)
+            else:
+                self._turns[hostname] = _Turn(due_s=trio.current_time() + LOOK_S)
+
+    def _keep(self, hostname: str, is_covered: bool) -> None:
+        # A hostname may be longer than a file's name.
+        path = self._folder / f"acme-{hostname[:200]}-{sha256(hostname.encode()).hexdigest()[:16]}.pem"
+        if is_fresh(path, datetime.datetime.now(datetime.UTC)) if path.exists() else is_covered:
+            return
+        # Whoever cannot keep it must not use up the authority's patience.
+        path.with_suffix(".tmp").touch(mode=0o600)
+        path.with_suffix(".tmp").unlink()
+        self._drop_expired()
+        key = _new_key()
+        replace_durably(path, self._order(hostname, key) + key, mode=0o600)
+        log.info("ingress.certificate", hostname=hostname)
+
+    def _drop_expired(self) -> None:
+        for path in self._folder.glob("acme-*.pem"):
+            if not is_fresh(path, datetime.datetime.now(datetime.UTC), share=1.0):
+                path.unlink()
+
+    def _order(self, hostname: str, key: bytes) -> bytes:
+        """The chain, as PEM."""
+        if not self._key_path.exists():
+            replace_durably(self._key_path, _new_key(), mode=0o600)
+        account = JWKEC.load(self._key_path.read_bytes())
+        line = client.ClientNetwork(account, alg=ES256, user_agent="formation", timeout=_REQUEST_TIMEOUT_S)
+        authority = client.ClientV2(client.ClientV2.get_directory(self._directory, line), line)
+        try:
+            authority.new_account(messages.NewRegistration.from_data(terms_of_service_agreed=True))
+        except errors.ConflictError as known:
+            line.account = messages.RegistrationResource(uri=known.location, body=messages.Registration())
+        order = authority.new_order(crypto_util.make_csr(key, [hostname]))
+        try:
+            for right in order.authorizations:
+                if right.body.status != messages.STATUS_VALID:
+                    challenge = _by_http(right)
+                    response, answer = challenge.response_and_validation(account)
+                    trio.from_thread.run(self._show, {hostname + challenge.path: answer})
+                    authority.answer_challenge(challenge, response)
+            return str(authority.poll_and_finalize(order, datetime.datetime.now() + _ORDER_TIMEOUT).fullchain_pem).encode()
+        finally:
+            trio.from_thread.run(self._show, {})
+
+
+def is_fresh(path: Path, now: datetime.datetime, *, share: float = RENEW_SHARE) -> bool:
+    """Whether less than that share of a certificate's time is over; of a damaged file all is."""
+    try:
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    except ValueError:
+        return False
+    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return now < begin + (end - begin) * share
+
+
+def _by_http(right: messages.AuthorizationResource) -> messages.ChallengeBody:
+    challenge: messages.ChallengeBody
+    for challenge in right.body.challenges:
+        if isinstance(challenge.chall, challenges.HTTP01):
+            return challenge
+    raise HostError("the authority offers no challenge http-01", hint="name another in node.ingress_acme")
+
+
+def _new_key() -> bytes:
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    return ec.generate_private_key(ec.SECP256R1()).private_bytes(*form)
+
+
+def _complaint(exc: Exception) -> str:
+    text = str(exc) or type(exc).__name__
+    if isinstance(exc, errors.ValidationError):
+        text = "; ".join(str(each.error.detail) for right in exc.failed_authzrs for each in right.body.challenges if each.error)
+    return "".join(filter(str.isprintable, text))[:_COMPLAINT_LENGTH_MAX] or "the authority refuses"

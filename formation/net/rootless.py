@@ -1,0 +1,210 @@
+"""The mesh of a node that is not root: the same namespace, rules and tunnels, held by a `keeper`.
+
+What is lost: tunnels go over IPv4 only, and each packet passes one more process.
+
+Why not the whole node in a namespace behind pasta or slirp4netns: it would be behind one more NAT for libp2p too, its ports
+would have to be known before it starts, and its guests would lose their network with each restart of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterable
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv6Address, IPv6Network
+from pathlib import Path
+
+import structlog
+import trio
+
+from formation.core.errors import HostError
+from formation.core.ids import NetworkId
+from formation.core.interfaces import TUN
+from formation.net.datagrams import SIZE_MAX_BYTES, Address, Deliver, own_address
+from formation.net.host_fabric import HostFabric, Tunnels, choose_tunnels
+from formation.net.keeper_line import ALIAS_PORT, ALIAS_PREFIX, PROBE_PORT, TUNNEL_PORT, alias_of, ask, behind
+from formation.net.namespace import open_socket, serve_in
+from formation.net.netlink import Netlink
+from formation.net.wireguard import Device, Endpoint, PeerChange, PortTakenError
+from formation.net.wireguard_go import WireGuardGo
+from formation.net.wireguard_kernel import WireGuardKernel
+from formation.p2p.transport import TaskStatus
+
+log = structlog.get_logger(__name__)
+
+DOOR_FILE = "keeper.sock"
+# An interpreter with few imports; the machine may be busy.
+_START_DEADLINE_S = 30.0
+_ALIASES = IPv6Network((ALIAS_PREFIX.ljust(16, b"\0"), 8 * len(ALIAS_PREFIX)))
+# In every network namespace.
+_LOOPBACK_INDEX = 1
+
+
+class RootlessFabric(HostFabric):
+    """See `HostFabric`.
+
+    Args:
+      door: the keeper's socket, in a folder of the node's.
+    """
+
+    def __init__(self, name: str, *, door: Path, network_id: NetworkId, node_id: str, secret: bytes, port: int) -> None:
+        super().__init__(name, network_id=network_id, node_id=node_id, secret=secret, port=port, namespace=door)
+        self._pid = 0
+
+    async def _claim(self) -> None:
+        pid = await trio.to_thread.run_sync(_find_keeper, self.namespace)
+        if self._pid not in (0, pid):
+            log.error("mesh.keeper_lost", hint="VMs that run here are off the mesh until: formation vm restart")
+            self._filter.close()
+            self._wireguard = None
+        self._pid = pid
+
+    async def _choose(self) -> Tunnels:
+        door = self.namespace
+        program = _KeptProgram(self._name, door, sockets=Path(f"/proc/{self._pid}/root/run/wireguard"))
+        with Netlink(door) as inside:
+            await inside.add_local_route(_LOOPBACK_INDEX, _ALIASES)
+        return _Carried(await choose_tunnels(program, WireGuardKernel(self._name, door, home=door)), door)
+
+    async def remove(self) -> None:
+        """See `Fabric`."""
+        self.let_go()
+        # It says nothing to that.
+        with contextlib.suppress(FileNotFoundError, ConnectionError):
+            await trio.to_thread.run_sync(ask, self.namespace, "end")
+        self.namespace.unlink(missing_ok=True)
+
+
+def _find_keeper(door: Path) -> int:
+    """Its process id; it is started if there is none."""
+    with contextlib.suppress(FileNotFoundError, ConnectionError):
+        return int(ask(door, "about")["pid"])
+    door.unlink(missing_ok=True)
+    with contextlib.ExitStack() as stack:
+        folder_fd = os.open(door.parent, os.O_PATH)
+        stack.callback(os.close, folder_fd)
+        listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        listener.bind(f"/proc/self/fd/{folder_fd}/{door.name}")
+        door.chmod(0o600)
+        listener.listen()
+        keeper = subprocess.Popen(
+            (sys.executable, "-m", "formation.net.keeper", door.name),
+            cwd=door.parent,
+            env={**os.environ, "PATH": os.environ.get("PATH", os.defpath) + ":/usr/sbin:/sbin"},
+            stdin=listener.fileno(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
+        )
+    assert keeper.stderr is not None
+    with keeper.stderr:
+        try:
+            return int(ask(door, "about", deadline_s=_START_DEADLINE_S)["pid"])
+        except OSError as exc:
+            keeper.kill()
+            keeper.wait()
+            door.unlink()
+            why = keeper.stderr.read().decode(errors="replace").strip().rpartition("\n")[2] or str(exc)
+            hint = (
+                f"run the node as root, or allow its user {TUN} and user namespaces; its VMs have published ports all the same"
+            )
+            raise HostError(f"an ordinary user gets no network of their own here: {why}", hint=hint) from exc
+
+
+class _KeptProgram(WireGuardGo):
+    """wireguard-go in the keeper's network, where nobody else wants its port."""
+
+    def _spawn(self, arguments: tuple[str, ...], environment: dict[str, str]) -> None:
+        ask(self.namespace, "start", arguments, environment)
+
+    async def _listen(self, port: int) -> None:
+        await self._set(f"listen_port={port}\n", what="listen")
+
+
+class _Carried:
+    """A device in the keeper's network, as if it were in the machine's; see `Tunnels`."""
+
+    def __init__(self, inner: Tunnels, door: Path) -> None:
+        self._inner, self._door = inner, door
+
+    async def start(self) -> None:
+        await self._inner.start()
+
+    async def stop(self) -> None:
+        await self._inner.stop()
+
+    async def ended(self) -> None:
+        await self._inner.ended()
+
+    async def read(self) -> Device:
+        device = await self._inner.read()
+        peers = {key: replace(peer, endpoint=_outside(peer.endpoint)) for key, peer in device.peers.items()}
+        return replace(device, port=ask(self._door, "about")["port"], peers=peers)
+
+    async def set_own(self, private_key: bytes, port: int) -> None:
+        await self._inner.set_own(private_key, TUNNEL_PORT)
+        if ask(self._door, "about")["port"] == port:
+            return
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outer:
+            try:
+                outer.bind(("", port))
+            except OSError as exc:
+                raise PortTakenError(f"UDP port {port}: {exc.strerror}", hint="choose another with node.mesh_port") from exc
+            ask(self._door, "listen", fd=outer.fileno())
+
+    async def change_peers(self, changes: Iterable[PeerChange]) -> None:
+        await self._inner.change_peers([replace(change, endpoint=_inside(change.endpoint)) for change in changes])
+
+
+class KeptPort:
+    """The probes on the tunnels' port; see `datagrams.SharedPort`."""
+
+    def __init__(self, door: Path) -> None:
+        self._door = door
+        self._socket: socket.socket | None = None
+
+    async def run(self, deliver: Deliver) -> None:
+        """See `Datagrams`."""
+
+        async def read(*, task_status: TaskStatus[None]) -> None:
+            with open_socket(self._door, socket.AF_INET6, socket.SOCK_DGRAM) as self._socket:
+                self._socket.bind(("::1", PROBE_PORT))
+                probes = trio.socket.from_stdlib_socket(self._socket)
+                task_status.started(None)
+                while True:
+                    data, (alias, *_) = await probes.recvfrom(SIZE_MAX_BYTES)
+                    deliver(_behind(IPv6Address(alias)), data)
+
+        await serve_in(self._door, read)
+
+    def send_nowait(self, to: Endpoint, data: bytes) -> None:
+        """See `Datagrams`."""
+        if self._socket is not None and (alias := _inside(to)) is not None:
+            with contextlib.suppress(OSError):
+                self._socket.sendto(data, (str(alias.address), alias.port))
+
+    def own_address(self, towards: Address) -> Address | None:
+        """See `SharedPort`."""
+        return own_address(towards) if towards.version == 4 else None
+
+    def close(self) -> None:
+        """Its socket ends with `run`."""
+
+
+def _inside(place: Endpoint | None) -> Endpoint | None:
+    if place is None or place.address.version != 4:
+        return None
+    return Endpoint(IPv6Address(alias_of(str(place.address), place.port)), ALIAS_PORT)
+
+
+def _outside(alias: Endpoint | None) -> Endpoint | None:
+    return _behind(alias.address) if alias is not None and alias.address in _ALIASES else None
+
+
+def _behind(alias: Address) -> Endpoint:
+    host, port = behind(alias.packed)
+    return Endpoint(IPv4Address(host), port)

@@ -1,0 +1,39 @@
+"""Changes of what a node says of itself while it runs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from formation.core.errors import QuorumError
+from formation.core.event import NodeAdvertised
+from formation.node.reads import Reads
+from formation.state.feed import Level
+
+# With a quorum it takes milliseconds.
+TELL_TIMEOUT_S = 10.0
+
+
+async def tell_change(reads: Reads, *, what: str, **changed: Any) -> None:
+    """Have other values of some fields of `NodeAdvertised` certified.
+
+    Args:
+      what: "this node is cordoned", for people.
+
+    Raises:
+      QuorumError: not yet; it will be when there is a quorum.
+    """
+    known = reads.state.view.node(reads.node_id, Level.OBSERVED)
+    if known is None:
+        # It has not told anything of itself yet, and will with this.
+        return
+    fields = {name: getattr(known, name) for name in NodeAdvertised.__struct_fields__}
+    if fields | changed == fields:
+        return
+    with trio.move_on_after(TELL_TIMEOUT_S):
+        await reads.state.append_event(NodeAdvertised(**fields | changed), reads.node_id, level=Level.CERTIFIED)
+        return
+    raise QuorumError(
+        f"{what}, but no quorum has heard so within {TELL_TIMEOUT_S:.0f} s", hint="it will when there is one: formation status"
+    )

@@ -1,0 +1,164 @@
+"""Whole nodes with real guests, each on a host of its own in a `NatLab`: without root, behind NAT, and parted."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from ipaddress import IPv6Address
+
+import pytest
+
+from formation.cli.local_network import LocalNetwork, LocalNode
+from formation.core.keys import KeyPair, write_key_file
+from formation.core.manifest import Draft
+from formation.net.ipam import vm_prefix
+from formation.net.keeper_line import ask
+from formation.net.rootless import DOOR_FILE
+from formation.node.mesh_choice import interface_of
+from formation.pack.rootfs import prepare_base
+from tests.e2e.as_user import USER
+from tests.e2e.conftest import ROOT, Commands
+from tests.e2e.lab_node import wait_for
+from tests.e2e.nat_lab import EASY, PORT, NatLab, public_ip, why_not
+from tests.e2e.test_mesh import reaches
+from tests.unit.net.test_wireguard_kernel import CACHE
+from tests.unit.vmm.machines import processes_in
+
+pytestmark = [
+    pytest.mark.vm,
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
+]
+SUFFIX = "formation.internal"
+
+
+@contextmanager
+def four_nodes(lab: NatLab, *, rootless: tuple[int, ...] = ()) -> Iterator[Commands]:
+    """n1 to n4, with the hello image; those that are not root's are behind NAT."""
+    hosts = {n: (lab.site(n, EASY), f"192.168.{n}.2") if n in rootless else (lab.public(n), public_ip(n)) for n in range(1, 5)}
+    network = LocalNetwork.found(Draft("lab", tuple((f"n{n}", (f"/ip4/{ip}/tcp/{PORT}",)) for n, (_, ip) in hosts.items())))
+    try:
+        # The lab has no way to Debian's packages.
+        prepare_base(CACHE, report=print)
+        network.folder.chmod(0o711)
+        network.env["PYTHONPATH"] = str(ROOT)
+        for number, node in enumerate(network.nodes, 1):
+            node.launcher = ("nsenter", f"--net=/run/netns/{hosts[number][0]}")
+            if number in rootless:
+                subprocess.run(("chown", "-R", f"{USER}:{USER}", node.folder), check=True)
+                node.launcher += ("unshare", "--mount", sys.executable, "-m", "tests.e2e.as_user", "env", f"HOME={node.folder}")
+            network.start(node)
+        network.wait_until_meshed(timeout_s=180)
+        formation = Commands(network)
+        formation("image", "build", str(ROOT / "examples" / "hello"))
+        formation("account", "handle", "ada")
+        yield formation
+    finally:
+        network.close()
+
+
+def test_two_nodes_without_root_behind_nats() -> None:
+    """Their VMs reach one another by name, directly: through new keys, a node's death, and after a keeper's. Nothing stays."""
+    with NatLab() as lab, four_nodes(lab, rootless=(3, 4)) as formation:
+        network, name = formation.network, f"two.ada.mesh.{SUFFIX}"
+        n1, _, n3, n4 = network.nodes
+
+        def is_direct() -> bool:
+            return [peer["way"] for peer in n3.client.get("/v1/net/mesh")["peers"]] == ["direct"] * 3
+
+        for vm, node in (("one", n3), ("two", n4)):
+            formation("vm", "create", "hello", vm, "--require", f"node={node.name}", "--failover", "off")
+        assert {os.stat(f"/proc/{pid}").st_uid for pid in processes_in(n3.folder)} == {USER}
+        wait_for(is_direct, "holes are punched", why=formation.logs)
+        wait_for(lambda: reaches(formation, "one", name), "one reaches two", why=formation.logs)
+        assert "<html" in formation("vm", "exec", "one", "--", "wget", "-q", "-O", "-", f"http://{name}/").stdout
+
+        pinging = formation.start("vm", "exec", "one", "--", "ping6", "-i", "0.2", name)
+        assert pinging.stdout is not None
+        assert any("seq=0 " in line for line in pinging.stdout)
+        keys = {formation.json("net", "rotate-key", node=node)["key"] for node in (n4, n1, n3)}
+        assert len(keys) == 3
+        assert reaches(formation, "one", name)
+        formation("net", "ping", "n1", "--count", "1", node=n4)
+        formation("vm", "exec", "one", "--", "killall", "-INT", "ping6")
+        answered = sorted(map(int, re.findall(r"seq=(\d+) ", pinging.stdout.read())))
+        pinging.communicate()
+        assert answered == list(range(1, answered[-1] + 1))
+
+        network.kill(n4)
+        assert reaches(formation, "one", name)
+        network.start(n4)
+        network.wait_until_meshed(timeout_s=180)
+        assert reaches(formation, "two", f"one.ada.mesh.{SUFFIX}")
+
+        os.kill(ask(n3.folder / "net" / DOOR_FILE, "about")["pid"], signal.SIGKILL)
+        wait_for(lambda: "mesh.keeper_lost" in (n3.folder / "node.log").read_text(), "its node says so", why=formation.logs)
+        formation("vm", "restart", "one")
+        wait_for(lambda: reaches(formation, "one", name), "one reaches two again", why=formation.logs)
+
+        formation("vm", "delete", "one", "--yes", "--force")
+        wait_for(lambda: (n3.folder / "net" / "leases.json").read_text() == "[]", "its place is given back")
+        network.stop([n3])
+        wait_for(lambda: not processes_in(n3.folder), "the keeper goes with the last VM and its node")
+
+
+def test_a_parted_network_heals() -> None:
+    """Both halves wish at once, and for the same name; afterwards DNS, WireGuard and nftables have what is, and no more."""
+    with NatLab() as lab, four_nodes(lab) as formation:
+        network = formation.network
+        n1, n2, n3, n4 = network.nodes
+        write_key_file(network.folder / "other.key", KeyPair.generate())
+        other = Commands(LocalNetwork(network.folder, network.manifest, network.nodes, dict(network.env)))
+        other.network.env["FORMATION_ACCOUNT_KEY"] = str(network.folder / "other.key")
+        formation("vm", "create", "hello", "old", "--require", "node=n3")
+        assert kernel_knows(network, n3)["nftables"] == {formation.json("vm", "show", "old")["mesh_address"]}
+
+        lab.part((3, 4))
+        wishes = [
+            formation.start("vm", "delete", "old", "--yes", "--force", node=n2),
+            formation.start("vm", "create", "hello", "left", "--require", "node=n1", node=n1),
+            formation.start("vm", "create", "hello", "right", "--require", "node=n3", node=n3),
+            formation.start("dns", "set", "shop", "192.0.2.1", node=n2),
+            other.start("dns", "set", "shop", "192.0.2.2", node=n4),
+        ]
+        # None finds a quorum; each stays with the node that it was given to.
+        assert [(wish.communicate(), wish.returncode)[1] for wish in wishes] == [7] * len(wishes)
+        lab.part(())
+
+        def phases() -> list[dict[str, str]]:
+            return [{vm["spec"]["name"]: vm["phase"] for vm in node.client.rows("/v1/vms", "vms")} for node in network.nodes]
+
+        wait_for(lambda: phases() == [{"left": "running", "right": "running"}] * 4, "all wishes came true", why=phases)
+        left, right = (formation.json("vm", "show", vm)["mesh_address"] for vm in ("left", "right"))
+        assert left != right
+        wait_for(lambda: reaches(formation, "left", f"right.ada.mesh.{SUFFIX}"), "left reaches right")
+        assert [kernel_knows(network, node) for node in network.nodes] == [
+            {"nftables": {left, right}, "wireguard": {right}},
+            {"nftables": set(), "wireguard": set()},
+            {"nftables": {left, right}, "wireguard": {left}},
+            {"nftables": set(), "wireguard": set()},
+        ]
+        names = [
+            {each["name"]: each["addresses"] for each in formation.json("dns", "list", node=node) if each["kind"] != "node"}
+            for node in network.nodes
+        ]
+        assert names == [names[0]] * 4
+        assert names[0].keys() == {f"{name}.{SUFFIX}" for name in ("left.ada", "right.ada", "shop")}
+        assert names[0][f"shop.{SUFFIX}"] in (["192.0.2.1"], ["192.0.2.2"])
+
+
+def kernel_knows(network: LocalNetwork, node: LocalNode) -> dict[str, set[str]]:
+    """The addresses of VMs at a node's end of the mesh, as others' tools read them."""
+    end, prefix = interface_of(node.key.node_id), vm_prefix(network.manifest.network_id)
+    found = {}
+    for what, command in (("nftables", ("nft", "list", "ruleset")), ("wireguard", ("wg", "show", end, "allowed-ips"))):
+        said = subprocess.run(("nsenter", f"--net=/run/netns/{end}", *command), capture_output=True, text=True, check=True)
+        found[what] = {text for text in re.findall(r"\bfd\w\w:[0-9a-f:]+", said.stdout) if IPv6Address(text) in prefix}
+    return found
