@@ -26,12 +26,14 @@ from formation.core.errors import HostError
 from formation.net.keeper_line import ask
 from formation.net.namespace import within
 from formation.net.netlink import Netlink, attributes_in
-from formation.net.policy import Element, Policy, write_changes, write_table
+from formation.net.policy import Element, Policy, in_parts, write_changes, write_table
 
 LIBRARY = "libnftables.so.1"
 INSTALL_HINT = "apt install nftables"
 # A tenth of a second for a thousand elements; the machine may be busy.
 _PROGRAM_DEADLINE_S = 30.0
+# Elements in one transaction, which without root has 208 KiB at most. A larger change is refused, and then all is written anew.
+PART_COUNT_MAX = 2000
 # The library has globals.
 _lock = threading.Lock()
 # NETLINK_NETFILTER, which Python has no name for.
@@ -75,10 +77,11 @@ class PacketFilter:
         """Let this hold, and nothing else.
 
         Raises:
-          HostError: the library or the kernel refuses; then all is as it was.
+          HostError: the library or the kernel refuses; then all is as it was, or less is open than shall be.
         """
         self._generation = await self._read_generation()
-        await self._run(write_table(policy, tunnel=self._tunnel), policy)
+        first, *others = in_parts(policy, PART_COUNT_MAX) if self._namespace.is_socket() else [policy]
+        await self._run([write_table(first, tunnel=self._tunnel), *(write_changes(part, ()) for part in others)], policy)
 
     async def change(self, *, added: frozenset[Element], removed: frozenset[Element]) -> None:
         """Let this hold, too, and that no longer; to be called right after `policy` gave one.
@@ -87,15 +90,16 @@ class PacketFilter:
           HostError: the library or the kernel refuses; then all is as it was, and `policy` gives None.
         """
         assert self._policy is not None
-        await self._run(write_changes(added, removed), self._policy - removed | added)
+        await self._run([write_changes(added, removed)], self._policy - removed | added)
 
-    async def _run(self, commands: str, after: Policy) -> None:
+    async def _run(self, transactions: list[str], after: Policy) -> None:
         self._policy = None
         self._runner = self._runner or self._opened.enter_context(_open_runner(self._namespace))
-        await trio.to_thread.run_sync(self._runner, commands)
+        for commands in transactions:
+            await trio.to_thread.run_sync(self._runner, commands)
         before, self._generation = self._generation, await self._read_generation()
-        # More than one change: somebody else's came between.
-        self._policy = after if self._generation == before + 1 else None
+        # More than ours: somebody else's came between.
+        self._policy = after if self._generation == before + len(transactions) else None
 
     async def _read_generation(self) -> int:
         self._kernel = self._kernel or self._opened.enter_context(Netlink(self._namespace, protocol=_NETFILTER))

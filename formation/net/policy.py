@@ -144,6 +144,12 @@ def _number(groups: Iterable[Group]) -> Mapping[Group, int]:
     return {group: number for number, group in taken.items()}
 
 
+def in_parts(policy: Policy, count_max: int) -> list[Policy]:
+    """One or more, to be added in this order: nothing passes of a sender that has no group, so the groups come last."""
+    ordered = sorted(policy, key=lambda element: element[0] == "groups")
+    return [frozenset(ordered[at : at + count_max]) for at in range(0, max(len(ordered), 1), count_max)]
+
+
 def write_changes(added: Iterable[Element], removed: Iterable[Element]) -> str:
     """Changes of elements as commands of nft(8), to be run at once."""
     lines = [

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import select
 import socket
@@ -14,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from formation.net.namespace import make_namespace, remove_namespace, within
+from formation.net.namespace import open_tap as open_for_a_while
 
 _FRAME_SIZE_MAX_BYTES = 1 << 17
 _PAUSE_S = 0.5
@@ -24,10 +24,8 @@ _REQUEST, _REPLY = 128, 129
 
 def open_tap(namespace: Path, name: str) -> int:
     """As a hypervisor has it, headers of long segments included."""
-    with within(namespace):
-        fd = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
-        fcntl.ioctl(fd, 0x400454CA, struct.pack("16sH22x", name.encode(), 0x0002 | 0x1000 | 0x4000))
-    return fd
+    with open_for_a_while(namespace, name) as fd:
+        return os.dup(fd)
 
 
 @contextmanager
