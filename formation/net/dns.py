@@ -65,6 +65,8 @@ CONNECTION_PER_ASKER_MAX = 8
 IDLE_S = 10.0
 # Tasks that wait for others' answers, each with a packet.
 WAITING_COUNT_MAX = 1_024
+# An eighth of what resolvers are asked at once: one guest that asks for a silent domain holds up no other.
+WAITING_PER_GUEST_MAX = 32
 # UDP and TCP on one port that the kernel chooses for the first of them.
 _BIND_TRY_COUNT = 16
 # What came while the node did something else: half a second of a busy machine.
@@ -118,7 +120,8 @@ class DnsService:
         share = SHARE_PER_MINUTE_MAX if namespace is None else GUEST_PER_MINUTE_MAX
         self._rate = Rate(count_max=STRANGERS_PER_MINUTE_MAX, per_key_max=share)
         self._connections: Counter[str] = Counter()
-        self._waiting_count = 0
+        self._waiting: Counter[str] = Counter()
+        self._waiting_per_asker_max = WAITING_COUNT_MAX if namespace is None else WAITING_PER_GUEST_MAX
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Serve until cancelled; started when it listens, or cannot and need not.
@@ -131,6 +134,9 @@ class DnsService:
             for place in self._settings.listen:
                 try:
                     pairs.append(stack.enter_context(bound(place, self._namespace)))
+                except (TimeoutError, ConnectionError):
+                    # Of a keeper that does not answer: `serve_in` tries again.
+                    raise
                 except OSError as exc:
                     self._refuse(place, exc)
             self.places = tuple(datagrams.getsockname()[:2] for datagrams, _ in pairs)
@@ -175,18 +181,20 @@ class DnsService:
                     self._note_fault()
                     continue
                 if isinstance(reply, Question):
-                    if self._waiting_count < WAITING_COUNT_MAX:
+                    if self._waiting[asker[0]] < self._waiting_per_asker_max and self._waiting.total() < WAITING_COUNT_MAX:
+                        self._waiting[asker[0]] += 1
                         nursery.start_soon(self._forward, line, asker, data, reply)
                 elif reply is not None:
                     _send(send, reply, asker)
 
     async def _forward(self, line: socket.socket, asker: Place, data: bytes, question: Question) -> None:
-        self._waiting_count += 1
         try:
             reply = await self.forwarder.respond(data, question, size_max_bytes=udp_size_max_bytes(question))
+            _send(line.sendto, reply, asker)
+        except Exception:  # noqa: BLE001 - strangers' bytes must never end the node
+            self._note_fault()
         finally:
-            self._waiting_count -= 1
-        _send(line.sendto, reply, asker)
+            self._waiting -= Counter([asker[0]])
 
     def _respond_within_share(self, data: bytes, host: str) -> bytes | Question | None:
         is_guest = self._namespace is not None

@@ -108,8 +108,8 @@ class Forwarder:
                     answer = await _ask_datagram(resolver, packet, section)
                     if answer.is_cut:
                         answer = await _ask_stream(resolver, packet, section) or answer
-                except OSError as exc:
-                    log.debug("dns.resolver_silent", resolver=resolver[0], reason=exc.strerror)
+                except (OSError, trio.BrokenResourceError) as exc:
+                    log.debug("dns.resolver_silent", resolver=resolver[0], reason=str(exc))
                     continue
                 if answer.code not in (Code.FAILED, Code.REFUSED):
                     return answer

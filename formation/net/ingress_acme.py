@@ -3,14 +3,17 @@
 Theory of operation. The files are all that is remembered: a hostname needs a certificate when it has none, or two thirds of its
 time are over. The node asks, one hostname at a time and in a thread, by certbot's library; the ingress program only shows the
 answer to the challenge and finds the new file, as it finds the operator's. So the account's key is out of that program's reach.
-Authorities count failures: after each, a hostname waits twice as long.
+Authorities count failures: after each, a hostname waits twice as long. All accounts share the authority's patience and the
+folder: each may order so much a day, and when the folder is full, what is there is renewed and nothing is added.
 """
 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Awaitable, Callable, Collection
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -25,6 +28,8 @@ from josepy.jwk import JWKEC
 
 from formation.core.errors import HostError
 from formation.core.files import replace_durably
+from formation.net.ingress_tls import CERTIFICATE_COUNT_MAX
+from formation.p2p.rate import Rate
 
 log = structlog.get_logger(__name__)
 
@@ -33,6 +38,11 @@ RETRY_S_MIN, RETRY_S_MAX = 150.0, 24 * 3600.0
 # Between looks at a file: the shortest certificates last six days.
 LOOK_S = 3600.0
 RENEW_SHARE = 2 / 3
+# For names that have none yet, whether it works or not. Let's Encrypt gives a domain 50 certificates a week.
+ORDERS_PER_DAY_MAX = 10
+# The rest of what the program reads is the operator's.
+KEPT_COUNT_MAX = CERTIFICATE_COUNT_MAX * 9 // 10
+_DAY_S = 24 * 3600.0
 _REQUEST_TIMEOUT_S = 20
 _ORDER_TIMEOUT = datetime.timedelta(seconds=90)
 _COMPLAINT_LENGTH_MAX = 300
@@ -63,24 +73,27 @@ class Acme:
         self._key_path = key_path
         self._show = show
         self._turns: dict[str, _Turn] = {}
+        self._orders = Rate(count_max=KEPT_COUNT_MAX, per_key_max=ORDERS_PER_DAY_MAX, window_s=_DAY_S)
 
     def lacks(self) -> dict[str, str]:
         """Why the last try failed, for people."""
         return {f"certificate of {hostname}": turn.lack for hostname, turn in self._turns.items() if turn.lack}
 
-    async def look(self, hostnames: Collection[str], *, covered: Collection[str]) -> None:
+    async def look(self, owners: Mapping[str, str], *, covered: Collection[str]) -> None:
         """Get what is missing or old.
 
         Args:
+          owners: hostname -> who has published it.
           covered: names that the program has certificates for, the operator's and ours.
         """
-        self._turns = {hostname: self._turns.get(hostname) or _Turn() for hostname in hostnames}
+        self._turns = {hostname: self._turns.get(hostname) or _Turn() for hostname in owners}
         for hostname, turn in self._turns.items():
             if turn.due_s > trio.current_time():
                 continue
             is_covered = hostname in covered or "*." + hostname.partition(".")[2] in covered
             try:
-                await trio.to_thread.run_sync(self._keep, hostname, is_covered, abandon_on_cancel=True)  # type: ignore[call-arg]
+                keep = partial(self._keep, hostname, owner=owners[hostname], is_covered=is_covered)
+                await trio.to_thread.run_sync(keep, abandon_on_cancel=True)  # type: ignore[call-arg]
             except Exception as exc:  # noqa: BLE001 - the library raises whatever a strange answer leads to
                 turn.lack, turn.due_s = _complaint(exc), trio.current_time() + turn.pause_s
                 turn.pause_s = min(2 * turn.pause_s, RETRY_S_MAX)
@@ -88,7 +101,7 @@ class Acme:
             else:
                 self._turns[hostname] = _Turn(due_s=trio.current_time() + LOOK_S)
 
-    def _keep(self, hostname: str, is_covered: bool) -> None:
+    def _keep(self, hostname: str, *, owner: str, is_covered: bool) -> None:
         # A hostname may be longer than a file's name.
         path = self._folder / f"acme-{hostname[:200]}-{sha256(hostname.encode()).hexdigest()[:16]}.pem"
         if is_fresh(path, datetime.datetime.now(datetime.UTC)) if path.exists() else is_covered:
@@ -96,15 +109,20 @@ class Acme:
         # Whoever cannot keep it must not use up the authority's patience.
         path.with_suffix(".tmp").touch(mode=0o600)
         path.with_suffix(".tmp").unlink()
-        self._drop_expired()
+        if not path.exists():
+            self._make_room(owner)
         key = _new_key()
         replace_durably(path, self._order(hostname, key) + key, mode=0o600)
         log.info("ingress.certificate", hostname=hostname)
 
-    def _drop_expired(self) -> None:
+    def _make_room(self, owner: str) -> None:
+        if not self._orders.take(owner, now_s=time.monotonic()):
+            raise HostError(f"its account has had {ORDERS_PER_DAY_MAX} tries today", hint="it is tried again later")
         for path in self._folder.glob("acme-*.pem"):
             if not is_fresh(path, datetime.datetime.now(datetime.UTC), share=1.0):
                 path.unlink()
+        if len(list(self._folder.glob("acme-*.pem"))) >= KEPT_COUNT_MAX:
+            raise HostError(f"{self._folder} has {KEPT_COUNT_MAX} already", hint="remove those of names that are gone")
 
     def _order(self, hostname: str, key: bytes) -> bytes:
         """The chain, as PEM."""

@@ -10,10 +10,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
+import msgspec
 import trio
 
+from formation.core.files import replace_durably
 from formation.core.ingress import proof_name
 from formation.net.ingress_orders import Place
 
@@ -36,13 +40,24 @@ class _Known:
 
 
 class Proofs:
-    """What these resolvers said last."""
+    """What these resolvers said last.
 
-    def __init__(self, resolvers: Sequence[Place]) -> None:
+    Args:
+      path: where what is proven is kept for the node's next life; None: nowhere.
+    """
+
+    def __init__(self, resolvers: Sequence[Place], path: Path | None = None) -> None:
         self.serial = 0
         """Rises when a verdict changes."""
         self._resolvers = resolvers
         self._known: dict[Claim, _Known] = {}
+        self._path = path
+        if path is not None:
+            # Then all is asked anew.
+            with suppress(OSError, ValueError, msgspec.MsgspecError):
+                self._known = {
+                    claim: _Known(is_proven=True) for claim in msgspec.json.decode(path.read_bytes(), type=list[Claim])
+                }
 
     def want(self, claims: Iterable[Claim]) -> None:
         """These are to be proven, and no others."""
@@ -55,7 +70,7 @@ class Proofs:
 
     async def look(self) -> None:
         """Ask for some of those whose turn it is."""
-        now_s, counts = trio.current_time(), Counter[str]()
+        now_s, counts, serial = trio.current_time(), Counter[str](), self.serial
         turns = []
         for due_s, claim in sorted((known.due_s, claim) for claim, known in self._known.items() if known.due_s <= now_s):
             counts[claim[1]] += 1
@@ -63,6 +78,11 @@ class Proofs:
         async with trio.open_nursery() as nursery:
             for *_, claim in sorted(turns)[:ASKED_COUNT_MAX]:
                 nursery.start_soon(self._ask, claim, self._known[claim])
+        if self._path is not None and serial != self.serial:
+            proven = msgspec.json.encode([claim for claim, known in self._known.items() if known.is_proven])
+            # Where the disk is full, the next life asks before it serves.
+            with suppress(OSError):
+                await trio.to_thread.run_sync(replace_durably, self._path, proven)
 
     async def _ask(self, claim: Claim, known: _Known) -> None:
         hostname, owner = claim

@@ -64,7 +64,8 @@ class IngressSettings:
     """Who is asked whether hostnames are their publishers'; None: they are believed."""
     acme: str = ""
     """URL of an authority's directory, from which certificates are got; empty: none."""
-    acme_key: Path | None = None
+    data_dir: Path | None = None
+    """Where proofs, and the key of the account at that authority, are kept."""
 
 
 class IngressService:
@@ -84,7 +85,9 @@ class IngressService:
         self._suffix = suffix
         self._node_id = node_id
         self._net = net
-        self._proofs = Proofs(settings.resolvers or ())
+        self._proofs = Proofs(
+            settings.resolvers or (), settings.data_dir / "proofs.json" if settings.data_dir is not None else None
+        )
         self._acme: Acme | None = None
         self._challenges: dict[str, str] = {}
         self._table = Table()
@@ -154,15 +157,15 @@ class IngressService:
 
         settings = self.settings
         assert settings.certificates is not None
-        assert settings.acme_key is not None
-        self._acme = Acme(settings.acme, folder=settings.certificates, key_path=settings.acme_key, show=self._show)
+        assert settings.data_dir is not None
+        self._acme = Acme(settings.acme, folder=settings.certificates, key_path=settings.data_dir / "acme.key", show=self._show)
         while True:
             await trio.sleep(RESTART_S)
             ended_here = (host for host, route in self._table.hosts.items() if route.backends and not route.tls_backends)
             # No authority of the internet knows the network's own names, unless they end with a domain.
-            await self._acme.look(
-                [host for host in ended_here if not host.endswith(".internal")], covered=self.report.certificates
-            )
+            claims = self._names.published
+            owners = {host: claims[host].owner for host in ended_here if host in claims and not host.endswith(".internal")}
+            await self._acme.look(owners, covered=self.report.certificates)
 
     async def _show(self, challenges: dict[str, str]) -> None:
         self._challenges = challenges

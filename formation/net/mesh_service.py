@@ -13,7 +13,7 @@ shakes hands at once, and that goes out. Where the news finds no quorum, the dev
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -120,6 +120,7 @@ class MeshService:
         self._keys: list[KeyPair] = []
         """The one that the state has; and the next, until it has that."""
         self._is_rotating = False
+        self._tell: Callable[[MeshEnd], Awaitable[None]] | None = None
         self._accounts: Mapping[str, Collection[str]] = {}
         self.name_server = str(name_server_address(network_id))
         self._fabric: Fabric | None = None
@@ -189,7 +190,7 @@ class MeshService:
         """Give the tunnels a new key; see the module.
 
         Args:
-          tell: has it certified in this node's record, or raises soon.
+          tell: has it certified in this node's record, or raises soon; then it is called again until the state has it.
 
         Raises:
           HostError: this node is not on the mesh, or the key cannot be written.
@@ -199,7 +200,7 @@ class MeshService:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
         if self._is_rotating:
             raise ConflictError("its key is just being changed", hint="try again in a moment")
-        self._is_rotating = True
+        self._is_rotating, self._tell = True, tell
         try:
             async with self._lock:
                 self._keys[1:] = [await trio.to_thread.run_sync(_load_key, self._data_dir / _NEXT_KEY_FILE)]
@@ -311,6 +312,10 @@ class MeshService:
                 await trio.sleep(PAUSE_S)
             self._changed = trio.Event()
             await self._look()
+            if len(self._keys) > 1 and not self._is_rotating and self._tell is not None and self.end is not None:
+                # Else it would come true at some later start, when nobody expects it.
+                with suppress(FormationError):
+                    await self._tell(self.end)
 
     async def _watch(self, fabric: Fabric) -> None:
         """Look at once when the program behind the tunnels has ended."""

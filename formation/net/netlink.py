@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Interface, IPv6Network
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -46,6 +46,10 @@ _CAPPED, _HAS_TEXT = 0x100, 0x200
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 _TYPE_MASK, _NESTED = 0x3FFF, 0x8000
+# Each look at the mesh reads all interfaces and routes, five for each VM, and pyroute2 takes 0.2 ms for one.
+_KNOWN_COUNT = 4096
+# struct ifinfomsg; IFLA_IFNAME and IFLA_MTU.
+_LINK_SIZE_BYTES, _NAME_AND_MTU = 16, (3, 4)
 _IS_UP = 1
 _NO_DUPLICATE_CHECK = 2
 _MAIN_TABLE, _LOCAL_TABLE, _BOOT_PROTOCOL, _UNICAST, _LOCAL = 254, 255, 3, 1, 2
@@ -257,6 +261,13 @@ def _read(kind: Any, body: bytes) -> Any:
 
 
 def _read_link(body: bytes) -> Link:
+    # Most of it is counters; what we want comes first, and seldom changes.
+    wanted = (attribute(kind, value) for kind, value in attributes_in(body[_LINK_SIZE_BYTES:]) if kind in _NAME_AND_MTU)
+    return _read_plain_link(body[:_LINK_SIZE_BYTES] + b"".join(islice(wanted, len(_NAME_AND_MTU))))
+
+
+@lru_cache(maxsize=_KNOWN_COUNT)
+def _read_plain_link(body: bytes) -> Link:
     link = _read(ifinfmsg, body)
     return Link(
         index=link["index"],
@@ -266,8 +277,7 @@ def _read_link(body: bytes) -> Link:
     )
 
 
-# Each look at the mesh reads all routes, four for each VM, and they seldom change.
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=_KNOWN_COUNT)
 def _read_route(body: bytes) -> tuple[int, IPv6Network] | None:
     route = _read(rtmsg, body)
     if route["table"] != _MAIN_TABLE or (index := route.get_attr("RTA_OIF")) is None:

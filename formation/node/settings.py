@@ -177,7 +177,7 @@ def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSetting
         certificates=_absolute(given) if given else own / "certificates" if acme else None,
         resolvers=None if value("ingress_proof") == "off" else dns.resolvers or machine_resolvers(),
         acme=acme,
-        acme_key=own / "acme.key",
+        data_dir=own,
     )
 
 

@@ -20,10 +20,11 @@ class Rate:
       per_key_max: in a window, of one asker, so that none uses up the others' share.
     """
 
-    __slots__ = ("_begun_s", "_count_max", "_counts", "_per_key_max", "_total_count")
+    __slots__ = ("_begun_s", "_count_max", "_counts", "_per_key_max", "_total_count", "_window_s")
 
-    def __init__(self, *, count_max: int, per_key_max: int) -> None:
+    def __init__(self, *, count_max: int, per_key_max: int, window_s: float = WINDOW_S) -> None:
         assert 0 < per_key_max <= count_max
+        self._window_s = window_s
         self._count_max = count_max
         self._per_key_max = per_key_max
         self._begun_s = float("-inf")
@@ -32,7 +33,7 @@ class Rate:
 
     def take(self, key: Hashable, *, now_s: float) -> bool:
         """Whether this one may; seconds of a monotone clock. Who is refused uses up nothing."""
-        if now_s - self._begun_s >= WINDOW_S:
+        if now_s - self._begun_s >= self._window_s:
             self._begun_s, self._total_count = now_s, 0
             self._counts.clear()
         if self._counts[key] >= self._per_key_max or self._total_count >= self._count_max:

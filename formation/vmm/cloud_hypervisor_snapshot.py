@@ -16,7 +16,7 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -30,7 +30,7 @@ from formation.vmm.cloud_hypervisor_config import (
 )
 from formation.vmm.cloud_hypervisor_wire import VmConfig
 from formation.vmm.devices import RUN_FOLDER
-from formation.vmm.files import VmFolder
+from formation.vmm.files import VmFolder, remove_tree
 from formation.vmm.hypervisor import BootRequest
 
 MACHINE_FILE = "config.json"
@@ -137,6 +137,8 @@ def _take(folder_fd: int, target: Path) -> None:
             shutil.copyfileobj(file, new, 1024 * 1024)
     # One that was taken over could have put a link to any file there.
     if not stat.S_ISREG(target.lstat().st_mode):
+        with suppress(OSError):
+            remove_tree(target)
         raise HostError(f"the hypervisor wrote no {target.name}", hint="see the node's log")
     if os.geteuid() == 0:
         os.chown(target, 0, 0)
@@ -205,7 +207,8 @@ def bring_memory(request: BootRequest, vm_folder: VmFolder, *, disk_mib: int) ->
 
 def drop_memory(vm_folder: VmFolder) -> None:
     """Remove what the hypervisor wrote or read."""
-    shutil.rmtree(vm_folder.path / MEMORY_FOLDER, ignore_errors=True)
+    with suppress(OSError):
+        remove_tree(vm_folder.path / MEMORY_FOLDER)
 
 
 def memory_url(vm_folder: VmFolder) -> str:

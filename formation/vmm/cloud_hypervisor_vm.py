@@ -61,8 +61,10 @@ _AGENT_ANSWER_SIZE_MAX_BYTES = 64
 # A Linux lets go of an unmounted disk in 0.1 s; one that does not within this time does not listen.
 UNPLUG_DEADLINE_S = 10.0
 UNPLUG_LOOK_S = 0.05
-# Memory is written at the disk's speed: 256 GB at 100 MB/s. Who waits may give up earlier.
+# Memory is read at the disk's speed: 256 GB at 100 MB/s. Who waits may give up earlier.
 MEMORY_DEADLINE_S = 3600.0
+# The guest stands still meanwhile, and nobody can give up: 60 GB at 200 MB/s.
+SNAPSHOT_DEADLINE_S = 300.0
 
 VCPU_THREAD = "vcpu"
 """What its threads are called, with the vCPU's number behind it (vmm/src/cpu.rs)."""
@@ -228,7 +230,7 @@ class CloudHypervisorVm(ChangingVm):
             # A request is done although nobody waits for it: the one to go on would come too early, or not be heard.
             with trio.CancelScope(shield=True):
                 await self._stand_still()
-                await self._control.put("vm.snapshot", {"destination_url": url}, deadline_s=MEMORY_DEADLINE_S)
+                await self._control.put("vm.snapshot", {"destination_url": url}, deadline_s=SNAPSHOT_DEADLINE_S)
             await copy_disks(disks, source=self._folder.path, target=target)
             await trio.to_thread.run_sync(take_memory, self._folder, target)
         finally:

@@ -20,6 +20,7 @@ Everything here blocks and is called in a thread.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import socket
@@ -313,7 +314,7 @@ class VmFolder:
                 (self.path / name).unlink(missing_ok=True)
             except IsADirectoryError:
                 # `run`, or one that is not ours to have made, but stands where a file of ours must be.
-                _remove_tree(self.path / name)
+                remove_tree(self.path / name)
 
     def drop_attempt(self, *, made_disks: Iterable[Path], made_folder: bool) -> None:
         """Undo an attempt to boot."""
@@ -330,19 +331,24 @@ class VmFolder:
           HostError: something resists.
         """
         try:
-            _remove_tree(self.path)
+            remove_tree(self.path)
         except OSError as exc:
             raise HostError(f"cannot remove the folder of {self.vm_id}: {exc.strerror}", hint="see the node's log") from exc
 
 
-def _remove_tree(folder: Path) -> None:
+def remove_tree(folder: Path) -> None:
     """Remove it whole, although somebody else may be at it: who sees a process end, and who has ended it."""
 
     def raise_other(_: object, __: str, error: tuple[type[BaseException], BaseException, object]) -> None:
         if not isinstance(error[1], FileNotFoundError):
             raise error[1]
 
-    shutil.rmtree(folder, onerror=raise_other)
+    try:
+        shutil.rmtree(folder, onerror=raise_other)
+    except RecursionError:
+        # A process that was taken over has made folders in folders, by the thousand.
+        if subprocess.run(("rm", "-rf", "--", folder), capture_output=True, check=False).returncode:
+            raise OSError(errno.ENOTEMPTY, "folders in it cannot be removed") from None
 
 
 def sending_socket(name: str) -> str:

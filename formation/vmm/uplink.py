@@ -76,7 +76,7 @@ def _become_helper(program: str, path: str, *, held_fd: int, alive_fd: int) -> N
         os.dup2(alive_fd, 0)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
         os.closerange(3, _FD_MAX)
-        options = ("--disable-host-loopback", "--enable-seccomp", f"--api-socket={path}")
+        options = ("--enable-seccomp", f"--api-socket={path}")
         os.execv(program, [program, *options, str(os.getppid()), _HELPER_TAP])
     finally:
         os._exit(_FAILED_STATUS)

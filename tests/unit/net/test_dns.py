@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import dns.asyncquery
 import dns.flags
@@ -70,6 +73,9 @@ async def resolver(
 
         async def serve_stream(stream: trio.SocketStream) -> None:
             data = await stream.receive_some(4096)
+            if b"reset" in data.lower():
+                stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                return
             response = dns.message.make_response(dns.message.from_wire(data[2:]))
             response.answer.append(dns.rrset.from_text(response.question[0].name, 60, "IN", "TXT", " ".join(["x" * 200] * 9)))
             wire = response.to_wire(max_size=65535)
@@ -205,3 +211,33 @@ async def test_connections_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
         await first.aclose()
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert texts(await ask(service, by_tcp=True)) == ["192.0.2.1"]
+
+
+async def test_a_resolver_that_resets_its_connection() -> None:
+    """The question has failed, and nothing else."""
+
+    def cut(query: dns.message.Message) -> tuple[bytes, ...]:
+        response = dns.message.make_response(query)
+        response.flags |= dns.flags.TC
+        return (response.to_wire(),)
+
+    async with resolver(cut) as (place, _), serving(place) as service:
+        assert (await ask(service, "reset.example.org")).rcode() == dns.rcode.SERVFAIL
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root enters a namespace, even its own")
+async def test_a_guest_that_asks_for_a_silent_domain_holds_up_no_other() -> None:
+    """It has its share of the questions that are under way."""
+    async with (
+        resolver(lambda query: () if "silent" in query.to_text().lower() else (addressed(query),)) as (place, _),
+        trio.open_nursery() as nursery,
+    ):
+        settings = DnsSettings(suffix=SUFFIX, listen=(("127.0.0.1", 0),), resolvers=(place,))
+        service = DnsService(zone(), settings, namespace=Path("/proc/self/ns/net"))
+        await nursery.start(service.run)
+        with trio.socket.socket(type=socket.SOCK_DGRAM) as guest:
+            await guest.bind(("127.0.0.2", 0))
+            for number in range(300):
+                await guest.sendto(dns.message.make_query(f"{number}.silent.org", "A").to_wire(), service.places[0])
+            assert texts(await ask(service, "example.org")) == ["198.51.100.7"]
+        nursery.cancel_scope.cancel()

@@ -19,9 +19,10 @@ import dns.rrset
 import httpx
 import pytest
 import trio
+import trio.lowlevel
 
 from formation.core.spec import PortMap
-from formation.net.ingress_acme import is_fresh
+from formation.net.ingress_acme import ORDERS_PER_DAY_MAX, Acme, is_fresh
 from formation.net.ingress_proof import ASKED_COUNT_MAX, Proofs
 from formation.net.ingress_service import IngressSettings
 from formation.net.service import NetService
@@ -60,11 +61,11 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"formation.net.ingress_{name}", 0.0)
 
 
-async def test_a_hostname_is_whose_its_dns_says() -> None:
+async def test_a_hostname_is_whose_its_dns_says(tmp_path: Path) -> None:
     """Not before, not another's, and not afterwards; a resolver that fails changes nothing, and no flood of names delays it."""
     records = Records()
     async with resolver(records.reply) as (place, _):
-        proofs = Proofs([place])
+        proofs = Proofs([place], tmp_path / "proofs")
         proofs.want([(HOST, ADA), *((f"a{number}.example.org", BOB) for number in range(10 * ASKED_COUNT_MAX))])
         assert proofs.lack(HOST, ADA) == f"DNS lacks _formation.{HOST} TXT {ADA}"
         for told, records.is_broken, is_proven in (
@@ -77,6 +78,7 @@ async def test_a_hostname_is_whose_its_dns_says() -> None:
             records.update({PROOF: told} if told else {})
             await proofs.look()
             assert (proofs.lack(HOST, ADA) == "") is is_proven
+            assert Proofs([], tmp_path / "proofs").lack(HOST, ADA) == proofs.lack(HOST, ADA)
 
 
 @pytest.mark.slow
@@ -111,7 +113,7 @@ async def test_a_certificate_is_got_and_renewed(tmp_path: Path, monkeypatch: pyt
             certificates=folder,
             resolvers=(place,),
             acme=f"https://localhost:{acme}/dir",
-            acme_key=tmp_path / "acme.key",
+            data_dir=tmp_path,
         )
         service = service_of(names, net, settings=settings)
         await nursery.start(service.run)
@@ -139,3 +141,18 @@ def test_when_a_certificate_is_old(tmp_path: Path) -> None:
     """After two thirds of its time: this one has two days, of which one is over."""
     write_certificate(tmp_path, HOST)
     assert [is_fresh(tmp_path / "site.pem", datetime.now(UTC) + timedelta(hours=hours)) for hours in (7, 9)] == [True, False]
+
+
+async def test_an_account_uses_up_only_its_own_tries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also by giving names up and publishing them again; here no authority answers."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    acme = Acme(
+        f"https://127.0.0.1:{free_port()}/dir",
+        folder=tmp_path,
+        key_path=tmp_path / "key",
+        show=lambda _: pytest.fail("nobody has asked"),
+    )
+    for number in range(ORDERS_PER_DAY_MAX):
+        await acme.look({f"a{number % 2}.example.org": BOB}, covered=())
+    await acme.look({"b.example.org": BOB, HOST: ADA}, covered=())
+    assert ["tries today" in lack for lack in acme.lacks().values()] == [True, False]

@@ -175,6 +175,8 @@ async def test_a_new_key_that_finds_no_quorum(tmp_path: Path, autojump_clock: Mo
         ((end, new),), (old,) = told, rig.secrets
         assert proven_tunnel(OWN.node_id, key=end.key, proof=end.proof) == public_of(new) != public_of(old)
         assert await secret_after_a_look(mesh) == old
+        await trio.sleep(2 * SWEEP_S)
+        assert told[-1] == (end, old)
     async with life(rig.service()) as mesh:
         assert (mesh.end, await secret_after_a_look(mesh)) == (end, old)
         rig.own = msgspec.structs.replace(rig.own, mesh=end)

@@ -129,6 +129,7 @@ class Vmm:
         self.taps: dict[str, int] = {}
         """Descriptors that came with requests, by their devices."""
         self.vcpus_end = threading.Event()
+        self.vcpus: list[threading.Thread] = []
         self.added_bytes = 0
         self.busy_count = 0
         """So many more wishes come while the guest still lets go of vCPUs."""
@@ -380,7 +381,10 @@ class Vmm:
         homes = {home["vcpu"]: home["host_cpus"] for home in cpus.get("affinity") or ()}
         for index in range(cpus["boot_vcpus"]):
             begun = threading.Event()
-            threading.Thread(target=be_vcpu, args=(index, homes.get(index), begun, self.vcpus_end), daemon=True).start()
+            self.vcpus.append(
+                threading.Thread(target=be_vcpu, args=(index, homes.get(index), begun, self.vcpus_end), daemon=True)
+            )
+            self.vcpus[-1].start()
             begun.wait()
         self.state = "Running"
         self.guest = Guest(self, self.kernel)
@@ -415,6 +419,8 @@ class Vmm:
             self.running.cancel()
         self.state, self.devices, self.added_bytes = "", {}, 0
         self.vcpus_end.set()
+        while self.vcpus:
+            self.vcpus.pop().join()
         for server in self.servers:
             server.close()
         if self.console is not None:
@@ -526,6 +532,8 @@ def be_vcpu(index: int, host_cpus: list[int] | None, begun: threading.Event, end
         os.sched_setaffinity(0, host_cpus)
     begun.set()
     end.wait()
+    # The kernel shows it a moment longer than Python does.
+    ctypes.CDLL(None).prctl(PR_SET_NAME, b"ended", 0, 0, 0)
 
 
 def response(status: int, value: Any = None) -> bytes:

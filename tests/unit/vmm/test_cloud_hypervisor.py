@@ -306,7 +306,7 @@ async def test_cpus_of_its_own(bench: Bench, tmp_path: Path) -> None:
         found = {int(task.name): (task / "comm").read_text().strip() for task in tasks.iterdir()}
         assert sorted(name for name in found.values() if name.startswith("vcpu")) == ["vcpu0", "vcpu1"]
         for thread, name in found.items():
-            assert os.sched_getaffinity(thread) == (vcpus if name.startswith("vcpu") else others), name
+            assert name == "ended" or os.sched_getaffinity(thread) == (vcpus if name.startswith("vcpu") else others), name
         assert " bind:0 " in (tasks.parent / "numa_maps").read_text()
 
     async with bench.run() as hypervisor:

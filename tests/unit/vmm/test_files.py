@@ -110,3 +110,13 @@ def test_two_may_clear_away_at_once(folder: VmFolder) -> None:
                 done.result()
         folder.drop()
         assert not folder.path.exists()
+
+
+def test_folders_in_folders_are_removed(tmp_path: Path) -> None:
+    """A process that was taken over may leave more of them than Python has stack for."""
+    folder = VmFolder(tmp_path, VM)
+    folder.make()
+    for depth in range(1, 1500):
+        os.mkdir(f"{folder.path / RUN_FOLDER}{'/a' * depth}")
+    folder.drop_runtime()
+    assert not (folder.path / RUN_FOLDER).exists()
