@@ -13,6 +13,7 @@ from __future__ import annotations
 import base64
 import difflib
 import json
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +25,7 @@ import trio
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
+from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UsageError
@@ -50,7 +51,7 @@ from formation.node.mesh_api import MeshApi
 from formation.node.migrate import Migrate
 from formation.node.net_api import NetApi
 from formation.node.networks_api import NetworksApi
-from formation.node.openapi import DescriptionApi
+from formation.node.openapi import DescriptionApi, check_flags
 from formation.node.peer_api import PeerApi
 from formation.node.placement_api import PlacementApi
 from formation.node.problem import MEDIA_TYPE, only_formation_error, problem_json
@@ -114,7 +115,7 @@ def make_api(parts: ApiParts) -> Application:
             ClientDisconnect: _client_gone,
             AskerGoneError: _client_gone,
             404: _no_such_route,
-            405: _no_such_route,
+            405: _no_such_method,
             Exception: _internal_error,
         },
     )
@@ -194,7 +195,8 @@ def _framework_route(route: StateRoute) -> Route:
             check_operator(asker)
         if route.into_guest and asker.is_token:
             raise DeniedError("the token shows nothing of guests", hint="sign the request with an account's key: docs/api.md")
-        _check_names(route, request.query_params)
+        _check_names(route, request.query_params.multi_items())
+        check_flags(request.query_params.multi_items())
         has_body = route.method == "POST" and not route.takes_stream
         stream = RequestBody()
         wait_gone = stream.carry if route.takes_stream else _wait_disconnect
@@ -218,14 +220,16 @@ def _framework_route(route: StateRoute) -> Route:
     return Route(route.path, endpoint, methods=[route.method])
 
 
-def _check_names(route: StateRoute, query: Mapping[str, str]) -> None:
+def _check_names(route: StateRoute, query: Sequence[tuple[str, str]]) -> None:
     """Refuse what the route does not take: a wish that is passed over in silence gives what nobody asked for."""
     known = route.query + (PAGE_NAMES if route.listed_by else ())
-    for name in query:
+    for name, count in Counter(name for name, _ in query).items():
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)
             hint = f"did you mean {near[0]}?" if near else f"it takes {', '.join(known) or 'none'}"
             raise UsageError(f"{route.path} has no parameter {name[:40]!r}", hint=hint)
+        if count > 1 and name not in route.repeated:
+            raise UsageError(f"{name}: given {count} times", hint="give it once")
 
 
 def _response(route: StateRoute, ask: Ask, answer: Answer, wait_gone: WaitGone) -> Response:
@@ -240,13 +244,13 @@ def _response(route: StateRoute, ask: Ask, answer: Answer, wait_gone: WaitGone) 
             return _StreamResponse(partial(_run_job, answer), wait_gone, media_type=JSON_LINES)
         case Download():
             return _StreamResponse(partial(_send_chunks, answer), wait_gone, media_type=answer.media_type)
-    if route.listed_by and "limit" in ask.query:
+    if route.listed_by and any(name in ask.query for name in PAGE_NAMES):
         return _page(route, ask, answer)
     return JSONResponse(answer, status_code=route.status)
 
 
 def _page(route: StateRoute, ask: Ask, rows: Sequence[Mapping[str, Any]]) -> Response:
-    text, after = ask.query["limit"], ask.query.get("after", "")
+    text, after = ask.query.get("limit", str(PAGE_SIZE_MAX)), ask.query.get("after", "")
     limit = int(text) if text.isascii() and text.isdigit() and len(text) <= len(str(PAGE_SIZE_MAX)) else 0
     if not 0 < limit <= PAGE_SIZE_MAX:
         raise UsageError(f"limit: {text[:20]!r} is not a count from 1 to {PAGE_SIZE_MAX}", hint="leave it out for all at once")
@@ -357,6 +361,14 @@ async def _client_gone(_: Request, __: Exception) -> Response:
 async def _no_such_route(request: Request, _: Exception) -> Response:
     what = f"no {request.method} {request.scope['path']} here"
     return await _formation_error(request, NotFoundError(what, hint="GET /v1/openapi.json lists the API"))
+
+
+async def _no_such_method(request: Request, _: Exception) -> Response:
+    # The framework names those of the first route alone, and each method of a path has its own.
+    routes = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
+    allowed = ", ".join(sorted({method for route in routes for method in route.methods}))
+    error = UsageError(f"no {request.method} {request.scope['path']} here", hint=f"it takes {allowed}")
+    return JSONResponse(problem_json(error, status=405), status_code=405, media_type=MEDIA_TYPE, headers={"allow": allowed})
 
 
 async def _internal_error(request: Request, exc: Exception) -> Response:

@@ -6,7 +6,7 @@ import trio
 
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import UnavailableError
-from formation.node.event_query import NAMES, EventQuery, parse_event_query
+from formation.node.event_query import NAMES, REPEATED, EventQuery, parse_event_query
 from formation.node.reads import Reads
 from formation.node.state_api import Answer, Ask, Live, SendBytes, StateRoute
 from formation.node.state_reads import StateReads
@@ -26,7 +26,7 @@ class EventApi:
 
     def routes(self) -> tuple[StateRoute, ...]:
         """One."""
-        return (StateRoute("GET", "/v1/events", self.get_events, query=NAMES, answer=_MEDIA_TYPE),)
+        return (StateRoute("GET", "/v1/events", self.get_events, query=NAMES, repeated=REPEATED, answer=_MEDIA_TYPE),)
 
     async def get_events(self, ask: Ask) -> Answer:
         """What happens, as this node learns of it: server-sent events, each with the `id` from which `since` goes on.

@@ -32,7 +32,7 @@ VALUE_COUNT_MAX = 32
 # No id is longer; the texts come back in error messages.
 VALUE_LENGTH_MAX = 256
 NAMES = ("topic", "record", "level", "account", "node", "object", "trace", "since", "follow")
-_ONCE = frozenset({"object", "trace", "since", "follow"})
+REPEATED = ("topic", "record", "level", "account", "node")
 _MS_PER_S = 1000
 
 E = TypeVar("E", bound=StrEnum)
@@ -73,9 +73,8 @@ def parse_event_query(
             raise UsageError(f"no filter {name[:40]!r}", hint=_suggestion(name, NAMES))
         values = given.setdefault(name, [])
         values.append(value)
-        if len(values) > (1 if name in _ONCE else VALUE_COUNT_MAX):
-            limit = "once" if name in _ONCE else f"{VALUE_COUNT_MAX} times"
-            raise UsageError(f"{name} may be given {limit}", hint="schemas/README.md lists the API")
+        if len(values) > VALUE_COUNT_MAX:
+            raise UsageError(f"{name} may be given {VALUE_COUNT_MAX} times", hint="schemas/README.md lists the API")
         if len(value) > VALUE_LENGTH_MAX:
             raise UsageError(f"{name}: {len(value)} characters, the limit is {VALUE_LENGTH_MAX}", hint="is that an id?")
     since, since_ms = _parse_since(given.get("since", [""])[0], now_ms=now_ms)

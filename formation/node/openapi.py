@@ -10,7 +10,7 @@ import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 
@@ -22,7 +22,7 @@ from formation.node.problem import HTTP_STATUS, MEDIA_TYPE
 from formation.node.state_api import Answer, Ask, StateRoute
 from formation.state.feed import Level
 
-Flag = Literal["0", "1"]
+Flag = Literal["0", "1", "false", "true"]
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 PARAMETERS: dict[str, tuple[Any, str]] = {
@@ -95,6 +95,17 @@ class DescriptionApi:
         return describe((*self._others, *self.routes()))
 
 
+def check_flags(query: Sequence[tuple[str, str]]) -> None:
+    """Go on only if each flag is yes or no: `dry_run=True` that counted as no would remove images.
+
+    Raises:
+      UsageError: one is something else.
+    """
+    for name, value in query:
+        if PARAMETERS[name][0] is Flag and value not in get_args(Flag):
+            raise errors.UsageError(f"{name}: {value[:20]!r} is neither yes nor no", hint="give 1 or 0, true or false")
+
+
 def describe(routes: Sequence[StateRoute]) -> dict[str, Any]:
     """The OpenAPI document of these routes."""
     types = [kind for route in routes for kind in (route.body, route.answer) if _is_type(kind)]
@@ -140,8 +151,8 @@ def _operation(route: StateRoute) -> dict[str, Any]:
         "operationId": f"{route.method.lower()}_{re.sub(r'[^a-z0-9]+', '_', route.path.removeprefix('/v1')).strip('_')}",
         "summary": summary,
         "parameters": [
-            {"$ref": f"#/components/parameters/{name}"}
-            for name in (*(f"path.{name}" for name in re.findall(r"{(\w+)", route.path)), *(f"query.{name}" for name in names))
+            *({"$ref": f"#/components/parameters/path.{name}"} for name in re.findall(r"{(\w+)", route.path)),
+            *(_query_parameter(route, name) for name in names),
         ],
         "responses": {
             str(route.status): _answer(route),
@@ -154,7 +165,7 @@ def _operation(route: StateRoute) -> dict[str, Any]:
     if route.for_operators:
         operation["description"] = f"{description} For this node's operators.".strip()
     if route.takes_stream:
-        operation["requestBody"] = {"content": {"application/octet-stream": {}}}
+        operation["requestBody"] = {"content": _content("application/octet-stream")}
     elif route.body is not None:
         operation["requestBody"] = {"content": _content(route.body)}
     return operation
@@ -178,6 +189,13 @@ def _parameter(name: str, place: str, kind: Any, meaning: str) -> dict[str, Any]
     """A part of a path, which is always there, or of a query, which never must be."""
     needed = {"required": True} if place == "path" else {}
     return {"name": name, "in": place, **needed, "description": meaning, "schema": _schema(kind)}
+
+
+def _query_parameter(route: StateRoute, name: str) -> dict[str, Any]:
+    if name not in route.repeated:
+        return {"$ref": f"#/components/parameters/query.{name}"}
+    single = _parameter(name, "query", *PARAMETERS[name])
+    return single | {"schema": {"type": "array", "items": single["schema"]}}
 
 
 def _answer(route: StateRoute) -> dict[str, Any]:

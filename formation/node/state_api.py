@@ -166,6 +166,8 @@ class StateRoute:
     """It shows what a guest writes."""
     query: tuple[str, ...] = ()
     """Names that it takes, each with its meaning in `openapi.PARAMETERS`; others are refused."""
+    repeated: tuple[str, ...] = ()
+    """Those of them that may come several times."""
     body: Any = None
     """Type of its JSON, or another media type; None: it takes none."""
     answer: Any = dict[str, Any]

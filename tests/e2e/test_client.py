@@ -158,6 +158,17 @@ def test_who_is_turned_away(remote: Remote, tmp_path: Path) -> None:
         formation.client.connect(remote.address, account_key=tmp_path / "stranger.key").status()
 
 
+def test_no_operation_is_for_who_signs_nothing(remote: Remote) -> None:
+    """Although they come from a loopback address."""
+    statuses = set()
+    for path, methods in json.loads((ROOT / "schemas" / "openapi.json").read_text())["paths"].items():
+        for method in methods:
+            with closing(Connection(parse_address(remote.address), 30.0)) as connection:
+                connection.request(method.upper(), re.sub(r"{\w+}", "web", path))
+                statuses.add(connection.getresponse().status)
+    assert statuses == {401}
+
+
 PATH = "/v1/cells/links"
 TOO_LARGE = b"x" * (BODY_SIZE_MAX_BYTES + 1)
 

@@ -142,18 +142,34 @@ async def test_an_account_makes_itself_known(tmp_path: Path, jumping_clock: Cloc
         ("GET", "/", 404),
         ("GET", "/v2/vms", 404),
         ("GET", "/v1/vms/a/b/c", 404),
-        ("DELETE", "/v1/vms", 404),
-        ("POST", "/v1/status", 404),
-        ("GET", "/v1/intents", 404),
-        ("POST", "/v1/images/hello", 404),
     ],
 )
 async def test_what_is_not_there_is_not_found(
     method: str, path: str, status: int, tmp_path: Path, jumping_clock: Clock
 ) -> None:
-    """In JSON with a code, as every error, a wrong method too."""
+    """In JSON with a code, as every error."""
     async with running(tmp_path) as nodes:
         assert (await nodes.client().request(method, path)).error() == (status, "not_found")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "allowed"),
+    [("POST", "/v1/status", "GET, HEAD"), ("GET", "/v1/intents", "POST"), ("DELETE", "/v1/voters", "GET, HEAD, POST")],
+)
+async def test_a_wrong_method_is_told_the_right_ones(
+    method: str, path: str, allowed: str, tmp_path: Path, jumping_clock: Clock
+) -> None:
+    """RFC 9110 section 15.5.6."""
+    async with running(tmp_path) as nodes:
+        answer = await nodes.client().request(method, path)
+        assert (answer.error(), answer.headers["allow"]) == ((405, "usage"), allowed)
+
+
+@pytest.mark.parametrize("query", ["dry_run=True", "dry_run=yes", "dry_run", "dry_run=1&dry_run=0"])
+async def test_a_dry_run_that_is_misspelt_is_no_real_one(query: str, tmp_path: Path, jumping_clock: Clock) -> None:
+    """`True` is what Python's libraries make of a bool."""
+    async with running(tmp_path) as nodes:
+        assert (await nodes.client().request("POST", "/v1/images/prune", query=query)).error() == (400, "usage")
 
 
 async def test_an_image_may_be_named_like_a_route(tmp_path: Path, jumping_clock: Clock) -> None:

@@ -63,6 +63,7 @@ async def test_a_long_list_comes_in_pages(tmp_path: Path, jumping_clock: Clock) 
             query = link.partition("?")[2].partition(">")[0]
         assert [len(page) for page in pages] == [3, 1]
         assert [node_id for page in pages for node_id in page] == sorted(whole)
+        assert [node["node_id"] for node in (await client.get("/v1/nodes", f"after={pages[0][-1]}")).json()] == pages[1]
         for wrong in ("0", "1001", "x", "²", "9" * 5000):
             assert (await client.get("/v1/nodes", f"limit={wrong}")).error() == (400, "usage")
 
@@ -106,7 +107,7 @@ async def _attempt(
 ) -> str:
     """What was asked and went wrong; empty: nothing."""
     query = []
-    for parameter in (parameters[each["$ref"]] for each in operation["parameters"]):
+    for parameter in (parameters.get(each.get("$ref"), each) for each in operation["parameters"]):
         if parameter["in"] == "path":
             path = path.replace(f"{{{parameter['name']}}}", rng.choice(TEXTS) or "-")
         elif rng.random() < 0.5:
