@@ -15,7 +15,7 @@ import typer
 from typer.main import get_command
 
 from formation import __version__
-from formation.cli import account, cell, dns, image, key, net, network, op, peer, state, value, vm, voter
+from formation.cli import account, api, cell, config, dns, image, key, net, network, op, peer, state, value, vm, vm_guest, voter
 from formation.cli import dns_setup as _dns_setup  # noqa: F401 - its command is in the group of `dns` by its import
 from formation.cli import image_build as _image_build
 from formation.cli import image_exchange as _image_exchange  # noqa: F401 - the same
@@ -26,8 +26,8 @@ from formation.cli import migrate as _migrate  # noqa: F401 - its command is in 
 from formation.cli import net_devices as _net_devices  # noqa: F401 - its commands are in the group of `net` by its import
 from formation.cli import net_networks as _net_networks  # noqa: F401 - the same
 from formation.cli import net_path as _net_path  # noqa: F401 - its commands are in the group of `net` by its import
+from formation.cli import node_look as _node_look  # noqa: F401 - its commands are in the group of `node` by its import
 from formation.cli import vm_change as _vm_change  # noqa: F401 - its commands are in the group of `vm` by its import
-from formation.cli import vm_guest as _vm_guest  # noqa: F401 - the same
 from formation.cli import vm_look as _vm_look  # noqa: F401 - the same
 from formation.cli import vm_scale as _vm_scale  # noqa: F401 - the same
 from formation.cli import vm_snapshot as _vm_snapshot  # noqa: F401 - the same
@@ -44,10 +44,11 @@ from formation.cli.doctor import EXAMPLES as DOCTOR_EXAMPLES
 from formation.cli.doctor import examine
 from formation.cli.events import EXAMPLES as EVENTS_EXAMPLES
 from formation.cli.events import show_events
+from formation.cli.help import EXAMPLES as HELP_EXAMPLES
+from formation.cli.help import show_help
 from formation.cli.init import EXAMPLES as INIT_EXAMPLES
 from formation.cli.init import init
-from formation.cli.node_command import EXAMPLES as NODE_EXAMPLES
-from formation.cli.node_command import run_node
+from formation.cli.node_command import group as node_group
 from formation.cli.plain_values import PlainGroup
 from formation.cli.status import EXAMPLES as STATUS_EXAMPLES
 from formation.cli.status import show_status
@@ -63,6 +64,8 @@ _EPILOG = """First steps:
   formation create hello                  run it in a VM
 
 Each command has examples: formation COMMAND --help
+
+What holds for all of them: formation help topics
 """
 
 
@@ -129,11 +132,12 @@ def _root(
 def _add_commands(app: typer.Typer) -> None:
     command(app, "create", examples=CREATE_EXAMPLES, aliases=("launch", "run"))(create_vm)
     command(app, "ps", examples=vm.LIST_EXAMPLES)(vm.list_vms)
+    command(app, "ssh", examples=vm_guest.SSH_EXAMPLES, output=False, passes_on=True)(vm_guest.log_in)
     command(app, "logs", examples=vm.LOGS_EXAMPLES, output=False)(vm.show_logs)
     command(app, "status", examples=STATUS_EXAMPLES, forwarded=True)(show_status)
     command(app, "doctor", examples=DOCTOR_EXAMPLES, forwarded=True)(examine)
     command(app, "bugreport", examples=_BUGREPORT_EXAMPLES)(_bugreport)
-    command(app, "events", examples=EVENTS_EXAMPLES)(show_events)
+    command(app, "events", examples=EVENTS_EXAMPLES, aliases=("event",))(show_events)
     command(app, "top", examples=("formation top     q leaves, ? shows the keys",), output=False)(_top)
     command(app, "dashboard", examples=DASHBOARD_EXAMPLES)(open_dashboard)
     command(app, "cordon", examples=CORDON_EXAMPLES, output=False)(cordon_node)
@@ -141,6 +145,8 @@ def _add_commands(app: typer.Typer) -> None:
     command(app, "drain", examples=DRAIN_EXAMPLES, output=False)(drain_node)
     app.add_typer(vm.group, name="vm")
     app.add_typer(image.group, name="image")
+    app.add_typer(node_group, name="node")
+    app.add_typer(config.group, name="config")
     app.add_typer(key.group, name="key")
     app.add_typer(account.group, name="account")
     app.add_typer(account.grant_group, name="grant")
@@ -156,9 +162,10 @@ def _add_commands(app: typer.Typer) -> None:
     app.add_typer(state.group, name="state")
     app.add_typer(op.group, name="op")
     command(app, "init", examples=INIT_EXAMPLES, common=False)(init)
-    command(app, "node", examples=NODE_EXAMPLES, output=False, common=False)(run_node)
+    command(app, "api", examples=api.EXAMPLES, output=False)(api.call_api)
     command(app, "demo", examples=_DEMO_EXAMPLES, output=False, common=False)(_demo)
     command(app, "completion", examples=COMPLETION_EXAMPLES, output=False, common=False)(print_completion)
+    command(app, "help", examples=HELP_EXAMPLES, output=False, common=False)(show_help)
     command(app, "version", examples=("formation version -o json",), common=False)(_version)
     command(app, "pack", examples=_image_build.BUILD_EXAMPLES, hidden=True)(_image_build.build_image)
 

@@ -20,6 +20,7 @@ import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -35,6 +36,8 @@ from formation.core.secret import SECRETS_SIZE_MAX_BYTES, parse_secrets
 UNIT = "formation.service"
 # Some hours of a busy node; an archive that a mail takes.
 LOG_LINES_MAX = 20_000
+# All that a node keeps itself.
+_NODE_LOG_LINES = 2000
 _JOURNAL_DEADLINE_S = 60.0
 EVENTS_SINCE = "6h"
 HIDDEN = "[left out]"
@@ -87,7 +90,7 @@ def _texts(cli: Cli) -> Iterator[tuple[str, str]]:
         yield _told(f"{name}.json", partial(_answer, cli, path))
     yield _told("metrics.txt", lambda: b"".join(cli.client.stream("/metrics")).decode())
     yield _told("events.jsonl", lambda: "".join(_events(cli)))
-    yield _told("log.txt", _journal)
+    yield _told("log.txt", partial(_log, cli))
 
 
 def _answer(cli: Cli, path: str) -> str:
@@ -117,6 +120,16 @@ def _events(cli: Cli) -> Iterator[str]:
     for event in cli.client.events({"follow": "0", "since": EVENTS_SINCE}):
         if event is not None and event.kind:
             yield to_json_line(without_hidden(event.data)) + "\n"
+
+
+def _log(cli: Cli) -> str:
+    """By systemd, which has the runs before as well; else what the node itself remembers."""
+    try:
+        return _journal()
+    except HostError:
+        with suppress(FormationError):
+            return b"".join(cli.client.stream("/v1/log", {"tail": str(_NODE_LOG_LINES)})).decode(errors="replace")
+        raise
 
 
 def _journal() -> str:

@@ -17,6 +17,7 @@ import typer
 from formation.cli.context import Cli
 from formation.cli.output import Format
 from formation.cli.plain_values import PlainCommand, PlainGroup
+from formation.core.errors import UsageError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -37,11 +38,14 @@ Output = Annotated[
 Json = Annotated[bool, typer.Option("--json", help="Same as -o json.")]
 Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Only ids on stdout, no hints and no progress.")]
 NoHeaders = Annotated[bool, typer.Option("--no-headers", help="Leave the table's titles out.")]
+Columns = Annotated[str | None, typer.Option("--columns", metavar="A,B", help="Only these of a table or CSV.")]
+NoInput = Annotated[bool, typer.Option("--no-input", help="Ask nothing, as if there were no terminal.")]
 
 _COMMON: tuple[tuple[str, Any, Any], ...] = (
     ("host", Host, None),
     ("config", Config, None),
     ("color", Color, "auto"),
+    ("no_input", NoInput, False),
     ("debug", Debug, False),
 )
 _CONTEXT: tuple[tuple[str, Any, Any], ...] = (("context", Context, None),)
@@ -54,6 +58,7 @@ _OUTPUT: tuple[tuple[str, Any, Any], ...] = (
     ("output", Output, None),
     ("json_", Json, False),
     ("quiet", Quiet, False),
+    ("columns", Columns, None),
     ("no_headers", NoHeaders, False),
 )
 
@@ -67,6 +72,24 @@ def new_group(help_: str) -> typer.Typer:
         if context.invoked_subcommand is None:
             typer.echo(context.get_help())
 
+    return group
+
+
+def running_group(function: Callable[..., None], *, examples: Sequence[str]) -> typer.Typer:
+    """A group that is a command itself: the function runs where no other is named."""
+    group = new_group(inspect.getdoc(function) or "")
+    run = _with_options(function, _COMMON[1:])
+
+    def run_alone(context: typer.Context, **values: Any) -> None:
+        if context.invoked_subcommand is None:
+            run(**values)
+        elif any(value and value != "auto" for value in values.values()):
+            called = f"{context.command_path} {context.invoked_subcommand}"
+            raise UsageError(f"options of {called} stand behind it", hint=f"{called} --help")
+
+    first = inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+    _declare(run_alone, [first, *inspect.signature(run).parameters.values()])
+    group.callback(invoke_without_command=True, epilog=_epilog(examples))(run_alone)
     return group
 
 
@@ -104,13 +127,23 @@ def command(
             *(_OUTPUT if output else ()),
         )
         shown = _with_options(function, added)
-        epilog = "Examples:\n\n\b\n" + "\n".join(f"  {line}" for line in examples)
+        epilog = _epilog(examples)
         group.command(name, epilog=epilog, hidden=hidden, cls=PlainCommand, context_settings=settings)(shown)
         for alias in aliases:
             group.command(alias, epilog=epilog, hidden=True, cls=PlainCommand, context_settings=settings)(shown)
         return function
 
     return register
+
+
+def _epilog(examples: Sequence[str]) -> str:
+    return "Examples:\n\n\b\n" + "\n".join(f"  {line}" for line in examples)
+
+
+def _declare(function: Callable[..., Any], parameters: Sequence[inspect.Parameter]) -> None:
+    """Have typer see these."""
+    function.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    function.__annotations__ = {p.name: p.annotation for p in parameters}
 
 
 def _with_options(function: Callable[..., Any], options: Sequence[tuple[str, Any, Any]]) -> Callable[..., Any]:
@@ -127,9 +160,7 @@ def _with_options(function: Callable[..., Any], options: Sequence[tuple[str, Any
         return function(_cli_of(given), **values)
 
     del call.__dict__["__wrapped__"]
-    signature = inspect.Signature([*own, *added])
-    call.__signature__ = signature  # type: ignore[attr-defined]
-    call.__annotations__ = {p.name: p.annotation for p in signature.parameters.values()}
+    _declare(call, [*own, *added])
     return call
 
 
@@ -143,5 +174,7 @@ def _cli_of(given: dict[str, Any]) -> Cli:
         format=Format(format_),
         quiet=bool(given["quiet"]),
         headers=not given["no_headers"],
+        columns=tuple(given["columns"].split(",")) if given["columns"] else (),
+        may_ask=not given["no_input"],
         color=given["color"] or "auto",
     )

@@ -45,13 +45,18 @@ def complete_images(incomplete: str) -> list[str]:
     return _names("/v1/images", "images", lambda image: str(image.get("name", "")), incomplete)
 
 
+def complete_nodes(incomplete: str) -> list[str]:
+    """The same of nodes."""
+    return _names("/v1/nodes", "nodes", lambda node: str(node.get("name", "")), incomplete)
+
+
 def _names(path: str, key: str, name_of: Callable[[dict[str, Any]], str], incomplete: str) -> list[str]:
     from formation.cli.output import printable
     from formation.client.node import Client
     from formation.core.errors import FormationError
 
     try:
-        cli = Cli()
+        cli = Cli(may_ask=False)
         client = Client(cli.address, find_signer=cli.signer, timeout_s=NAMES_TIMEOUT_S)
         names = {printable(name_of(row)) for row in client.rows(path, key)}
     except FormationError:

@@ -31,6 +31,8 @@ class Cli:
     format: Format = Format.TABLE
     quiet: bool = False
     headers: bool = True
+    columns: tuple[str, ...] = ()
+    may_ask: bool = True
     color: str = "auto"
     may_lack_config: bool = False
     """The configuration file need not exist, even if it was named: this command makes it."""
@@ -57,7 +59,7 @@ class Cli:
     @cached_property
     def out(self) -> Printer:
         """Where results and remarks go."""
-        return Printer(format_=self.format, quiet=self.quiet, headers=self.headers, color=self.color)
+        return Printer(format_=self.format, quiet=self.quiet, headers=self.headers, columns=self.columns, color=self.color)
 
     @cached_property
     def client(self) -> Client:
@@ -149,4 +151,4 @@ class Cli:
 
     def is_interactive(self) -> bool:
         """Whether a person can be asked."""
-        return sys.stdin.isatty() and sys.stderr.isatty() and not os.environ.get("CI")
+        return self.may_ask and sys.stdin.isatty() and sys.stderr.isatty() and not os.environ.get("CI")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from formation.cli.context import Cli
-from formation.cli.output import Format, paint, printable, to_json, to_json_line, to_yaml
+from formation.cli.output import Format, key_column, paint, printable, to_json, to_json_line, to_yaml
 from formation.cli.watch import port_texts, short_id
 from formation.core.errors import FormationError, InterruptedByUserError
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 # A node may be restarted while somebody watches; one that stays away for longer is worth an exit status.
 ABSENCE_S_MAX = 60.0
+
+_CSV_COLUMNS = tuple(map(key_column, ("position", "at_ms", "level", "verb", "object_id", "node_id", "void", "fields")))
 
 EXAMPLES = (
     "formation events                                everything that this node remembers",
@@ -150,13 +152,16 @@ class _Lines:
         kind, data = event.kind, event.data
         self.count += 1
         out = self._cli.out
-        if kind == "gap" and (out.quiet or out.format in (Format.TABLE, Format.WIDE, Format.NAME)):
+        if kind == "gap" and (out.quiet or out.format in (Format.TABLE, Format.WIDE, Format.CSV, Format.NAME)):
             out.remark(gap_text(data, is_all=self._is_all))
             return
         if kind == "gap":
             data = {"kind": "gap", **data}
         if out.quiet or out.format is Format.NAME:
             out.line(printable(str(data.get("position", ""))))
+        elif out.format is Format.CSV:
+            out.record(data, _CSV_COLUMNS, name="position")
+            out.headers = False
         elif out.format is Format.YAML:
             out.line(to_yaml([data]))
         elif out.format is Format.JSON:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from formation.cli.command import running_group
 from formation.cli.context import Cli
 
 EXAMPLES = (
@@ -72,3 +73,6 @@ def run_node(
 
 def _text(path: Path | None) -> str | None:
     return None if path is None else str(path)
+
+
+group = running_group(run_node, examples=EXAMPLES)

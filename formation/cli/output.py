@@ -7,9 +7,11 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, TextIO
+
+from formation.core.errors import UsageError
 
 # A reason or a list of ports may be long; `-o wide` shows them whole.
 CELL_LENGTH_MAX = 44
@@ -46,6 +48,7 @@ class Format(StrEnum):
     JSON = "json"
     JSONL = "jsonl"
     YAML = "yaml"
+    CSV = "csv"
     NAME = "name"
 
 
@@ -75,14 +78,16 @@ class Printer:
         format_: Format = Format.TABLE,
         quiet: bool = False,
         headers: bool = True,
+        columns: Sequence[str] = (),
         color: str = "auto",
         stdout: TextIO | None = None,
         stderr: TextIO | None = None,
     ) -> None:
-        """Make a printer; `color` is auto, always or never."""
+        """Make a printer; `color` is auto, always or never, `columns` are titles of those that alone are wanted."""
         self.format = format_
         self.quiet = quiet
         self.headers = headers
+        self._wanted = columns
         self._stdout = stdout or sys.stdout
         self._stderr = stderr or sys.stderr
         self.color_out = wants_color(color, self._stdout, os.environ)
@@ -105,10 +110,12 @@ class Printer:
                 self.line(to_json_line(row))
         elif self.format is Format.YAML:
             self.line(to_yaml(list(rows)))
+        elif self.format is Format.CSV:
+            self._csv(rows, columns)
         elif not rows:
             self.remark(empty)
         else:
-            shown = [c for c in columns if self.format is Format.WIDE or not c.wide]
+            shown = [c for c in self._chosen(columns) if self.format is Format.WIDE or not c.wide]
             for line in table_lines(
                 rows, shown, headers=self.headers, color=self.color_out, crop=self.format is not Format.WIDE
             ):
@@ -124,9 +131,31 @@ class Printer:
             self.line(to_json_line(row))
         elif self.format is Format.YAML:
             self.line(to_yaml(row))
+        elif self.format is Format.CSV:
+            self._csv([row], columns)
         else:
             for line in record_lines(row, columns, color=self.color_out):
                 self.line(line)
+
+    def _chosen(self, columns: Sequence[Column]) -> Sequence[Column]:
+        by_title = {column.title.lower().replace(" ", "-"): column for column in columns}
+        try:
+            return [replace(by_title[title.lower().replace(" ", "-")], wide=False) for title in self._wanted] or columns
+        except KeyError as exc:
+            raise UsageError(f"--columns: there is no {exc}", hint=f"there are {', '.join(by_title)}") from exc
+
+    def _csv(self, rows: Sequence[Row], columns: Sequence[Column]) -> None:
+        import csv
+
+        if not rows and not columns:
+            return
+        # What has no table of its own has the keys of its JSON.
+        shown = self._chosen(columns or [key_column(key) for key in rows[0]])
+        writer = csv.writer(self._stdout, lineterminator="\n")
+        if self.headers:
+            writer.writerow(column.title for column in shown)
+        writer.writerows([printable(column.text(row).replace("\n", "; ")) for column in shown] for row in rows)
+        self._stdout.flush()
 
     def line(self, text: str) -> None:
         """One line of the result."""
@@ -143,6 +172,11 @@ class Printer:
         """A next step, for people only."""
         if self.is_for_people:
             self.remark(text)
+
+
+def key_column(key: str) -> Column:
+    """What stands under a key: a text as it is, all else as JSON."""
+    return Column(key, lambda row: value if isinstance(value := row.get(key, ""), str) else to_json_line(value))
 
 
 def wants_color(choice: str, stream: TextIO, env: Mapping[str, str]) -> bool:

@@ -7,6 +7,7 @@ keeps its parameters differently, falls back to the way of typer itself. The mes
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
@@ -22,6 +23,11 @@ class PlainCommand(TyperCommand):
     def get_params(self, ctx: Any) -> Any:
         """The parameters, with plain readers in place."""
         return _with_readers(super().get_params(ctx))
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """`IMAGE [NAME] VM...`, where typer writes `{IMAGE} [[NAME]] {VM...}...`."""
+        pieces = (piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx))
+        return [re.sub(r"^\[(\[.*\])(?:\.\.\.)?\]", r"\1", piece).replace("......", "...") for piece in pieces]
 
 
 class PlainGroup(TyperGroup):

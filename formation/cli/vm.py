@@ -30,8 +30,10 @@ Name = Annotated[str, typer.Argument(metavar="VM", help="Name, id, or unique pre
 Names = Annotated[
     list[str], typer.Argument(metavar="VM...", help="Names, ids, or unique prefixes of ids.", autocompletion=complete_vms)
 ]
-NoWait = Annotated[bool, typer.Option("--no-wait", help="Return when the network has accepted it (exit 8).")]
+NoWait = Annotated[bool, typer.Option("--no-wait/--wait", help="Return when the network has accepted it (exit 8).")]
 Timeout = Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")]
+Follow = Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes.")]
+Lines = Annotated[int, typer.Option("--lines", "-n", "--tail", metavar="COUNT", help="How many last lines.")]
 
 LIST_EXAMPLES = (
     "formation ps                       name, phase, node, ports",
@@ -170,14 +172,7 @@ def delete_vm(
 
 
 @command(group, "logs", examples=LOGS_EXAMPLES, output=False)
-def show_logs(
-    cli: Cli,
-    vm: Name,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes.")] = False,
-    lines: Annotated[
-        int, typer.Option("--lines", "-n", "--tail", metavar="COUNT", help="How many last lines.")
-    ] = LOG_TAIL_DEFAULT,
-) -> None:
+def show_logs(cli: Cli, vm: Name, follow: Follow = False, lines: Lines = LOG_TAIL_DEFAULT) -> None:
     """Show what the guest wrote on its console."""
     from formation.cli.wish import make_permit
 

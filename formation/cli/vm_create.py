@@ -157,7 +157,7 @@ def create_vm(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Say where it would go and why; ask for nothing.")] = False,
     no_start: Annotated[bool, typer.Option("--no-start", help="Make it, but do not start it.")] = False,
     no_wait: Annotated[
-        bool, typer.Option("--no-wait", "--detach", help="Return when the network has accepted it (exit 8).")
+        bool, typer.Option("--no-wait/--wait", "--detach", help="Return when the network has accepted it (exit 8).")
     ] = False,
     timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = TIMEOUT_DEFAULT,
 ) -> int:

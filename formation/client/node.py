@@ -179,6 +179,12 @@ class Client:
             while data := self._read_some(response):
                 yield data
 
+    def call(self, method: str, target: str, body: bytes) -> Iterator[bytes]:
+        """The answer to any request as it comes; `target` is path and query as in a URL."""
+        with self._request(method, quote(target, safe="/?&=%+:,@"), body=body, timeout_s=None) as response:
+            while data := self._read_some(response):
+                yield data
+
     def post_stream(
         self, path: str, query: Mapping[str, str], body: Iterable[bytes], *, permit: bytes = b""
     ) -> Iterator[dict[str, Any]]:

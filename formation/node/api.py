@@ -47,6 +47,7 @@ from formation.node.image_build import ImageBuild
 from formation.node.image_relay import ImageRelay, RelayApi
 from formation.node.image_work import ImageWork
 from formation.node.ingress_api import IngressApi
+from formation.node.log_api import log_routes
 from formation.node.mesh_api import MeshApi
 from formation.node.migrate import Migrate
 from formation.node.net_api import NetApi
@@ -146,6 +147,7 @@ def _routes_of(parts: ApiParts) -> tuple[StateRoute, ...]:
         *DeviceApi(reads).routes(),
         *DnsApi(reads).routes(),
         *DoctorApi(reads).routes(),
+        *log_routes(),
         *CellApi(reads, parts.cells, parts.door).routes(),
         *parts.dashboard.routes(),
     )
@@ -366,6 +368,8 @@ async def _no_such_route(request: Request, _: Exception) -> Response:
 async def _no_such_method(request: Request, _: Exception) -> Response:
     # The framework names those of the first route alone, and each method of a path has its own.
     routes = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
+    # A concrete path goes before a templated one (OpenAPI 3.1, "Paths Object").
+    routes = [route for route in routes if not route.param_convertors] or routes
     allowed = ", ".join(sorted({method for route in routes for method in route.methods}))
     error = UsageError(f"no {request.method} {request.scope['path']} here", hint=f"it takes {allowed}")
     return JSONResponse(problem_json(error, status=405), status_code=405, media_type=MEDIA_TYPE, headers={"allow": allowed})

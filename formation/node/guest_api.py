@@ -46,13 +46,7 @@ class GuestApi:
           DeniedError: the account has no role on the VM.
           UnavailableError: the node that holds it does not answer.
         """
-        text = ask.query.get("tail", "200")
-        tail = parse_count(text)
-        if tail is None or tail > LOG_TAIL_LINES_MAX:
-            raise UsageError(
-                f"tail: {text[:20]!r} is not a count of lines up to {LOG_TAIL_LINES_MAX}", hint="formation vm logs -n 200"
-            )
-        follow = ask.query.get("follow", "0") in ("1", "true")
+        tail, follow = parse_tail(ask), ask.has_flag("follow")
         return await self._attached(ask, AttachRequest("logs", tail, follow, ask.permit), "text/plain; charset=utf-8")
 
     async def get_console(self, ask: Ask) -> Answer:
@@ -148,6 +142,19 @@ class _BothWays:
 
     async def aclose(self) -> None:
         """Nothing: the request is the server's."""
+
+
+def parse_tail(ask: Ask) -> int:
+    """How many last lines of a log are wanted.
+
+    Raises:
+      UsageError: it is no such count.
+    """
+    text = ask.query.get("tail", "200")
+    tail = parse_count(text)
+    if tail is None or tail > LOG_TAIL_LINES_MAX:
+        raise UsageError(f"tail: {text[:20]!r} is not a count of lines up to {LOG_TAIL_LINES_MAX}", hint="such as -n 200")
+    return tail
 
 
 def parse_count(text: str) -> int | None:

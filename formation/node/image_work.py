@@ -168,7 +168,7 @@ class ImageWork:
     async def verify(self, ask: Ask) -> Answer:
         """Read all of an image that is here; `image`, `repair=1` gets damaged parts anew."""
         record = self._wanted(ask)
-        holders = _holders(record) if _flag(ask, "repair") else None
+        holders = _holders(record) if ask.has_flag("repair") else None
 
         async def job(send: SendLine) -> None:
             found = await self._pack.verify_image(record.digest, holders=holders)
@@ -181,7 +181,7 @@ class ImageWork:
         record = self._wanted(ask)
 
         async def job(send: SendLine) -> None:
-            is_pinned = not _flag(ask, "unpin")
+            is_pinned = not ask.has_flag("unpin")
             await self._pack.pin_image(record.digest, is_pinned=is_pinned)
             await send({"result": self._about(record) | {"is_pinned": is_pinned}})
 
@@ -192,7 +192,7 @@ class ImageWork:
         record = self._wanted(ask)
 
         async def job(send: SendLine) -> None:
-            removed = await self._pack.remove_image(record.digest, is_forced=_flag(ask, "force"))
+            removed = await self._pack.remove_image(record.digest, is_forced=ask.has_flag("force"))
             others = [self._reads.node_name(holder) for holder in record.holders if holder != self._reads.node_id]
             await send({"result": self._about(record) | self._removed(removed) | {"still_on": others}})
 
@@ -202,7 +202,7 @@ class ImageWork:
         """Remove what nothing needs; `all=1` also what other nodes have, `dry_run=1` only says it."""
 
         async def job(send: SendLine) -> None:
-            removed = await self._pack.prune_images(is_all=_flag(ask, "all"), is_dry=_flag(ask, "dry_run"))
+            removed = await self._pack.prune_images(is_all=ask.has_flag("all"), is_dry=ask.has_flag("dry_run"))
             await send({"result": {"node": self._reads.settings.name} | self._removed(removed)})
 
         return Job(job)
@@ -254,7 +254,3 @@ def _used(image: ImageUse) -> dict[str, Any]:
         "used_ms": image.used_ms,
         "kept_by": [need.reason for need in image.needs],
     }
-
-
-def _flag(ask: Ask, name: str) -> bool:
-    return ask.query.get(name, "0") in ("1", "true")

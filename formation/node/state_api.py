@@ -85,6 +85,10 @@ class Ask:
     wait_gone: Callable[[], Awaitable[None]] = trio.sleep_forever
     """Returns when nobody waits for the answer any more; only once the body was read."""
 
+    def has_flag(self, name: str) -> bool:
+        """Whether the query says yes to this."""
+        return self.query.get(name) in ("1", "true")
+
 
 def check_local(ask: Ask, refusal: str, *, hint: str = "run the command there; --host takes its socket") -> None:
     """Go on only for this node's operator.

@@ -4,9 +4,59 @@ from __future__ import annotations
 
 import logging
 import sys
-from typing import TextIO
+import threading
+from collections import deque
+from typing import Any, Literal, TextIO
 
 import structlog
+
+LogLevel = Literal["debug", "info", "warning", "error"]
+
+# For `formation node logs`; all of it is on stderr. Most lines have 200 characters, a traceback some thousand.
+KEPT_LINE_COUNT_MAX = 2000
+KEPT_LINE_LENGTH_MAX = 8192
+_NUMBERS = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()} | {"exception": logging.ERROR}
+
+
+class ProcessLog:
+    """The first and the last step of each line: whether it is told, and that it is kept for a while.
+
+    structlog's own filter is quicker, but a logger keeps it for good.
+    """
+
+    def __init__(self) -> None:
+        self.level = "info"
+        self.line_count = 0
+        self._lines: deque[str] = deque(maxlen=KEPT_LINE_COUNT_MAX)
+        self._lock = threading.RLock()
+
+    def set_level(self, level: str) -> None:
+        """For all loggers at once; libraries tell no more than warnings."""
+        self.level = level
+        logging.getLogger().setLevel(max(_NUMBERS[level], logging.WARNING))
+
+    def lines_from(self, index: int) -> tuple[list[str], int]:
+        """Those that are still kept, and the index of the next one."""
+        with self._lock:
+            first_index = self.line_count - len(self._lines)
+            return list(self._lines)[max(0, index - first_index) :], self.line_count
+
+    def drop_lesser(self, _: object, method: str, event: structlog.types.EventDict) -> structlog.types.EventDict:
+        """A processor of structlog."""
+        if _NUMBERS[method] < _NUMBERS[self.level]:
+            raise structlog.DropEvent
+        return event
+
+    def keep(self, _: object, __: str, line: Any) -> Any:
+        """A processor for behind the renderer."""
+        with self._lock:
+            self._lines.append(line[:KEPT_LINE_LENGTH_MAX])
+            self.line_count += 1
+        return line
+
+
+PROCESS_LOG = ProcessLog()
+"""There is one, as there is one stderr."""
 
 
 def set_up_logs(*, level: str, form: str, stream: TextIO | None = None, is_for_good: bool = True) -> None:
@@ -20,8 +70,8 @@ def set_up_logs(*, level: str, form: str, stream: TextIO | None = None, is_for_g
       is_for_good: loggers keep it from their first line on, which is quicker; False: for what looks and ends.
     """
     out = stream or sys.stderr
-    number = getattr(logging, level.upper())
-    logging.basicConfig(stream=out, level=max(number, logging.WARNING), format="%(levelname)s %(name)s %(message)s", force=True)
+    logging.basicConfig(stream=out, format="%(levelname)s %(name)s %(message)s", force=True)
+    PROCESS_LOG.set_level(level)
     for noisy in ("httpx", "httpcore", "hypercorn", "hypercorn.error", "hypercorn.access"):
         logging.getLogger(noisy).setLevel(logging.WARNING)
     on_terminal = out.isatty()
@@ -30,6 +80,7 @@ def set_up_logs(*, level: str, form: str, stream: TextIO | None = None, is_for_g
         structlog.processors.JSONRenderer(sort_keys=False) if as_json else structlog.dev.ConsoleRenderer(colors=on_terminal)
     )
     processors: list[structlog.types.Processor] = [
+        PROCESS_LOG.drop_lesser,
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -38,8 +89,8 @@ def set_up_logs(*, level: str, form: str, stream: TextIO | None = None, is_for_g
         # The console renderer draws tracebacks itself; in JSON they must become a field of the line.
         processors.append(structlog.processors.format_exc_info)
     structlog.configure(
-        processors=[*processors, renderer],
-        wrapper_class=structlog.make_filtering_bound_logger(number),
+        processors=[*processors, renderer, PROCESS_LOG.keep],
+        wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
         logger_factory=structlog.WriteLoggerFactory(file=out),
         cache_logger_on_first_use=is_for_good,
     )

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import structlog
 
-from formation.node.telemetry import set_up_logs
+from formation.node.telemetry import KEPT_LINE_COUNT_MAX, PROCESS_LOG, ProcessLog, set_up_logs
 
 
 class Terminal(io.StringIO):
@@ -85,3 +85,27 @@ def test_logs_go_to_stderr_by_default(capsys: pytest.CaptureFixture[str]) -> Non
     structlog.get_logger("t").info("x")
     out, err = capsys.readouterr()
     assert (out, json.loads(err)["event"]) == ("", "x")
+
+
+def test_the_level_changes_for_loggers_in_use() -> None:
+    """Up and down; what is written is what is kept."""
+    stream, index = io.StringIO(), PROCESS_LOG.line_count
+    set_up_logs(level="info", form="json", stream=stream)
+    log = structlog.get_logger("t")
+    for level in ("info", "debug", "error"):
+        PROCESS_LOG.set_level(level)
+        log.debug(f"debug at {level}")
+        log.info(f"info at {level}")
+    lines = stream.getvalue().splitlines()
+    assert [json.loads(line)["event"] for line in lines] == ["info at info", "debug at debug", "info at debug"]
+    assert PROCESS_LOG.lines_from(index) == (lines, index + 3)
+    assert PROCESS_LOG.lines_from(index + 3) == ([], index + 3)
+
+
+def test_the_oldest_lines_are_forgotten() -> None:
+    """Who reads too slowly goes on with what is left."""
+    kept = ProcessLog()
+    for index in range(KEPT_LINE_COUNT_MAX + 5):
+        kept.keep(None, "info", str(index))
+    assert kept.lines_from(2)[0][0] == "5"
+    assert kept.lines_from(7)[0][0] == "7"

@@ -1,0 +1,44 @@
+"""`formation api`: any request to the node, signed where it must be, and its answer as it comes."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from formation.cli.context import Cli
+from formation.core.errors import UsageError
+
+EXAMPLES = (
+    "formation api GET /v1/openapi.json            all that can be asked",
+    "formation api GET '/v1/vms?limit=10'",
+    """formation api POST /v1/log/level -d '{"level": "debug"}'""",
+)
+
+
+def call_api(
+    cli: Cli,
+    method: Annotated[Literal["GET", "POST"], typer.Argument(metavar="METHOD")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help="With its query.")],
+    data: Annotated[str, typer.Option("--data", "-d", metavar="TEXT|@FILE", help="The body; @-: standard input.")] = "",
+) -> None:
+    """Send a request to the node's HTTP API, and print the answer as it is."""
+    if not path.startswith("/"):
+        raise UsageError(f"PATH: {path!r} does not begin with /", hint="formation api GET /v1/status")
+    last = b"\n"
+    for last in cli.client.call(method, path, _body(data)):
+        sys.stdout.buffer.write(last)
+        sys.stdout.buffer.flush()
+    if sys.stdout.isatty() and not last.endswith(b"\n"):
+        cli.out.line("")
+
+
+def _body(data: str) -> bytes:
+    if not data.startswith("@"):
+        return data.encode(errors="surrogateescape")
+    try:
+        return sys.stdin.buffer.read() if data == "@-" else Path(data[1:]).read_bytes()
+    except OSError as exc:
+        raise UsageError(f"--data: cannot read {data[1:]}: {exc.strerror}", hint="behind @ stands a file") from exc

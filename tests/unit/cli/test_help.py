@@ -1,0 +1,31 @@
+from __future__ import annotations
+
+import re
+
+from formation.cli.output import Format
+from tests.docs.documents import ROOT
+from tests.unit.cli.conftest import Run
+
+
+def test_each_topic_that_is_named_has_a_page(run: Run) -> None:
+    """And says what the documents and the code say."""
+    pages = {line.split()[0]: run("help", line.split()[0]).out for line in run("help", "topics").out.splitlines()}
+    assert all(pages.values())
+    statuses = re.findall(r"(?m)^\| (\d+) ", (ROOT / "docs" / "exit-codes.md").read_text())
+    assert re.findall(r"(?m)^\d+", pages["exit-codes"]) == statuses
+    assert set(re.findall(r"(?m)^-o (\w+)", pages["formatting"])) == set(Format)
+    assert "FORMATION_HOST" in pages["environment"]
+
+
+def test_help_of_a_command_runs_nothing(run: Run) -> None:
+    """Also not of one that passes its arguments on to a guest."""
+    assert run("help", "vm", "exec", "web", "reboot") == run("vm", "exec", "--help")
+    assert run("help").out == run("--help").out
+    assert run("help", "creat").status == 2
+
+
+def test_usage_is_written_as_people_know_it(run: Run) -> None:
+    """Brackets once for what may be left out, dots once for several."""
+    assert run("create", "-h").out.startswith("Usage: formation create [OPTIONS] IMAGE [NAME]\n")
+    assert run("vm", "stop", "-h").out.startswith("Usage: formation vm stop [OPTIONS] VM...\n")
+    assert run("ssh", "-h").out.startswith("Usage: formation ssh [OPTIONS] [USER@]VM [ARG]...\n")
