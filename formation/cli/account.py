@@ -16,7 +16,7 @@ from formation.cli.command import command, new_group
 from formation.cli.completion import complete_vms
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
-from formation.client.keystore import Keystore, Signer
+from formation.client.keystore import Signer
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UsageError
 from formation.core.units import format_duration, format_size, parse_duration_s
 
@@ -89,16 +89,16 @@ def rotate(
 ) -> None:
     """Give the account a new key. All its delegations end. Run it again if it was interrupted: it goes on where it was."""
     from formation.core.event import AccountKeyRotated
-    from formation.core.keys import read_key_file
 
-    store = Keystore(cli.path("client.account_key"))
+    store = cli.keystore
     account_id = account or store.account_id()
-    before = account_record(cli, account_id)
+    before = _record_while_rotating(cli, account_id)
     if not store.next_path.exists() or before["key"] != store.next_key().public_key.hex():
-        signing = store.key() if recovery_key is None else read_key_file(recovery_key)
+        signing = store.key() if recovery_key is None else cli.keystore_at(recovery_key).key()
         _check_signs(before, signing.public_key.hex(), is_recovery=recovery_key is not None)
         store.remember_id(account_id)
-        new_key = store.next_key()
+        # Who needs the recovery key may have lost the passphrase.
+        new_key = store.next_key(is_encrypted=recovery_key is None and store.is_encrypted())
         wish(cli, AccountKeyRotated(new_key=new_key.public_key), account_id, signer=Signer(account_id, signing))
         _await_account(cli, account_id, "key", new_key.public_key.hex())
     store.remember_id(account_id)
@@ -136,19 +136,19 @@ def set_recovery(
 ) -> None:
     """Name the key that may give the account a new key, should that be lost or stolen."""
     from formation.core.event import AccountRecoverySet
-    from formation.core.keys import KeyPair, read_key_file, write_key_file
+    from formation.core.keys import KeyPair, write_key_file
 
     if none == (file is not None):
         raise UsageError("give a key file, or --none", hint="formation account recovery FILE")
-    store = Keystore(cli.path("client.account_key"))
+    store = cli.keystore
     account_id = store.account_id()
     before = account_record(cli, account_id)
     if before["recovery_key"] and with_ is None:
         raise DeniedError("only the present recovery key can replace it", hint="formation account recovery FILE --with PRESENT")
     if file is not None and not file.exists():
         write_key_file(file, KeyPair.generate())
-    key = b"" if file is None else read_key_file(file).public_key
-    signer = store.signer() if with_ is None else Signer(account_id, read_key_file(with_))
+    key = b"" if file is None else cli.keystore_at(file).public_key()
+    signer = store.signer() if with_ is None else Signer(account_id, cli.keystore_at(with_).key())
     wish(cli, AccountRecoverySet(recovery_key=key), account_id, signer=signer)
     _await_account(cli, account_id, "recovery_key", key.hex())
     _say_account(cli, account_id, "The account has no recovery key now." if file is None else f"The recovery key is {file}.")
@@ -315,7 +315,7 @@ def own_id(cli: Cli) -> str:
     Raises:
       NotFoundError, UsageError: no usable key.
     """
-    return Keystore(cli.path("client.account_key")).account_id()
+    return cli.keystore.account_id()
 
 
 def find_account(cli: Cli, wanted: str) -> str:
@@ -351,6 +351,19 @@ def wish(cli: Cli, event: Event, object_id: str, *, signer: Signer | None = None
     return send_wish(cli.client, made.wish)
 
 
+def _record_while_rotating(cli: Cli, account_id: str) -> dict[str, Any]:
+    """The same as `account_record`. Over TLS the next key must ask for it from the moment that it is in force."""
+    from formation.client.node import Client, segment
+
+    try:
+        return account_record(cli, account_id)
+    except DeniedError:
+        if not cli.keystore.next_path.exists():
+            raise
+    client = Client(cli.address, find_signer=lambda: Signer(account_id, cli.keystore.next_key()))
+    return dict(client.get(f"/v1/accounts/{segment(account_id)}"))
+
+
 def _await_account(cli: Cli, account_id: str, field: str, value: str) -> None:
     """Wait until the node that we asked shows the change: only then may files follow.
 
@@ -358,7 +371,7 @@ def _await_account(cli: Cli, account_id: str, field: str, value: str) -> None:
       QuorumError: it does not, for as long as we wait.
     """
     deadline_s = time.monotonic() + FOLLOW_TIMEOUT_S
-    while account_record(cli, account_id)[field] != value:
+    while _record_while_rotating(cli, account_id)[field] != value:
         if time.monotonic() > deadline_s:
             raise QuorumError("handed over, and not final at this node yet", hint="run the same command again, it goes on")
         time.sleep(_FOLLOW_PAUSE_S)
@@ -395,10 +408,10 @@ def _say_account(cli: Cli, account_id: str, text: str) -> None:
 
 
 def _hint_keys(cli: Cli, account: Row) -> None:
-    store = Keystore(cli.path("client.account_key"))
+    store = cli.keystore
     if store.next_path.exists() and store.next_key().public_key.hex() == account["key"]:
         cli.out.hint("\nA rotation is final and not finished here: formation account rotate")
-    elif store.key().public_key.hex() != account["key"]:
+    elif store.public_key().hex() != account["key"]:
         cli.out.hint(f"\nThe key in {store.path} is not in force: it was rotated elsewhere.")
 
 

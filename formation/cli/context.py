@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 from formation.cli.output import Format, Printer
 
 if TYPE_CHECKING:
-    from formation.client.keystore import Signer
+    from formation.client.keystore import Keystore, Signer
     from formation.client.node import Client
     from formation.core.config import Value
-    from formation.core.keys import KeyPair
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,15 +128,19 @@ class Cli:
         """A setting that is a path."""
         return Path(self.setting(name)).expanduser()
 
-    def key(self) -> KeyPair:
-        """The account's key.
+    @cached_property
+    def keystore(self) -> Keystore:
+        """The account's."""
+        return self.keystore_at(self.path("client.account_key"))
 
-        Raises:
-          NotFoundError, UsageError: as `read_key_file`.
-        """
-        from formation.core.keys import read_key_file
+    def keystore_at(self, path: Path) -> Keystore:
+        """Of any key file."""
+        from formation.cli.passphrase import ask_passphrase, has_terminal
+        from formation.client.keystore import Keystore
 
-        return read_key_file(self.path("client.account_key"))
+        return Keystore(
+            path, self.setting("client.passphrase_file"), ask_passphrase if self.may_ask and has_terminal() else None
+        )
 
     def signer(self) -> Signer:
         """The account and the key that signs for it.
@@ -145,9 +148,7 @@ class Cli:
         Raises:
           NotFoundError, UsageError: no usable key.
         """
-        from formation.client.keystore import Keystore
-
-        return Keystore(self.path("client.account_key")).signer()
+        return self.keystore.signer()
 
     def is_interactive(self) -> bool:
         """Whether a person can be asked."""

@@ -47,7 +47,7 @@ def _permits(cli: Cli) -> dict[str, str]:
     from formation.core.errors import FormationError
 
     try:
-        account_id = cli.key().account_id
+        account_id = cli.keystore.account_id()
     except FormationError:
         # Without a key there is still all the rest to see.
         return {}

@@ -55,7 +55,13 @@ def _node_rows(cli: Cli) -> list[dict[str, Any]]:
 def _account_key(cli: Cli) -> dict[str, Any]:
     row = {"name": "account key", "mark": "ok", "text": "", "fix": ""}
     try:
-        return {**row, "text": f"nobody else can read {cli.path('client.account_key')}", "account_id": cli.key().account_id}
+        # After a rotation the id is known without the key's file, which is what is examined.
+        cli.keystore.public_key()
+        return {
+            **row,
+            "text": f"nobody else can read {cli.path('client.account_key')}",
+            "account_id": cli.keystore.account_id(),
+        }
     except NotFoundError as error:
         return {**row, "mark": "warn", "text": error.message, "fix": error.hint}
     except FormationError as error:

@@ -80,16 +80,19 @@ class _Init:
         self._rows: list[dict[str, str]] = []
 
     def run(self, given: Path | None, *, network: str) -> list[dict[str, str]]:
+        from formation.core.keys import read_key_file
+
         manifest_path = self._cli.path("node.manifest")
         data_dir = Path(str(self._chosen.get("node.data_dir") or self._cli.path("node.data_dir")))
         # Everything that can be refused is looked at before anything is made.
         existing, joined = self._manifests(manifest_path, given)
         try:
             self._config()
-            account = self._key("account key", self._cli.path("client.account_key"))
-            self._rows[-1]["detail"] = str(account.account_id)
+            self._key("account key", self._cli.path("client.account_key"))
+            self._rows[-1]["detail"] = self._cli.keystore.account_id()
             data_dir.mkdir(parents=True, exist_ok=True, mode=_DIRECTORY_MODE)
-            node_key = self._key("node key", data_dir / _NODE_KEY_NAME)
+            self._key("node key", data_dir / _NODE_KEY_NAME)
+            node_key = read_key_file(data_dir / _NODE_KEY_NAME)
             self._rows[-1]["detail"] = str(node_key.node_id)
             self._manifest(manifest_path, existing, joined or self._found(given, network, node_key))
         except OSError as exc:
@@ -143,15 +146,13 @@ class _Init:
         _write_new(path, "\n".join(lines) + "\n")
         self._say("made", "configuration", path)
 
-    def _key(self, what: str, path: Path) -> KeyPair:
-        from formation.core.keys import KeyPair, read_key_file, write_key_file
+    def _key(self, what: str, path: Path) -> None:
+        from formation.core.keys import KeyPair, write_key_file
 
         done = "kept" if path.exists() else "made"
         if done == "made":
             write_key_file(path, KeyPair.generate())
-        key = read_key_file(path)
         self._say(done, what, path)
-        return key
 
     def _found(self, given: Path | None, network: str, key: KeyPair) -> Manifest:
         from formation.core.manifest import found_network, read_draft

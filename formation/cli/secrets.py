@@ -62,10 +62,9 @@ def hand_over(cli: Cli, given: tuple[Secret, ...], request: VmRequested) -> VmRe
     """
     import msgspec
 
-    from formation.client.keystore import Keystore
     from formation.core.ids import account_id_of
     from formation.core.secret import SALT_SIZE_BYTES, Secrets, encode_secrets
 
-    account = account_id_of(Keystore(cli.path("client.account_key")).signer().account_key)
+    account = account_id_of(cli.signer().account_key)
     data = encode_secrets(Secrets(account=account, salt=secrets.token_bytes(SALT_SIZE_BYTES), secrets=given))
     return msgspec.structs.replace(request, secrets=cli.own_client.post_secrets(data))

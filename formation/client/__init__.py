@@ -41,6 +41,6 @@ def connect(host: str | None = None, *, context: str | None = None, account_key:
 
     flags = {"client.host": host, "client.context": context, "client.account_key": account_key and str(account_key)}
     settings = load_settings(flags)
-    store = Keystore(Path(settings["client.account_key"].value).expanduser())
+    store = Keystore(Path(settings["client.account_key"].value).expanduser(), settings["client.passphrase_file"].value)
     address = pick_address(settings, config_path(os.environ, is_root=os.geteuid() == 0).with_name(FILE_NAME))
     return Cloud(Client(address, find_signer=store.signer), store.signer)

@@ -38,6 +38,9 @@ class Setting:
 SETTINGS: dict[str, Setting] = {
     "client.host": Setting(str, "the node's API: a unix socket's path, or https://HOST:PORT#NODE_ID", env="FORMATION_HOST"),
     "client.account_key": Setting(str, "file with the account's key", env="FORMATION_ACCOUNT_KEY"),
+    "client.passphrase_file": Setting(
+        str, "file with an encrypted key's passphrase; empty: ask", env="FORMATION_PASSPHRASE_FILE"
+    ),
     "client.context": Setting(str, "the node to ask, by its name in `formation context list`", env="FORMATION_CONTEXT"),
     "node.name": Setting(str, "the node's name, for people"),
     "node.data_dir": Setting(str, "keys, state, images, VMs", env="FORMATION_DATA"),
@@ -178,6 +181,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
     return {
         "client.host": str(socket),
         "client.account_key": str(config_path(env, is_root=is_root).parent / "account.key"),
+        "client.passphrase_file": "",
         "client.context": "",
         "node.name": "",
         "node.data_dir": str(data),

@@ -21,7 +21,9 @@ from formation.core.ids import AccountId, NodeId, account_id_of, node_id_of
 SEED_SIZE_BYTES = 32
 KEY_FILE_MODE = 0o600
 _HEADER = "formation-ed25519-seed-v1"
-# Header, 64 hex digits, two line ends; anything longer is another kind of file.
+ENCRYPTED_HEADER = "formation-ed25519-encrypted-v1"
+"""Of an account's key under a passphrase: `client.key_forms`."""
+# An encrypted one has 226; anything longer is another kind of file.
 _FILE_SIZE_MAX_BYTES = 256
 
 
@@ -64,8 +66,22 @@ class KeyPair:
         return f"KeyPair(public={self.public_key.hex()[:16]}…)"
 
 
+def key_text(key: KeyPair) -> str:
+    """What its file holds."""
+    return f"{_HEADER}\n{key.seed.hex()}\n"
+
+
 def write_key_file(path: Path, key: KeyPair) -> None:
-    """Write a new key file, mode 0600 from the first byte on.
+    """Write a new key file.
+
+    Raises:
+      ConflictError, HostError: as `write_key_text`.
+    """
+    write_key_text(path, key_text(key))
+
+
+def write_key_text(path: Path, text: str) -> None:
+    """Write a new file with a key in any form, mode 0600 from the first byte on.
 
     Raises:
       ConflictError: the file exists; a key is never overwritten.
@@ -75,7 +91,7 @@ def write_key_file(path: Path, key: KeyPair) -> None:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         # The file gets its name when it is whole: a node that dies meanwhile must find no key or this one.
         with tempfile.NamedTemporaryFile("w", encoding="ascii", dir=path.parent, prefix=f".{path.name}.") as file:
-            file.write(f"{_HEADER}\n{key.seed.hex()}\n")
+            file.write(text)
             file.flush()
             os.fsync(file.fileno())
             _link_new(file.name, path)
@@ -84,12 +100,12 @@ def write_key_file(path: Path, key: KeyPair) -> None:
         raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the directory's owner and mode") from exc
 
 
-def read_key_file(path: Path) -> KeyPair:
-    """Read a key file.
+def read_key_text(path: Path) -> str:
+    """What a key file holds, in whichever form.
 
     Raises:
       NotFoundError: no such file.
-      UsageError: readable by others, or not a key file.
+      UsageError: readable by others, or not by us.
     """
     try:
         data, mode = read_secret_file(path, size_max_bytes=_FILE_SIZE_MAX_BYTES)
@@ -99,8 +115,20 @@ def read_key_file(path: Path) -> KeyPair:
         raise UsageError(f"cannot read {path}: {exc.strerror}", hint="check its owner and mode") from exc
     if mode & 0o077:
         raise UsageError(f"{path} can be read by others (mode {mode:04o})", hint=f"chmod 600 {path}")
-    text = data.decode("ascii", "replace")
+    return data.decode("ascii", "replace")
+
+
+def read_key_file(path: Path) -> KeyPair:
+    """Read a key file that is not encrypted.
+
+    Raises:
+      NotFoundError: no such file.
+      UsageError: readable by others, or not such a file.
+    """
+    text = read_key_text(path)
     header, _, body = text.partition("\n")
+    if header == ENCRYPTED_HEADER:
+        raise UsageError(f"{path} is encrypted, which only an account's key can be", hint="formation key decrypt --help")
     try:
         seed = bytes.fromhex(body.strip())
     except ValueError:

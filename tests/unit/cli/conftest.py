@@ -25,7 +25,7 @@ Run = Callable[..., Result]
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A user's home with an account key and no node; the environment says nothing else."""
-    for name in ("HOST", "CONFIG", "DATA", "NETWORK", "OUTPUT", "ACCOUNT_KEY", "CONTEXT", "LOG", "NO_COLOR"):
+    for name in ("HOST", "CONFIG", "DATA", "NETWORK", "OUTPUT", "ACCOUNT_KEY", "PASSPHRASE_FILE", "CONTEXT", "LOG", "NO_COLOR"):
         monkeypatch.delenv(f"FORMATION_{name}", raising=False)
     for name in ("NO_COLOR", "FORCE_COLOR"):
         monkeypatch.delenv(name, raising=False)

@@ -35,6 +35,8 @@ def test_the_address_comes_with_leave_for_ones_own_vms(run: _Run, asked: FakeNod
     """Each signed for that VM alone; for other people's there is none to give."""
     mine = asked.add_vm("web", letter="a", owner=KeyPair(b"\x01" * 32).account_id)
     asked.add_vm("other", letter="b", owner="did:key:other")
+    # The account keeps its id, which then is not its key's.
+    assert run("account", "rotate").status == 0
     result = run("dashboard", "-q")
     assert (result.status, result.out) == (0, f"{URL}\n")
     ((path, body),) = asked.posts

@@ -1,0 +1,70 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from formation.client.keystore import Keystore
+from tests.unit.cli.conftest import Run
+from tests.unit.cli.fake_node import FakeNode
+from tests.unit.cli.terminal import terminal
+
+pytestmark = pytest.mark.slow
+
+KEY = Path("config/formation/account.key")
+
+
+def test_an_encrypted_key_signs_with_its_passphrase_only(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What only reads needs none; and without it the file is as before."""
+    plain, account = KEY.read_text(), run("key", "show", "-q").out
+    Path("right").write_text("open sesame\n")
+    Path("wrong").write_text("open barley\n")
+    assert run("key", "encrypt").status == 2
+    assert run("key", "encrypt", "--passphrase-file", "right").status == 0
+    assert plain.split()[1] not in KEY.read_text()
+    assert run("key", "show", "-q").out == account
+    assert [run(*words.split()).status for words in ("init", "account show", "image list")] == [0, 0, 0]
+    assert "FORMATION_PASSPHRASE_FILE" in run("value", "put", "a", "1").err
+    monkeypatch.setenv("FORMATION_PASSPHRASE_FILE", "wrong")
+    assert [run(*words.split()).status for words in ("value put a 1", "key decrypt", "key backup words")] == [4, 4, 4]
+    assert node.wishes == []
+    monkeypatch.setenv("FORMATION_PASSPHRASE_FILE", "right")
+    assert run("value", "put", "a", "1").status == 0
+    assert run("key", "decrypt").status == 0
+    assert KEY.read_text() == plain
+
+
+def test_a_rotated_key_stays_encrypted_and_comes_back_from_paper(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As the key of the same account; nothing is overwritten, and no word is printed."""
+    account = run("key", "show", "-q").out
+    Path("right").write_text("open sesame")
+    monkeypatch.setenv("FORMATION_PASSPHRASE_FILE", "right")
+    run("key", "encrypt", "--passphrase-file", "right")
+    assert run("account", "rotate").status == 0
+    assert Keystore(KEY).is_encrypted()
+    told = run("key", "backup", "words")
+    assert (told.out, told.err) == ("", "Copy words to paper, then remove it: whoever has these words is you.\n")
+    assert Path("words").stat().st_mode & 0o777 == 0o600
+    assert run("key", "restore", "words").status == 6
+    monkeypatch.setenv("FORMATION_ACCOUNT_KEY", "elsewhere/account.key")
+    assert run("key", "restore", "words", "-q").out == account
+    assert Keystore(Path("elsewhere/account.key")).public_key() == Keystore(KEY).public_key()
+
+
+def test_a_person_is_asked_and_nothing_is_echoed(node: FakeNode) -> None:
+    """Twice for a new passphrase, once to sign, never with --no-input."""
+    with terminal("key", "encrypt") as seen:
+        for question in ("New passphrase:", "Once more:"):
+            seen.see(question)
+            seen.type("sesame\n")
+        assert seen.status() == 0
+        assert "sesame" not in seen.text
+    with terminal("account", "rotate") as seen:
+        seen.see("Passphrase of")
+        seen.type("sesame\n")
+        assert seen.status() == 0
+        assert "sesame" not in seen.text
+    with terminal("value", "put", "a", "1", "--no-input") as seen:
+        assert seen.status() == 2
