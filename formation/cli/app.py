@@ -173,12 +173,13 @@ def _add_commands(app: typer.Typer) -> None:
 def _top(
     cli: Cli,
     interval: Annotated[str, typer.Option("--interval", metavar="DURATION", help="Between looks at the node.")] = "2s",
+    read_only: Annotated[bool, typer.Option("--read-only", help="No key changes a VM, or enters one.")] = False,
 ) -> None:
-    """Watch nodes, VMs and events live."""
+    """Watch nodes, VMs, events, images, networks, peers and the state live."""
     from formation.cli.tui.app import run_top
     from formation.core.units import parse_duration_s
 
-    run_top(cli, interval_s=parse_duration_s(interval, what="--interval"))
+    run_top(cli, interval_s=parse_duration_s(interval, what="--interval"), is_read_only=read_only)
 
 
 def _bugreport(

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from formation.cli.follow import read_events
+from formation.cli.tui.listings import fetch_listing
+from formation.cli.tui.model import Listing, Pane
 from formation.client.node import Client
 from formation.core.errors import FormationError
 
@@ -28,6 +30,8 @@ class Looked:
     status: dict[str, Any]
     nodes: tuple[dict[str, Any], ...]
     vms: tuple[dict[str, Any], ...]
+    pane: Pane
+    listing: Listing
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,17 +64,26 @@ class Feed:
     """The threads and their queue."""
 
     def __init__(
-        self, client: Client, *, interval_s: float, permit_for: Callable[[str], bytes], wake: Callable[[], None]
+        self,
+        client: Client,
+        *,
+        account_id: str,
+        interval_s: float,
+        permit_for: Callable[[str], bytes],
+        wake: Callable[[], None],
     ) -> None:
         """Nothing runs yet.
 
         Args:
           client: the node.
+          account_id: whose networks and tags are shown; empty: nobody's.
           interval_s: between two looks.
           permit_for: the owner's signed leave to read a VM's log; empty where there is none.
           wake: called from the threads whenever there is news.
         """
         self._client = client
+        self._account_id = account_id
+        self._pane = Pane.VMS
         self._interval_s = interval_s
         self._permit_for = permit_for
         self._wake = wake
@@ -89,8 +102,9 @@ class Feed:
         self._stopped.set()
         self._look_now.set()
 
-    def look_now(self) -> None:
-        """Look again at once."""
+    def look_now(self, pane: Pane) -> None:
+        """Look again at once, and for this pane from now on."""
+        self._pane = pane
         self._look_now.set()
 
     def open_log(self, vm_id: str) -> None:
@@ -115,10 +129,11 @@ class Feed:
         while not self._stopped.is_set():
             self._look_now.clear()
             try:
-                client = self._client
+                client, pane = self._client, self._pane
+                listing = fetch_listing(client, pane, self._account_id)
                 status = client.get("/v1/status")
                 nodes, vms = client.rows("/v1/nodes", "nodes"), client.rows("/v1/vms", "vms")
-                self._put(Looked(status if isinstance(status, dict) else {}, tuple(nodes), tuple(vms)))
+                self._put(Looked(status if isinstance(status, dict) else {}, tuple(nodes), tuple(vms), pane, listing))
             except FormationError as error:
                 self._put(Unreachable(error.message))
             self._look_now.wait(self._interval_s)

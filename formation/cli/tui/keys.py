@@ -25,6 +25,7 @@ _SEQUENCES = {
 }
 _SINGLE = {
     0x03: "ctrl-c",
+    0x04: "ctrl-d",
     0x12: "ctrl-r",
     0x09: "tab",
     0x0D: "enter",

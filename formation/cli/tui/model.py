@@ -21,15 +21,24 @@ LOG_LINE_COUNT_MAX = 1000
 _TWICE_WITHIN_COUNT = 100
 # Control sequences (ECMA-48 section 5.4) that guests write for a terminal; the screen here is ours.
 _ESCAPES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(\x07|\x1b\\)|[@-Z^_])")
-FILTER_LENGTH_MAX = 60
+# The longest name of a VM.
+TYPED_LENGTH_MAX = 63
 
 
 class Pane(Enum):
-    """The three lists."""
+    """The lists, by their keys."""
 
     NODES = 1
     VMS = 2
     EVENTS = 3
+    IMAGES = 4
+    NETWORKS = 5
+    PEERS = 6
+    LANES = 7
+
+
+OVERVIEW = (Pane.NODES, Pane.VMS, Pane.EVENTS)
+"""Those that share the screen."""
 
 
 class View(Enum):
@@ -48,6 +57,33 @@ class Action(Enum):
     QUIT = auto()
     REFRESH = auto()
     OPEN_LOGS = auto()
+    RUN = auto()
+    """The model's `order`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Listing:
+    """A list that fills the screen alone."""
+
+    head: tuple[str, ...] = ()
+    """Lines above it."""
+    titles: tuple[str, ...] = ()
+    rows: tuple[Record, ...] = ()
+    """Each has its `cells`, and the `whole` record."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """A verb of `formation vm`, for the VM that was under the cursor when its key was pressed: lists move."""
+
+    verb: str
+    vm_id: str
+    name: str
+
+    @property
+    def consent(self) -> str:
+        """What a person types to have it done; empty: nothing."""
+        return {"delete": self.name, "stop": "y", "restart": "y"}.get(self.verb, "")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +101,16 @@ class Model:
     age_s: float | None = None
     """Since the last successful look; None before the first."""
     pane: Pane = Pane.VMS
-    cursors: tuple[int, int, int] = (0, 0, 0)
+    listing: Listing = Listing()
+    """Of that pane, if it is none of the overview."""
+    names: Mapping[str, str] = field(default_factory=dict)
+    """Of nodes and VMs, by id."""
+    sort_key: str = "N"
+    is_read_only: bool = False
+    order: Order | None = None
+    answer: str | None = None
+    """What is being typed: the consent to the order, or without one the name of a pane."""
+    cursors: tuple[int, ...] = (0,) * len(Pane)
     """Row of each pane; for events 0 is the newest."""
     filter: str = ""
     is_typing: bool = False
@@ -84,10 +129,12 @@ def press(model: Model, key: str) -> tuple[Model, Action]:
     """The model after a key, and what the shell shall do.
 
     Keys are single characters or names: `up`, `down`, `left`, `right`, `page-up`, `page-down`, `home`, `end`, `enter`,
-    `escape`, `tab`, `backspace`, `ctrl-c`, `ctrl-r`.
+    `escape`, `tab`, `backspace`, `ctrl-c`, `ctrl-d`, `ctrl-r`.
     """
     if key == "ctrl-c":
         return model, Action.QUIT
+    if model.answer is not None:
+        return _answered(model, model.answer, key)
     if model.is_typing:
         return _typed(model, key), Action.NONE
     if key == "q":
@@ -105,9 +152,19 @@ def press(model: Model, key: str) -> tuple[Model, Action]:
 
 def with_news(model: Model, *, status: Record, nodes: tuple[Record, ...], vms: tuple[Record, ...]) -> Model:
     """The model after a successful look; cursors stay within their lists."""
-    ordered = tuple(sorted(vms, key=lambda vm: (str((vm.get("spec") or {}).get("name", "")), str(vm.get("vm_id", "")))))
+    ordered = tuple(
+        sorted(vms, key=lambda vm: (str(vm.get(_SORTED_BY[model.sort_key], "")), _name(vm), str(vm.get("vm_id", ""))))
+    )
     named = tuple(sorted(nodes, key=lambda node: str(node.get("name", ""))))
-    return _clamped(replace(model, status=status, nodes=named, vms=ordered, error="", age_s=0.0))
+    names = {str(node.get("node_id")): str(node.get("name", "")) for node in nodes} | {
+        str(vm.get("vm_id")): _name(vm) for vm in vms
+    }
+    return _clamped(replace(model, status=status, nodes=named, vms=ordered, names=names, error="", age_s=0.0))
+
+
+def with_listing(model: Model, pane: Pane, listing: Listing) -> Model:
+    """The model after a look for a pane, unless that was left meanwhile."""
+    return _clamped(replace(model, listing=listing)) if pane is model.pane else model
 
 
 def with_event(model: Model, event: Record) -> Model:
@@ -116,9 +173,9 @@ def with_event(model: Model, event: Record) -> Model:
     if not has_happened(event) or any(event_key(known) == key for known in model.events[-_TWICE_WITHIN_COUNT:]):
         return model
     events = (*model.events, event)[-EVENT_COUNT_MAX:]
-    nodes, vms, at = model.cursors
-    shifted = at + 1 if at and _passes(event_cells(model, event), model.filter) else at
-    return _clamped(replace(model, events=events, cursors=(nodes, vms, shifted)))
+    model = replace(model, events=events)
+    is_pushed = cursor_of(model, Pane.EVENTS) > 0
+    return _moved(model, Pane.EVENTS, int(_passes(event_cells(model, event), model.filter))) if is_pushed else model
 
 
 def with_log(model: Model, text: str) -> Model:
@@ -131,11 +188,17 @@ def with_log(model: Model, text: str) -> Model:
 
 def rows_of(model: Model, pane: Pane) -> tuple[Record, ...]:
     """What a pane lists, filtered; events newest first."""
+    rows = {Pane.NODES: model.nodes, Pane.VMS: model.vms, Pane.EVENTS: model.events[::-1]}.get(pane, model.listing.rows)
+    return tuple(row for row in rows if _passes(cells_of(model, pane, row), model.filter)) if model.filter else rows
+
+
+def cells_of(model: Model, pane: Pane, row: Record) -> tuple[str, ...]:
+    """The texts of a pane's row."""
     if pane is Pane.NODES:
-        return tuple(node for node in model.nodes if _passes(node_cells(node), model.filter))
+        return node_cells(row)
     if pane is Pane.VMS:
-        return tuple(vm for vm in model.vms if _passes(vm_cells(vm), model.filter))
-    return tuple(event for event in reversed(model.events) if _passes(event_cells(model, event), model.filter))
+        return vm_cells(row)
+    return event_cells(model, row) if pane is Pane.EVENTS else tuple(row["cells"])
 
 
 def cursor_of(model: Model, pane: Pane) -> int:
@@ -153,7 +216,7 @@ def selected(model: Model) -> Record | None:
 def selected_vm(model: Model) -> Record | None:
     """The VM under the cursor, also when it is an event of that VM."""
     row = selected(model)
-    if row is None or model.pane is Pane.NODES:
+    if row is None or model.pane not in (Pane.VMS, Pane.EVENTS):
         return None
     vm_id = row.get("vm_id") or row.get("object_id")
     return next((vm for vm in model.vms if vm.get("vm_id") == vm_id), None)
@@ -195,14 +258,12 @@ def vm_cells(vm: Record) -> tuple[str, ...]:
 def event_cells(model: Model, event: Record) -> tuple[str, ...]:
     """Time, verb, object, node, detail."""
     at_ms = event.get("at_ms")
-    vms = {vm.get("vm_id"): str((vm.get("spec") or {}).get("name", "")) for vm in model.vms}
-    nodes = {node.get("node_id"): str(node.get("name", "")) for node in model.nodes}
     object_id, node_id = str(event.get("object_id", "")), str(event.get("node_id", ""))
     return (
         clock_text(at_ms)[:8] if isinstance(at_ms, int) else "",
         str(event.get("verb", "")),
-        vms.get(object_id) or nodes.get(object_id) or short_id(object_id),
-        nodes.get(node_id) or short_id(node_id),
+        model.names.get(object_id) or short_id(object_id),
+        model.names.get(node_id) or short_id(node_id),
         event_detail(event),
     )
 
@@ -210,27 +271,43 @@ def event_cells(model: Model, event: Record) -> tuple[str, ...]:
 def detail_lines(model: Model) -> tuple[str, ...]:
     """The selected thing in full, as YAML."""
     row = selected(model)
-    return tuple(to_yaml(dict(row)).split("\n")) if row is not None else ("nothing is selected",)
+    return tuple(to_yaml(dict(row.get("whole", row))).split("\n")) if row is not None else ("nothing is selected",)
 
 
 def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
-    if key in ("1", "2", "3"):
-        return replace(model, pane=Pane(int(key))), Action.NONE
-    if key == "tab":
-        return replace(model, pane=Pane(model.pane.value % len(Pane) + 1)), Action.NONE
+    if key in _PANES:
+        return _turned(model, _PANES[key])
+    if key in _TURNS:
+        return _turned(model, Pane((model.pane.value - 1 + _TURNS[key]) % len(Pane) + 1))
     if key in _MOVES:
-        return _moved(model, _MOVES[key]), Action.NONE
+        return _moved(model, model.pane, _MOVES[key]), Action.NONE
+    if key in _SORTED_BY:
+        return replace(model, sort_key=key), Action.REFRESH
+    if key == ":":
+        return replace(model, order=None, answer=""), Action.NONE
     if key == "/":
         return replace(model, is_typing=True), Action.NONE
     if key == "escape":
         return _clamped(replace(model, filter="")), Action.NONE
-    if key == "enter" and selected(model) is not None:
+    if key in ("enter", "d", "y") and selected(model) is not None:
         return replace(model, view=View.DETAILS, scroll=0), Action.NONE
     vm = selected_vm(model)
+    if key in _VERBS and vm is not None and not model.is_read_only:
+        order = Order(verb=_VERBS[key], vm_id=str(vm["vm_id"]), name=_name(vm))
+        return (
+            (replace(model, order=order, answer=""), Action.NONE)
+            if order.consent
+            else (replace(model, order=order), Action.RUN)
+        )
     if key == "l" and vm is not None:
-        name = str((vm.get("spec") or {}).get("name", ""))
         opened = replace(
-            model, view=View.LOGS, scroll=0, log_vm=str(vm.get("vm_id", "")), log_name=name, log_lines=(), log_note="opening"
+            model,
+            view=View.LOGS,
+            scroll=0,
+            log_vm=str(vm.get("vm_id", "")),
+            log_name=_name(vm),
+            log_lines=(),
+            log_note="opening",
         )
         return opened, Action.OPEN_LOGS
     return model, Action.NONE
@@ -248,6 +325,11 @@ def _pressed_in_view(model: Model, key: str) -> Model:
     return replace(model, scroll=min(max(0, len(model.log_lines) - 1), max(0, model.scroll - _MOVES[key])))
 
 
+_PANES = {str(pane.value): pane for pane in Pane}
+_TURNS = {"tab": 1, "]": 1, "[": -1}
+_VERBS = {"s": "exec", "c": "console", "S": "stop", "r": "restart", "ctrl-d": "delete"}
+_SORTED_BY = {"N": "", "P": "phase", "O": "node"}
+"""The field of VMs that goes before their names."""
 _PAGE = 10
 _FAR = 1_000_000
 _MOVES = {
@@ -264,10 +346,29 @@ _MOVES = {
 }
 
 
-def _moved(model: Model, by: int) -> Model:
+def _name(vm: Record) -> str:
+    return str((vm.get("spec") or {}).get("name", ""))
+
+
+def _turned(model: Model, pane: Pane) -> tuple[Model, Action]:
+    return replace(model, pane=pane, listing=Listing()), Action.REFRESH
+
+
+def _moved(model: Model, pane: Pane, by: int) -> Model:
     cursors = list(model.cursors)
-    cursors[model.pane.value - 1] += by
-    return _clamped(replace(model, cursors=(cursors[0], cursors[1], cursors[2])))
+    cursors[pane.value - 1] += by
+    return _clamped(replace(model, cursors=tuple(cursors)))
+
+
+def _answered(model: Model, answer: str, key: str) -> tuple[Model, Action]:
+    if key not in ("enter", "escape"):
+        return replace(model, answer=_edited(answer, key)), Action.NONE
+    model = replace(model, answer=None)
+    if key == "escape" or not answer:
+        return model, Action.NONE
+    if model.order is not None:
+        return model, Action.RUN if answer == model.order.consent else Action.NONE
+    return _turned(model, next((pane for pane in Pane if pane.name.startswith(answer.upper())), model.pane))
 
 
 def _typed(model: Model, key: str) -> Model:
@@ -275,19 +376,18 @@ def _typed(model: Model, key: str) -> Model:
         return replace(model, is_typing=False)
     if key == "escape":
         return _clamped(replace(model, is_typing=False, filter=""))
-    text = model.filter
+    return _clamped(replace(model, filter=_edited(model.filter, key)))
+
+
+def _edited(text: str, key: str) -> str:
     if key == "backspace":
-        text = text[:-1]
-    elif len(key) == 1 and key.isprintable():
-        text = (text + key)[:FILTER_LENGTH_MAX]
-    return _clamped(replace(model, filter=text))
+        return text[:-1]
+    return (text + key)[:TYPED_LENGTH_MAX] if len(key) == 1 and key.isprintable() else text
 
 
 def _clamped(model: Model) -> Model:
-    nodes, vms, events = (
-        max(0, min(cursor_of(model, pane), len(rows_of(model, pane)) - 1)) for pane in (Pane.NODES, Pane.VMS, Pane.EVENTS)
-    )
-    return replace(model, cursors=(nodes, vms, events))
+    cursors = (cursor_of(model, pane) and min(cursor_of(model, pane), len(rows_of(model, pane)) - 1) for pane in Pane)
+    return replace(model, cursors=tuple(max(0, cursor) for cursor in cursors))
 
 
 def _passes(cells: tuple[str, ...], wanted: str) -> bool:

@@ -10,17 +10,16 @@ from dataclasses import dataclass
 
 from formation.cli.output import PHASE_STYLES, printable
 from formation.cli.tui.model import (
+    OVERVIEW,
     Model,
     Pane,
     Record,
     View,
+    cells_of,
     cursor_of,
     detail_lines,
-    event_cells,
-    node_cells,
     rows_of,
     selected_vm,
-    vm_cells,
 )
 from formation.core.units import format_duration
 
@@ -73,11 +72,16 @@ _VM_COLS = (
 _EVENT_COLS = (_Col("TIME", 8), _Col("EVENT", 15), _Col("OBJECT", 20), _Col("NODE", 12), _Col("DETAIL", 200))
 
 _HELP = (
-    ("1 2 3, Tab", "go to nodes, VMs, events"),
+    ("1 2 3", "go to nodes, VMs, events"),
+    ("4 5 6 7", "to images, networks, peers, the state with its lanes"),
+    ("Tab ] [ :", "to the next, the one before, or by name: :images"),
     ("j k, arrows", "move; PgUp PgDn by ten, g G to the ends"),
-    ("Enter", "show the selected thing in full"),
+    ("Enter d y", "show the selected thing in full"),
     ("l", "show the log of the selected VM"),
-    ("/", "filter what is listed: /text, or /!text for all others; Esc ends it"),
+    ("s c", "open a shell in it; its console"),
+    ("S r Ctrl-D", "stop, restart, delete it; each asks first"),
+    ("N P O", "sort VMs by name, phase, node"),
+    ("/", "filter: /text, or /!text for all others; Esc ends it"),
     ("Ctrl-R", "look again now"),
     ("Esc", "go back"),
     ("?", "this help"),
@@ -99,7 +103,7 @@ def render(model: Model, width: int, height: int) -> list[Line]:
     elif model.view is View.LOGS:
         body = _logs(model, room)
     else:
-        body = _lists(model, width, room)
+        body = (_lists if model.pane in OVERVIEW else _listing)(model, width, room)
     return [*_exactly([*head], width, len(head)), *_exactly(body, width, room), *_exactly([_footer(model)], width, 1)]
 
 
@@ -150,13 +154,21 @@ def _condition(model: Model, warnings: Sequence[str]) -> Line:
 
 
 def _lists(model: Model, width: int, room: int) -> list[Line]:
-    counts = {pane: len(rows_of(model, pane)) for pane in Pane}
+    counts = {pane: len(rows_of(model, pane)) for pane in (Pane.NODES, Pane.VMS)}
     nodes_room, vms_room, events_room = _share(room, counts[Pane.NODES], counts[Pane.VMS])
     return [
-        *_pane(model, Pane.NODES, "Nodes", _NODE_COLS, node_cells, _node_style, width, nodes_room),
-        *_pane(model, Pane.VMS, "VMs", _VM_COLS, vm_cells, _vm_style, width, vms_room),
-        *_pane(model, Pane.EVENTS, "Events", _EVENT_COLS, lambda e: event_cells(model, e), _event_style, width, events_room),
+        *_pane(model, Pane.NODES, "Nodes", _NODE_COLS, _node_style, width, nodes_room),
+        *_pane(model, Pane.VMS, "VMs", _VM_COLS, _vm_style, width, vms_room),
+        *_pane(model, Pane.EVENTS, "Events", _EVENT_COLS, _event_style, width, events_room),
     ]
+
+
+def _listing(model: Model, width: int, room: int) -> list[Line]:
+    head: list[Line] = [(Span(printable(line)),) for line in model.listing.head[: room // 2]]
+    if not model.listing.titles:
+        return head or [(Span("asking", "dim"),)]
+    columns = [_Col(title, width // 4) for title in model.listing.titles]
+    return [*head, *_pane(model, model.pane, model.pane.name.capitalize(), columns, lambda _: "", width, room - len(head))]
 
 
 def _share(room: int, node_count: int, vm_count: int) -> tuple[int, int, int]:
@@ -172,7 +184,6 @@ def _pane(
     pane: Pane,
     title: str,
     columns: Sequence[_Col],
-    cells_of: Callable[[Record], tuple[str, ...]],
     style_of: Callable[[Record], str],
     width: int,
     room: int,
@@ -190,7 +201,7 @@ def _pane(
     head = f"{'▸' if is_active else ' '} {pane.value} {title} ({count}{filtered}) "
     lines: list[Line] = [(Span(head + "─" * max(0, width - len(head)), "bold" if is_active else "dim"),)]
     visible = [index for index, column in enumerate(columns) if width >= column.from_width]
-    cells = [[printable(cells_of(row)[index]) for index in visible] for row in shown]
+    cells = [[printable(line[index]) for index in visible] for line in (cells_of(model, pane, row) for row in shown)]
     widths = [
         min(columns[index].width_max, max([len(columns[index].title), *[len(line[at]) for line in cells]]))
         for at, index in enumerate(visible)
@@ -242,6 +253,12 @@ def _logs(model: Model, room: int) -> list[Line]:
 
 
 def _footer(model: Model) -> Line:
+    if model.answer is not None:
+        order = model.order
+        question = (
+            f"{order.verb} {order.name}? Type {'y' if order.consent == 'y' else 'its name'}, then Enter" if order else "go to"
+        )
+        return (Span(f"{printable(question)}: ", "bold"), Span(printable(model.answer) + "▏"), Span("   Esc drops it", "dim"))
     if model.is_typing:
         return (Span("filter: ", "bold"), Span(printable(model.filter) + "▏"), Span("   Enter keeps it  Esc drops it", "dim"))
     if model.view is View.HELP:
@@ -251,7 +268,7 @@ def _footer(model: Model) -> Line:
     elif model.view is View.LOGS:
         keys = [("Esc", "back"), ("j/k", "scroll"), ("G", "follow"), ("?", "help"), ("q", "quit")]
     else:
-        keys = [("q", "quit"), ("?", "help"), ("1-3", "panes"), ("j/k", "move"), ("/", "filter")]
+        keys = [("q", "quit"), ("?", "help"), ("1-7", "panes"), ("j/k", "move"), ("/", "filter")]
         keys += [("Esc", "no filter")] if model.filter else []
         keys += [("Enter", "details")] if rows_of(model, model.pane) else []
         keys += [("l", "log")] if selected_vm(model) is not None else []

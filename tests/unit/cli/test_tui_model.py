@@ -10,6 +10,7 @@ from formation.cli.tui.model import (
     EVENT_COUNT_MAX,
     Action,
     Model,
+    Order,
     Pane,
     View,
     cursor_of,
@@ -61,7 +62,9 @@ def test_panes() -> None:
     """Numbers and Tab choose the pane."""
     assert _pressed(_model(), "1").pane is Pane.NODES
     assert _pressed(_model(), "tab").pane is Pane.EVENTS
-    assert _pressed(_model(), "tab", "tab").pane is Pane.NODES
+    assert _pressed(_model(), "7", "tab").pane is Pane.NODES
+    assert _pressed(_model(), "[", "[").pane is Pane.LANES
+    assert _pressed(_model(), *":im", "enter").pane is Pane.IMAGES
 
 
 def test_filter_is_typed_and_dropped() -> None:
@@ -83,6 +86,18 @@ def test_actions() -> None:
     assert press(replace(model, is_typing=True), "ctrl-c")[1] is Action.QUIT
     assert press(model, "ctrl-r")[1] is Action.REFRESH
     assert press(model, "x") == (model, Action.NONE)
+
+
+def test_an_order_wants_consent_and_keeps_its_vm() -> None:
+    """Also when the list moves meanwhile; who only reads is not even asked."""
+    asked = with_news(_pressed(_model(), "j", "ctrl-d"), status={}, nodes=(), vms=(_vm("web", "a"),))
+    for wrong in ("", "y", "web"):
+        assert press(_pressed(asked, *wrong), "enter")[1] is Action.NONE
+    assert press(_pressed(asked, *"db"), "escape")[1] is Action.NONE
+    model, action = press(_pressed(asked, *"db"), "enter")
+    assert (action, model.order) == (Action.RUN, Order(verb="delete", vm_id="vm-" + "b" * 16, name="db"))
+    reading = replace(_model(), is_read_only=True)
+    assert all(press(reading, key) == (reading, Action.NONE) for key in ("s", "c", "S", "r", "ctrl-d"))
 
 
 def test_log_of_the_selected_vm() -> None:

@@ -1,0 +1,50 @@
+"""The lists that fill the screen alone. Each is asked for only while it is shown, and has the columns of its command."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from formation.cli.image import image_columns
+from formation.cli.net_networks import NETWORK_COLUMNS
+from formation.cli.output import Column, record_lines
+from formation.cli.peer import LIST_COLUMNS
+from formation.cli.state import LANE_COLUMNS, STATE_FIELDS
+from formation.cli.tui.model import Listing, Pane, Record
+from formation.client.node import Client
+from formation.core.errors import FormationError
+
+
+def fetch_listing(client: Client, pane: Pane, account_id: str) -> Listing:
+    """What a pane shows now, or why it cannot; empty for those of the overview."""
+    try:
+        match pane:
+            case Pane.IMAGES:
+                return _listing(client.rows("/v1/images", "images"), image_columns(account_id))
+            case Pane.NETWORKS:
+                rows = client.rows("/v1/networks", "networks", {"account": account_id}) if account_id else []
+                return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.get("/v1/net/mesh"))])
+            case Pane.PEERS:
+                return _listing(client.rows("/v1/peers", "peers"), [column for column in LIST_COLUMNS if not column.whole])
+            case Pane.LANES:
+                state = client.get("/v1/state")
+                return _listing(state["lanes"], LANE_COLUMNS, record_lines(state, STATE_FIELDS, color=False))
+    except FormationError as error:
+        return Listing(head=(error.message,))
+    return Listing()
+
+
+def _listing(rows: Sequence[Record], columns: Sequence[Column], head: Sequence[str] = ()) -> Listing:
+    shown = [column for column in columns if not column.wide]
+    return Listing(
+        head=tuple(head),
+        titles=tuple(column.title for column in shown),
+        rows=tuple({"cells": tuple(column.text(row) or "-" for column in shown), "whole": row} for row in rows),
+    )
+
+
+def _mesh_line(mesh: Record) -> str:
+    if not mesh["is_joined"]:
+        return f"Mesh  {mesh['lack'] or 'not wanted on this node'}"
+    return "Mesh  " + (
+        ", ".join(f"{peer['name']}: {peer['way'] or 'no way'}" for peer in mesh["peers"]) or "no other node is on it"
+    )
