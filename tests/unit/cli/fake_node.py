@@ -777,6 +777,11 @@ class _Handler(BaseHTTPRequestHandler):
         since = query.get("since", str(len(node.events)))
         # Any time is before the first of them.
         position = int(since) if since.isdecimal() else 0
+        # Settled before the answer's head goes out: with that a client believes that it misses nothing.
+        return self._events_behind(position, query)
+
+    def _events_behind(self, position: int, query: dict[str, str]) -> Iterator[bytes]:
+        node = self.server.node
         yield b": open\n\n"
         while not node.closing:
             for event in node.events[position:]:
