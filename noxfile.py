@@ -1,6 +1,6 @@
 """What can be checked and shown; each session runs in the environment that `bootstrap` made.
 
-nox -s lint types imports tests sim interop e2e     what `./bootstrap test` runs
+nox -s lint types imports tests sim interop e2e deb     what `./bootstrap test` runs
 nox -s demo -- --keep                       the main job, on this machine
 nox -s bench                                figures
 nox -s deb                                  the Debian package in dist/, tried in a clean Debian
@@ -15,7 +15,7 @@ import shutil
 import nox
 
 nox.options.default_venv_backend = "none"
-nox.options.sessions = ["lint", "types", "imports", "tests", "sim", "interop", "e2e"]
+nox.options.sessions = ["lint", "types", "imports", "tests", "sim", "interop", "e2e", "deb"]
 nox.options.error_on_missing_interpreters = False
 # Two guests at once are what two cores emulate without missing their boot deadline.
 WORKERS = str(min(2, os.cpu_count() or 1))
@@ -126,7 +126,7 @@ def bench(session: nox.Session) -> None:
 
 @nox.session
 def deb(session: nox.Session) -> None:
-    """The Debian package, installed and run in a clean Debian."""
+    """The Debian package, installed and run in a clean Debian by the container's description."""
     os.makedirs("dist", exist_ok=True)
     session.run("python", "-m", "formation.packaging.deb", "dist")
     session.run("pytest", "-q", "tests/packaging", *session.posargs)

@@ -56,7 +56,7 @@ def build(folder: Path) -> Path:
         _describe(tree)
         _settle_times(tree)
         path = folder / f"formation_{__version__}_{_architecture()}.deb"
-        _run("dpkg-deb", "--root-owner-group", "-Zxz", "-z3", "--build", str(tree), str(path))
+        _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--build", str(tree), str(path))
     return path
 
 

@@ -1,11 +1,14 @@
-"""The package that `nox -s deb` has made, in a Debian that holds nothing else. Needs root, for it changes into that Debian."""
+"""The package that `nox -s deb` has made, in a Debian that holds nothing else. Needs root, for it changes into that Debian.
+
+It is installed by building the container image, so one installation tries both.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +21,9 @@ RELEASE = "bookworm"
 INSTALL_TIMEOUT_S = 900
 START_TIMEOUT_S = 60
 
+# The first test waits for the installation.
+pytestmark = pytest.mark.timeout(2 * INSTALL_TIMEOUT_S)
+
 
 # Nothing of this process's environment is there.
 ENVIRONMENT = {
@@ -29,8 +35,9 @@ ENVIRONMENT = {
 
 
 def inside(root: Path, *command: str) -> tuple[str, ...]:
-    """A command that runs in that Debian, with /proc for as long as it does."""
-    return ("unshare", "--mount", "sh", "-c", 'mount --bind /proc "$0/proc" && exec chroot "$0" "$@"', str(root), *command)
+    """A command that runs in that Debian, with /proc and /dev for as long as it does, and ports of its own."""
+    enter = 'ip link set lo up && mount --bind /proc "$0/proc" && mount --bind /dev "$0/dev" && exec chroot "$0" "$@"'
+    return ("unshare", "--mount", "--net", "sh", "-c", enter, str(root), *command)
 
 
 def debian(root: Path, *command: str, status: int | None = 0) -> str:
@@ -54,29 +61,39 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     if os.geteuid() != 0:
         pytest.skip("only root can change into another Debian")
     package = next((ROOT / "dist").glob(f"formation_{__version__}_*.deb"))
-    folder = tmp_path_factory.mktemp("debian") / "root"
-    make = ("mmdebstrap", "--quiet", "--variant=apt", "--include=systemd", RELEASE, str(folder))
-    subprocess.run(make, check=True, timeout=INSTALL_TIMEOUT_S)
+    folder = tmp_path_factory.mktemp("debian")
+    # Some copies of a Debian, 2 GB at most: on a disk, writing and removing them took most of the time.
+    subprocess.run(("mount", "-t", "tmpfs", "debian", folder), check=True)
     try:
-        shutil.copyfile(package, folder / "tmp" / package.name)
-        debian(folder, "apt-get", "update", "--quiet")
-        debian(folder, "apt-get", "install", "--yes", "--quiet", "--no-install-recommends", f"/tmp/{package.name}")
-        yield folder
+        (folder / "dist").mkdir()
+        shutil.copy(package, folder / "dist")
+        # In the place of a registry's Debian.
+        base = buildah(folder, "from", "scratch")
+        make = ("mmdebstrap", "--quiet", "--variant=apt", "--include=systemd", "--dpkgopt=force-unsafe-io", RELEASE)
+        subprocess.run((*make, buildah(folder, "mount", base)), check=True, timeout=INSTALL_TIMEOUT_S)
+        buildah(folder, "commit", "--quiet", "--rm", base, "base")
+        how = ("--isolation=chroot", "--pull-never", "--build-arg=BASE=localhost/base", "--tag=formation")
+        buildah(folder, "build", *how, "--file", str(ROOT / "formation/packaging/Containerfile"), str(folder / "dist"))
+        settings = json.loads(buildah(folder, "inspect", "--type=image", "formation"))["OCIv1"]["config"]
+        assert settings["Entrypoint"] + settings["Cmd"] == ["formation", "node"]
+        yield Path(buildah(folder, "mount", buildah(folder, "from", "--pull-never", "formation")))
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        subprocess.run(("umount", "--lazy", folder), check=True)
+
+
+def buildah(folder: Path, *arguments: str) -> str:
+    """What it prints; its images are plain folders below this one."""
+    store = (f"--root={folder}/store", f"--runroot={folder}/run", "--storage-driver=vfs")
+    return subprocess.check_output(("buildah", *store, *arguments), text=True, timeout=INSTALL_TIMEOUT_S).strip()
 
 
 def test_it_runs_a_node(root: Path) -> None:
     """The first steps that it prints are true: init, then a node that answers."""
     assert debian(root, "formation", "--version") == f"formation {__version__}\n"
     assert "/etc/formation/config.toml" in debian(root, "formation", "init")
-    node = subprocess.Popen(inside(root, "formation", "node", "--hypervisor", "none"), env=ENVIRONMENT)
+    node = subprocess.Popen(inside(root, "formation", "node"), env=ENVIRONMENT)
     try:
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        while "quorum" not in debian(root, "formation", "status", status=None).lower():
-            assert time.monotonic() < deadline_s, "no node answers"
-            time.sleep(0.5)
-        assert "1 of 1 voters answer" in debian(root, "formation", "status")
+        assert "1 of 1 voters answer" in debian(root, "formation", "status", "--wait", "3m")
         assert "http://127.0.0.1:" in debian(root, "formation", "dashboard", "-q")
     finally:
         node.terminate()
