@@ -23,9 +23,11 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 NO_CLOUD_HYPERVISOR = "no package has Cloud Hypervisor: put it into PATH, or its path into $FORMATION_CLOUD_HYPERVISOR"
+NO_HISTORY = "this checkout has no history, so no older version: git fetch --unshallow"
 MAY_SKIP = frozenset(
     {
         NO_CLOUD_HYPERVISOR,
+        NO_HISTORY,
         # A container's or a small machine's kernel, which no test may exchange.
         "no limits here: the kernel does not offer cpu, memory, pids in version 2",
     }

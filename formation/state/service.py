@@ -540,7 +540,8 @@ class StateService:
             uncertified_count=replica.lanes.uncertified_count(),
             uncovered_count=replica.lanes.tail_count,
             evidence_count=len(replica.lanes.evidence_raw),
-            is_level=self._syncer.is_level,
+            # The only voter has all that was ever certified, and may have nobody to compare with.
+            is_level=self._syncer.is_level or (replica.voter is not None and len(voters) == 1),
             position=self._feed.last_position,
             epoch=committee.committee.epoch,
             height=replica.state.height,
@@ -671,8 +672,9 @@ class StateService:
                 self._syncer.want_nowait()
             case Diverged(height):
                 self._failure = HostError(
-                    f"the state at height {height} is not the one that the network agreed on: this copy is damaged",
-                    hint="move the node's state folder away: it gets everything certified back from its peers",
+                    f"the state at height {height} is not the one that the network agreed on: this copy is damaged, "
+                    "or this version is older than the voters'",
+                    hint="upgrade it if others are newer (formation node list, there); else see Restore in docs/operations.md",
                 )
                 self._commit_wanted.set()
             case Fault(node_id, reason):

@@ -1,0 +1,109 @@
+"""An upgrade as docs/operations.md has it, with an older version from this repository's history.
+
+Another one than `OLDEST`: FORMATION_UPGRADE_FROM=COMMIT pytest tests/e2e/test_upgrade.py. It runs on today's libraries.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from formation import __version__
+from formation.cli.local_network import LocalNetwork, LocalNode
+from formation.core.manifest import read_draft
+from tests.conftest import NO_HISTORY
+from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+
+# Who has to move this has broken upgrades, and says so in the changelog.
+OLDEST = os.environ.get("FORMATION_UPGRADE_FROM", "0ea8f6d524a771f121f59e8290a8b644a9f7f4d9")
+OLD_VERSION = "0.0.1"
+PATIENCE_S = 180
+
+
+@pytest.fixture
+def new() -> Iterator[Commands]:
+    """Four voters, of which none runs yet."""
+    with closing(LocalNetwork.found(read_draft(ROOT / "peers" / "demo.toml"))) as network:
+        yield Commands(network)
+
+
+@pytest.fixture
+def old(new: Commands, tmp_path: Path) -> Commands:
+    """The same, but commands and the nodes that it starts are of the older version."""
+    if not (ROOT / ".git").exists() or (ROOT / ".git" / "shallow").exists():
+        pytest.skip(NO_HISTORY)
+    archive = subprocess.check_output(("git", "archive", OLDEST, "formation"), cwd=ROOT)
+    subprocess.run(("tar", "-x", "-C", tmp_path), input=archive, check=True)
+    # So that each node tells which code it runs.
+    with (tmp_path / "formation" / "__init__.py").open("a") as file:
+        file.write(f'__version__ = "{OLD_VERSION}"\n')
+    return Commands(replace(new.network, env=new.network.env | {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}))
+
+
+def test_one_node_at_a_time(old: Commands, new: Commands, tmp_path: Path) -> None:
+    """Each mix of versions writes while one node is away, a guest goes on through all of it, and there is a way back."""
+    network, nodes = new.network, new.network.nodes
+    for node in nodes:
+        old.network.start(node)
+    network.wait_until_meshed(timeout_s=PATIENCE_S)
+    assert versions(nodes) == [OLD_VERSION] * 4
+    old("image", "build", str(ROOT / "examples" / "hello"))
+    vm_id = old.json("create", "hello", "web", "--failover", "1h")["vm_id"]
+    (hypervisor,) = hypervisors_of(vm_id)
+    # The stores then hold both a checkpoint and a journal behind it.
+    make_checkpoint(old)
+    old("state", "export", str(tmp_path / "export"))
+    old("vm", "exec", "web", "--", "sh", "-c", "echo kept > /www/index.html")
+
+    for index, node in enumerate(nodes):
+        network.stop([node])
+        # All three that are left must sign this, and agree on its order.
+        new("vm", "rename", vm_id, f"web{index}", node=nodes[index - 1])
+        network.start(node)
+        wait_for_name(network, vm_id, f"web{index}")
+        assert versions(nodes) == [__version__] * (index + 1) + [OLD_VERSION] * (3 - index)
+
+    network.stop(nodes[:1])
+    old.network.start(nodes[0])
+    wait_for_name(network, vm_id, "web3")
+    assert versions(nodes)[0] == OLD_VERSION
+    # Both versions have made the same state of it all.
+    make_checkpoint(new)
+    new("state", "verify", str(tmp_path / "export"), "--manifest", str(network.folder / "network.toml"))
+    assert [node.client.get("/v1/state")["banned"] for node in nodes] == [[]] * 4
+
+    assert hypervisors_of(vm_id) == {hypervisor}
+    assert old("vm", "exec", vm_id, "--", "cat", "/www/index.html", node=nodes[1]).stdout == "kept\n"
+    new("vm", "delete", vm_id, "--yes")
+
+
+def versions(nodes: list[LocalNode]) -> list[str]:
+    return [node.client.get("/v1/status")["node"]["version"] for node in nodes]
+
+
+def make_checkpoint(formation: Commands) -> None:
+    """A new one, with the same root at all nodes. It is refused within seconds of one that came by itself."""
+
+    def is_agreed() -> bool:
+        return len({(node.client.get("/v1/state")["checkpoint"] or {}).get("root") for node in formation.network.nodes}) == 1
+
+    wait_for(lambda: formation("state", "checkpoint", status=None).returncode == 0, what="a checkpoint", timeout_s=PATIENCE_S)
+    wait_for(is_agreed, what="one checkpoint everywhere", timeout_s=PATIENCE_S)
+
+
+def wait_for_name(network: LocalNetwork, vm_id: str, name: str) -> None:
+    network.wait_until_meshed(timeout_s=PATIENCE_S)
+
+    def is_known() -> bool:
+        shown = [node.client.get(f"/v1/vms/{vm_id}") for node in network.nodes]
+        return all((vm["spec"]["name"], vm["phase"]) == (name, "running") for vm in shown)
+
+    wait_for(is_known, what=f"all nodes know that {name} runs", timeout_s=PATIENCE_S)
