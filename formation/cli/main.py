@@ -17,6 +17,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Sequence
@@ -26,6 +27,8 @@ from typing import NoReturn
 from formation.core.errors import EXIT_INTERRUPTED, FormationError
 
 _GROUPS = ("vm", "image", "key", "account", "grant", "value", "claim", "network", "voter", "state", "op")
+# Other tools take them before the command.
+_COMMON_OPTIONS = ("--context", "--host", "--config", "--output", "-o")
 _JSON_FORMS = ("json", "jsonl")
 
 
@@ -53,12 +56,16 @@ def run_command_line(argv: Sequence[str]) -> int:
         _report(arguments, "interrupted", "interrupted", hint="")
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        # The reader (head, less) has seen enough; writing on, even at exit, would only complain.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        # The reader (head, less) has seen enough.
+        _drop_output()
         return 1
     except Exception as error:  # noqa: BLE001 - the outermost boundary: people get a sentence, --debug gets the traceback
         if "--debug" in arguments:
             _print_traceback()
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            _report(arguments, "host", f"cannot write: {error.strerror}", hint="make room, or write elsewhere")
+            _drop_output()
+            return 1
         _report(
             arguments,
             "failed",
@@ -66,6 +73,11 @@ def run_command_line(argv: Sequence[str]) -> int:
             hint="please report it, with what the same command says with --debug",
         )
         return 1
+
+
+def _drop_output() -> None:
+    """Writing on, even at exit, would only complain."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _run(arguments: list[str]) -> int:
@@ -91,7 +103,9 @@ def _report_usage(arguments: list[str], error: Exception) -> int:
     command = context.command_path if context is not None else _called(arguments)
     lines = [line.strip() for line in message.splitlines() if line.strip()]
     text = " ".join(lines).removesuffix(".")
-    _report(arguments, "usage", text[:1].lower() + text[1:], hint=f"{command} --help")
+    first = arguments[0].partition("=")[0] if arguments else ""
+    hint = f"it stands behind the command: formation ps {first} …" if first in _COMMON_OPTIONS else f"{command} --help"
+    _report(arguments, "usage", text[:1].lower() + text[1:], hint=hint)
     return int(getattr(error, "exit_code", 2))
 
 

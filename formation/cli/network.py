@@ -31,6 +31,7 @@ NETWORK_FIELDS = (
     Column("Signed", lambda network: _signed(network)),
     Column("Now", lambda network: _now(network)),
 )
+_TOLD_FIELDS = (NETWORK_FIELDS[0], NETWORK_FIELDS[-1])
 
 
 @command(
@@ -107,20 +108,27 @@ def show_network(
     from formation.core.manifest import read_founding
 
     path = file or cli.path("node.manifest")
+    if file is None and (cli.address.startswith("https://") or not os.access(path, os.R_OK)):
+        cli.out.record(_told(cli), _TOLD_FIELDS, name="network_id")
+        return
     founding = read_founding(path)
     cli.out.record(_shown(founding, path) | {"now": _asked(cli, founding)}, NETWORK_FIELDS, name="network_id")
+
+
+def _told(cli: Cli) -> dict[str, Any]:
+    """The node's word of its network, for who has not its manifest."""
+    network, voters = cli.client.get("/v1/status")["network"], cli.client.get("/v1/voters")
+    now = {"epoch": voters["epoch"], "voters": [seat["name"] for seat in voters["seats"]]}
+    return {"name": network["name"], "network_id": network["id"], "now": now}
 
 
 def _asked(cli: Cli, founding: Founding) -> dict[str, Any] | None:
     """What a node says of this network now; None where none answers, or one of another network."""
     try:
-        status = cli.client.get("/v1/status")
-        if status["network"]["id"] != founding.network_id.hex():
-            return None
-        voters = cli.client.get("/v1/voters")
+        told = _told(cli)
     except (FormationError, KeyError, TypeError):
         return None
-    return {"epoch": voters["epoch"], "voters": [seat["name"] for seat in voters["seats"]]}
+    return dict(told["now"]) if told["network_id"] == founding.network_id.hex() else None
 
 
 def _shown(founding: Founding, path: Path) -> dict[str, Any]:

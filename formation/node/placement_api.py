@@ -80,7 +80,7 @@ class PlacementApi:
         check_local(ask, "which VMs a node takes is decided on its own machine", hint="ask by its unix socket")
         try:
             cordon = msgspec.json.decode(ask.body, type=CordonWish).cordon
-        except msgspec.MsgspecError as exc:
+        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
             raise UsageError(f"not a cordon: {exc}", hint='{"cordon": "open", "cordoned" or "draining"}') from exc
         await self._reads.vmm.set_cordon(cordon)
         await tell_change(self._reads, what=f"this node is {cordon}", cordon=cordon)

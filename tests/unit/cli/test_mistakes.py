@@ -36,6 +36,13 @@ _MISTAKES: list[tuple[str, str, int, str, str]] = [
     ("no such command", "creat", 2, "no such command 'creat'. Did you mean 'create'", "formation --help"),
     ("no such subcommand", "vm lost", 2, "no such command 'lost'", "formation vm --help"),
     ("no such flag", "ps --colour always", 2, "no such option: --colour", "formation ps --help"),
+    ("flag before the command", "--context home ps", 2, "no such option: --context", "behind the command"),
+    ("no such column", "ps --columns colour", 2, "there is no 'colour'", "name, phase"),
+    ("no such level", "node log-level loud", 2, "'loud' is not one of debug", "log-level --help"),
+    ("no passphrase", "key encrypt", 2, "no passphrase was given", "--passphrase-file"),
+    ("too few words", "key restore plain other", 2, "24 words, these are 0", "key backup"),
+    ("secret to the screen", "key backup -", 2, "never printed", "words.txt"),
+    ("path without slash", "api GET v1/vms", 2, "does not begin with /", "/v1/status"),
     ("missing argument", "vm create", 2, "missing argument 'IMAGE'", "formation vm create --help"),
     ("missing value", "create hello web --cpus", 2, "--cpus", "formation create --help"),
     (

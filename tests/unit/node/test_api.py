@@ -172,6 +172,13 @@ async def test_a_dry_run_that_is_misspelt_is_no_real_one(query: str, tmp_path: P
         assert (await nodes.client().request("POST", "/v1/images/prune", query=query)).error() == (400, "usage")
 
 
+async def test_json_that_is_no_utf8_is_the_askers_fault(tmp_path: Path, jumping_clock: Clock) -> None:
+    """msgspec raises none of its own errors for it."""
+    async with running(tmp_path) as nodes:
+        for path, body in (("cordon", b'{"cordon": "\xff"}'), ("log/level", b'{"level": "\xff"}')):
+            assert (await nodes.client().post(f"/v1/{path}", body)).error() == (400, "usage")
+
+
 async def test_an_image_may_be_named_like_a_route(tmp_path: Path, jumping_clock: Clock) -> None:
     """GET of `build` is the image of that name."""
     async with running(tmp_path) as nodes:

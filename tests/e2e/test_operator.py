@@ -1,0 +1,161 @@
+"""An operator's days with a real node: from another machine, after a lost disk, and when the world says no."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+
+from formation.core.keys import KeyPair, write_key_file
+from tests.e2e.conftest import ROOT, wait_for
+from tests.e2e.test_client import Remote, remote
+from tests.e2e.test_mistakes import check_told
+from tests.unit.cli.conftest import Run, home, run
+
+__all__ = ["home", "remote", "run"]
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+
+OTHER = KeyPair(b"\x02" * 32).account_id
+# One after the other, each with something that it prints.
+DAY = (
+    ("status", "1 of 1"),
+    ("node list", "n1"),
+    ("node show n1", "live"),
+    ("node log-level debug", "debug"),
+    ("api GET /v1/log/level", '"debug"'),
+    ("node logs -n 2000", "log.level_changed"),
+    ("state status", "n1, votes\n"),
+    ("voter list", "n1"),
+    ("network show", "n1"),
+    ("peer list -o json", "[]"),
+    ("cell list -o json", "[]"),
+    ("account handle alice", "alice"),
+    ("account recovery paper.key", "paper.key"),
+    ("account rotate", "a new one"),
+    ("account show", "rotated"),
+    ("claim list", "alice"),
+    ("value put answer 42", "answer"),
+    ("value get answer", "42"),
+    ("value remove answer", "answer"),
+    (f"image build {shlex.quote(str(ROOT / 'examples' / 'hello'))}", "built hello"),
+    ("image tag hello site:v1", "site:v1"),
+    ("image list -o csv", "hello,site:v1,"),
+    ("image history hello", "COPY"),
+    ("image verify hello", "hello"),
+    ("image usage", "hello"),
+    ("image export hello hello.tar", "hello.tar"),
+    ("image import hello.tar", "hello"),
+    ("create hello web --dry-run", "n1"),
+    ("create hello web --wait", "running"),
+    ("ps --columns name,phase", "web   running"),
+    ("vm why web", "n1"),
+    ("vm port web", "127.0.0.1"),
+    ("logs web", "formation"),
+    ("vm cp note web:/www", "Copied"),
+    ("vm exec web -- cat /www/note", "from afar"),
+    ("vm top web --no-stream", "httpd"),
+    (f"grant give web {OTHER} viewer", "viewer"),
+    ("grant list web", OTHER),
+    ("vm pause web", "paused"),
+    ("vm resume web", "running"),
+    ("vm stop web", "stopped"),
+    ("vm snapshot create web before", "before"),
+    ("vm resize web --memory 256MiB", "changed"),
+    ("vm rename web site", "site"),
+    ("events -o csv", ",vm.ready,"),
+    ("vm delete site --yes", "site"),
+    ("bugreport --out report.tar.gz", "report.tar.gz"),
+)
+
+
+@pytest.fixture
+def afar(run: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Commands that know of the node by a context alone, and sign with its operator's key."""
+    monkeypatch.delenv("FORMATION_HOST")
+    monkeypatch.setenv("FORMATION_ACCOUNT_KEY", str(remote.key_file))
+    assert run("context", "add", "far", remote.address).status == 0
+    return run
+
+
+@pytest.mark.vm
+def test_commands_work_over_tls(afar: Run) -> None:
+    """Also across a rotation of the key that signs the requests; but for those that docs/api.md names."""
+    Path("note").write_text("from afar")
+    failed = []
+    for line, printed in DAY:
+        result = afar(*shlex.split(line))
+        if result.status or printed not in result.out + result.err:
+            failed.append(f"{line}: {result}")
+    assert not failed, "\n".join(failed)
+    with tarfile.open("report.tar.gz") as report:
+        assert [name for name in report.getnames() if name.endswith(".missing")] == []
+    for line in ("cordon", "drain", "dashboard", "state checkpoint", "voter withdraw"):
+        result = afar(*line.split())
+        check_told(result.err, result.status, wanted_status=4, names="own machine")
+
+
+def test_what_the_world_refuses_is_told(afar: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Name taken, port in use, disk full, clock off, no rights: one error each, a hint, the status of its kind."""
+
+    def refused(line: str, status: int, names: str) -> None:
+        result = afar(*line.split())
+        check_told(result.err, result.status, wanted_status=status, names=names)
+
+    network = remote.formation.network
+    (node,) = network.nodes
+    assert afar("image", "build", str(ROOT / "examples" / "hello")).status == 0
+    assert afar("create", "hello", "web", "--no-start").status == 0
+    refused("create hello web", 6, "exists already")
+    second = remote.formation("node", "--config", str(node.folder / "config.toml"), "--data-dir", "second", status=None)
+    check_told(second.stderr, second.returncode, wanted_status=1, names="already in use")
+    with open("/dev/full", "wb") as full:
+        done = subprocess.run(
+            (sys.executable, "-m", "formation", "ps"), stdout=full, stderr=subprocess.PIPE, text=True, check=False
+        )
+    check_told(done.stderr, done.returncode, wanted_status=1, names="cannot write: No space")
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: time.time_ns() / 1e9 - 3600)
+        refused("ps", 4, "clock")
+    write_key_file(Path("stranger.key"), KeyPair.generate())
+    monkeypatch.setenv("FORMATION_ACCOUNT_KEY", "stranger.key")
+    refused("ps", 4, "node.users")
+    refused(f"vm delete web --yes --host {node.socket}", 4, "another account")
+
+
+def test_the_log_is_followed(remote: Remote) -> None:
+    """From the moment that it is asked for."""
+    client = remote.formation.network.nodes[0].client
+    pieces = client.stream("/v1/log", {"tail": "0", "follow": "1"})
+    seen = next(pieces)
+    client.post_json("/v1/log/level", {"level": "error"})
+    while b"log.level_changed" not in seen:
+        seen += next(pieces)
+    assert b"p2p.listening" not in seen
+
+
+def test_a_back_up_brings_account_and_state_back(remote: Remote, tmp_path: Path) -> None:
+    """Of a network of one, which has no peer to ask; and it goes on from there."""
+    formation, network = remote.formation, remote.formation.network
+    (node,) = network.nodes
+    words, export = str(tmp_path / "words"), str(tmp_path / "export")
+    formation("value", "put", "answer", "42")
+    wait_for(lambda: formation("state", "checkpoint", status=None).returncode == 0, what="a checkpoint")
+    formation("state", "export", export)
+    formation("key", "backup", words)
+    network.stop()
+    shutil.rmtree(node.folder / "state")
+    remote.key_file.unlink()
+
+    formation("key", "restore", words)
+    formation("state", "import", export, "--config", str(node.folder / "config.toml"))
+    network.start(node)
+    network.wait_until_meshed()
+    assert formation("value", "get", "answer").stdout.strip() == "42"
+    formation("account", "handle", "alice")
