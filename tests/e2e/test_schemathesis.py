@@ -81,6 +81,6 @@ async def _carry(socket: Path, client: trio.SocketStream) -> None:
                 await sink.send_all(data)
             await sink.send_eof()
 
-    async with await trio.open_unix_socket(socket) as server, trio.open_nursery() as nursery:
+    async with await trio.open_unix_socket(str(socket)) as server, trio.open_nursery() as nursery:
         nursery.start_soon(pass_on, client, server)
         await pass_on(server, client)
