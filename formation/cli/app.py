@@ -102,16 +102,23 @@ def make_command(arguments: Sequence[str] = ()) -> Any:
 def _only_called(app: typer.Typer, arguments: Sequence[str]) -> typer.Typer:
     """Without the commands beside the one that is called: typer takes 1 ms to get ready for each, and there are 140.
 
-    Whatever else is asked for (help, a word that is no command) is answered by all of them.
+    Help names groups, and needs nothing of what is in them. A word that is no command is looked for among all.
     """
     called = arguments[0] if arguments else ""
     commands = [info for info in app.registered_commands if info.name == called]
     groups = [copy(info) for info in app.registered_groups if info.name == called]
-    if not commands and not groups:
+    if called in HELP_NAMES["help_option_names"]:
+        commands, groups = app.registered_commands, [copy(info) for info in app.registered_groups]
+    elif not commands and not groups:
         return app
     for group in groups:
         assert group.typer_instance is not None
-        group.typer_instance = _only_called(group.typer_instance, arguments[1:])
+        inner = group.typer_instance
+        group.typer_instance = _only_called(inner, arguments[1:]) if group.name == called else _with_only(inner, [], [])
+    return _with_only(app, commands, groups)
+
+
+def _with_only(app: typer.Typer, commands: list[Any], groups: list[Any]) -> typer.Typer:
     # The groups are their modules' own, and stay as they are.
     only = copy(app)
     only.registered_commands, only.registered_groups = commands, groups

@@ -86,7 +86,9 @@ def _run(arguments: list[str]) -> int:
     from formation.cli.app import make_command
 
     try:
-        result = make_command(arguments).main(args=arguments, prog_name="formation", standalone_mode=False)
+        result = make_command(arguments or _being_completed()).main(
+            args=arguments, prog_name="formation", standalone_mode=False
+        )
     except typer.TyperException as error:
         return _report_usage(arguments, error)
     except typer.Abort:
@@ -95,6 +97,17 @@ def _run(arguments: list[str]) -> int:
     except SystemExit as error:
         return error.code if isinstance(error.code, int) else 1
     return result if isinstance(result, int) else 0
+
+
+def _being_completed() -> list[str]:
+    """A command line that needs the same commands as the shell does that asks what may come next."""
+    if "COMP_WORDS" in os.environ and os.environ.get("COMP_CWORD", "").isdecimal():
+        words = os.environ["COMP_WORDS"].split()[1 : int(os.environ["COMP_CWORD"])]
+    else:
+        # The last word is not whole, unless a blank follows it.
+        words = (os.environ.get("_TYPER_COMPLETE_ARGS", "") + "x").split()[1:-1]
+    # PowerShell leaves that blank out: the last word may be a group's whole name.
+    return [] if os.environ.get("_FORMATION_COMPLETE", "").endswith(("powershell", "pwsh")) else [*words, "--help"]
 
 
 def _report_usage(arguments: list[str], error: Exception) -> int:

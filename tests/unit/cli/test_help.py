@@ -2,9 +2,12 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from formation.cli.output import Format
 from tests.docs.documents import ROOT
 from tests.unit.cli.conftest import Run
+from tests.unit.cli.fake_node import FakeNode
 
 
 def test_each_topic_that_is_named_has_a_page(run: Run) -> None:
@@ -29,3 +32,28 @@ def test_usage_is_written_as_people_know_it(run: Run) -> None:
     assert run("create", "-h").out.startswith("Usage: formation create [OPTIONS] IMAGE [NAME]\n")
     assert run("vm", "stop", "-h").out.startswith("Usage: formation vm stop [OPTIONS] VM...\n")
     assert run("ssh", "-h").out.startswith("Usage: formation ssh [OPTIONS] [USER@]VM [ARG]...\n")
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("net", "network"),
+        ("vm ", "snapshot"),
+        ("vm snapshot c", "create"),
+        ("vm show ", "web"),
+        ("node show n", "n2"),
+        ("ps --co", "--columns"),
+    ],
+)
+def test_a_shell_is_told_what_may_come(
+    shell: str, typed: str, offered: str, run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At each depth, although only the commands on the way there are prepared."""
+    node.add_vm("web")
+    # A busy machine is no reason for no names here.
+    monkeypatch.setattr("formation.cli.completion.NAMES_TIMEOUT_S", 60)
+    monkeypatch.setenv("_FORMATION_COMPLETE", f"complete_{shell}")
+    monkeypatch.setenv("COMP_WORDS" if shell == "bash" else "_TYPER_COMPLETE_ARGS", f"formation {typed}")
+    monkeypatch.setenv("COMP_CWORD", str(typed.count(" ") + 1))
+    assert offered in run().out

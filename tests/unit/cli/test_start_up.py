@@ -29,7 +29,9 @@ def test_only_what_is_called_is_prepared() -> None:
     called = make_command(["vm", "create", "hello"])
     assert [*called.commands] == ["vm"]
     assert [*called.commands["vm"].commands] == ["create"]
-    for arguments in ([], ["--help"], ["virtual"], ["vm", "made"], ["vm"]):
+    assert make_command(["--help"]).commands["vm"].commands == {}
+    assert [*make_command(["--help"]).commands] == [*make_command().commands]
+    for arguments in ([], ["virtual"], ["vm", "made"], ["vm"]):
         whole = make_command(arguments)
         assert {"create", "list"} < {*whole.commands["vm"].commands}, arguments
 
