@@ -296,7 +296,8 @@ async def test_an_operation_is_found_by_its_trace_and_by_its_place(tmp_path: Pat
         assert op["void"] == ""
         assert len(op["signers"]) >= 3
         assert "n0" in op["signers"]
-        assert op["height"] == nodes[0].state.replica.state.height
+        # What the nodes tell of themselves may have made another height meanwhile.
+        assert 0 < op["height"] <= nodes[0].state.replica.state.height
         assert len(op["final_signers"]) == 3
         assert await get(nodes, f"/v1/ops/{op['op']}") == op
         assert await get(nodes, f"/v1/ops/{wish.digest.hex()}") == op
