@@ -110,6 +110,8 @@ async def test_while_its_holder_is_silent_nobody_knows_how_a_vm_is(tmp_path: Pat
 
 
 @pytest.mark.slow
+# Minutes of four nodes pass, in steps that each wait for a quiet moment.
+@pytest.mark.timeout(600)
 async def test_a_vm_whose_lease_lapsed_is_being_placed_and_says_why(tmp_path: Path, jumping_clock: Clock) -> None:
     """On its own node and where its holder's word is heard, though nobody can certify it; then it comes back by itself."""
     async with trio.open_nursery() as nursery:
