@@ -65,7 +65,7 @@ def shell_blocks(text: str) -> Iterator[Block]:
         elif fence and begun is not None:
             if begun[1] == "console":
                 # Three blanks begin a remark there.
-                lines = [re.split(r"\s{3,}", line[2:])[0] if line.startswith("$ ") else "" for line in lines]
+                lines = [re.split(r"\s{3,}", line[2:])[0] if line.startswith("$ ") else "" for line in map(str.lstrip, lines)]
             if begun[1] in ("sh", "console"):
                 yield Block(first_line, begun[2], tuple(lines))
             begun = None

@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from formation.cli.local_network import local_network
+from formation.core.manifest import Draft
 from tests.docs.documents import ROOT, documents, shell_blocks
 from tests.e2e.machines import addresses, machines
 
@@ -69,3 +73,33 @@ def test_the_tutorial(lab: Path) -> None:
             node_id = (_NODE_ID.findall(said) or [node_id])[-1]
             printed += said
     assert printed.index("Served by my own cloud") < printed.index("Second edition")
+
+
+# In this order, each after what its page takes for granted.
+_GIVEN = {
+    "services": "formation image build examples/hello && formation image tag hello web:2",
+    "migration": "formation vm delete web --yes --force && formation cordon --host $BERLIN && formation create hello web"
+    " && formation uncordon --host $BERLIN",
+    "networks": "formation uncordon && formation image build examples/hello --name postgres",
+    "mesh": "",
+    "ingress": "",
+}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
+def test_the_pages_for_a_network_of_four() -> None:
+    """Each line of their blocks succeeds."""
+    pages = {path.stem: [b for b in shell_blocks(path.read_text()) if b.machine == "four"] for path in documents()}
+    assert {name for name, blocks in pages.items() if blocks} == _GIVEN.keys()
+    voters = tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("node1", "berlin", "node3", "node4"))
+    with local_network(Draft("four", voters)) as network:
+        env = network.env | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "BERLIN": str(network.nodes[1].socket),
+        }
+        for name, given in _GIVEN.items():
+            for line in filter(None, (given, *(line for block in pages[name] for line in block.lines))):
+                done = subprocess.run(
+                    ("sh", "-c", line), env=env, cwd=ROOT, input="", capture_output=True, text=True, check=False
+                )
+                assert done.returncode == 0, f"{name}: {line}\n{done.stdout}{done.stderr}"
