@@ -150,6 +150,8 @@ class Reads:
                     "hint": "set the clocks by NTP; formation state status shows the lanes",
                 }
             )
+        if state.is_disk_full:
+            warnings.append({"text": "the disk is full: this node neither writes nor follows", "hint": "make room; it goes on"})
         if (lack := self.mesh.lack) is not None:
             warnings.append({"text": f"{MESH_LACK_TEXT}: {lack.message}", "hint": lack.hint})
         host = self.vmm.host_report()

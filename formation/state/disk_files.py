@@ -8,6 +8,7 @@ from pathlib import Path
 
 from formation.core.errors import HostError
 from formation.core.files import sync_directory
+from formation.state.store import DiskFullError
 
 _FILE_MODE = 0o600
 
@@ -16,7 +17,7 @@ def host_error(path: Path, exc: OSError) -> HostError:
     """What the disk said, for people."""
     match exc.errno:
         case errno.ENOSPC | errno.EDQUOT:
-            return HostError(f"state store {path} cannot grow: the disk is full", hint="free some space on it")
+            return DiskFullError(f"state store {path} cannot grow: the disk is full", hint="free some space on it")
         case errno.EACCES | errno.EPERM | errno.EROFS:
             what, hint = "cannot be written", "check owner and mode of the folder, and how its disk is mounted"
         case errno.ENOENT | errno.ENOTDIR:

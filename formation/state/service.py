@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
+from typing import TypeVar
 
 import msgspec
 import structlog
@@ -79,7 +80,7 @@ from formation.state.limits import PeerLimits
 from formation.state.op import PlainOp, delegated_op, event_op, intent_op
 from formation.state.replica import Replica, ReplicaConfig
 from formation.state.status import StateStatus, VoterStatus
-from formation.state.store import Store
+from formation.state.store import DiskFullError, Store
 from formation.state.syncer import Syncer
 from formation.state.view import View
 from formation.state.writes import Done, Token, Write, WriteRequest, Writes
@@ -93,6 +94,12 @@ STAGE_COUNT = 32
 CHANGE_COUNT_MAX = 256
 # How far this machine's clock may differ from any correct voter's, for leases by wall clock: what NTP keeps by far.
 CLOCK_SKEW_MS = 500
+# Timers are by the wall clock, which may be set forward while the earliest is waited for; all others stand behind that one.
+CLOCK_LOOK_S = 1.0
+# Between tries on a full disk: whoever made room waits no longer.
+DISK_FULL_PAUSE_S = 1.0
+
+T = TypeVar("T")
 
 _logger = structlog.get_logger(__name__)
 
@@ -155,6 +162,7 @@ class StateService:
         self._outbox = Outbox()
         self._gossip_wanted = trio.Event()
         self._is_ready = False
+        self._is_disk_full = False
         self._commit_wanted = trio.Event()
         self._wakes: list[int] = []
         self._wake_changed = trio.Event()
@@ -551,6 +559,7 @@ class StateService:
             checkpoint_height=0 if head is None else head.height,
             dropped_frame_count=self._limits.dropped_count,
             clock_ahead_ms=replica.lanes.clock_ahead_ms(now_ns),
+            is_disk_full=self._is_disk_full,
         )
 
     # ── for those who want evidence ─────────────────────────────────────────────────────────────────────────────
@@ -619,7 +628,7 @@ class StateService:
             self._commits.clear()
             self._staging = None
             buckets = dict(snapshot.buckets)
-            await trio.to_thread.run_sync(self._store.checkpoint, meta, buckets, records, limiter=self._limiter)
+            await self._write(partial(self._store.checkpoint, meta, buckets, records))
             self._writes.fail_all(UnavailableError("the node began anew with a snapshot", hint="try again"))
             self._recover()
             self._open_lane()
@@ -634,7 +643,7 @@ class StateService:
 
     def take(self, event: RangeReceived | SpineReceived) -> None:
         """An answer that the syncer got."""
-        if self._is_ready:
+        if self._is_ready and not self._is_disk_full:
             self._handle(event)
 
     def _handle(self, event: Input) -> None:
@@ -752,7 +761,7 @@ class StateService:
             while self._commits:
                 commit = self._commits.popleft()
                 replica = self.replica
-                await trio.to_thread.run_sync(self._store_commit, commit, limiter=self._limiter)
+                await self._write(partial(self._store_commit, commit))
                 if self.replica is not replica:
                     break
                 self._handle(Stored(commit.number))
@@ -761,17 +770,38 @@ class StateService:
             if self._staging is not None:
                 await self._stage_some(self._staging)
             elif not is_tidy:
-                is_tidy = not await trio.to_thread.run_sync(self._store.tidy, limiter=self._limiter)
+                is_tidy = not await self._write(self._store.tidy)
 
     async def _stage_some(self, staging: _Staging) -> None:
         piece = {number: staging.buckets[number] for number in islice(staging.left, STAGE_COUNT)}
-        await trio.to_thread.run_sync(self._store.stage, staging.height, piece, limiter=self._limiter)
+        await self._write(partial(self._store.stage, staging.height, piece))
         for _ in piece:
             staging.left.popleft()
         # Meanwhile it may have been overtaken, by another one or by a snapshot.
         if not staging.left and self._staging is staging:
             self._staging = None
             self._handle(Staged(staging.height))
+
+    async def _write(self, write: Callable[[], T]) -> T:
+        """In the store's thread. A full disk is a slow one: the write keeps its turn until there is room."""
+
+        def insist() -> T:
+            while True:
+                try:
+                    return write()
+                except DiskFullError as exc:
+                    trio.from_thread.run(self._wait_for_room, exc)
+
+        try:
+            return await trio.to_thread.run_sync(insist, limiter=self._limiter)
+        finally:
+            self._is_disk_full = False
+
+    async def _wait_for_room(self, error: DiskFullError) -> None:
+        if not self._is_disk_full:
+            _logger.error("state.disk_full", error=error.message, hint=error.hint)
+        self._is_disk_full = True
+        await trio.sleep(DISK_FULL_PAUSE_S)
 
     def _store_commit(self, commit: Commit) -> None:
         if commit.checkpoint is None:
@@ -792,7 +822,7 @@ class StateService:
                 await self._wake_changed.wait()
             self._wake_changed = trio.Event()
             left_s = max(0.0, (self._wakes[0] - self._clock.now_ns()) / NS_PER_S)
-            with trio.move_on_after(left_s):
+            with trio.move_on_after(min(left_s, CLOCK_LOOK_S)):
                 await self._wake_changed.wait()
             now_ns = self._clock.now_ns()
             if self._wakes[0] <= now_ns:
@@ -807,7 +837,8 @@ class StateService:
         self._take_frame(node_id, frame)
 
     def _take_frame(self, node_id: NodeId, frame: bytes) -> None:
-        if not self._is_ready:
+        # What cannot be written would gather in memory without end; sync brings it when there is room.
+        if not self._is_ready or self._is_disk_full:
             return
         now_ns = self._clock.now_ns()
         if self._limits.admits(node_id, size_bytes=len(frame), now_ns=now_ns):

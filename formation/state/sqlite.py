@@ -27,6 +27,7 @@ from struct import Struct
 from zlib import crc32
 
 from formation.core.errors import HostError, UsageError
+from formation.state.store import DiskFullError
 
 HINT_MOVE = "move {folder} away and start again: the node gets everything certified back from its peers"
 # The log keeps this much after a large checkpoint was copied back; the rest of it goes back to the disk.
@@ -237,9 +238,10 @@ class SqliteView:
         """
         if not self._superseded:
             return False
-        gone, self._superseded = self._superseded[:TIDY_COUNT], self._superseded[TIDY_COUNT:]
+        gone = self._superseded[:TIDY_COUNT]
         with self._unsynced() as db:
             db.executemany("DELETE FROM buckets WHERE number = ? AND generation = ?", gone)
+        del self._superseded[:TIDY_COUNT]
         return bool(self._superseded)
 
     @contextmanager
@@ -382,7 +384,7 @@ class SqliteView:
         """What the disk said, for people."""
         match _code_of(exc):
             case sqlite3.SQLITE_FULL:
-                what, hint = "cannot grow: the disk is full", "free some space on it"
+                return DiskFullError(f"state store {self.path} cannot grow: the disk is full", hint="free some space on it")
             case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
                 what, hint = "is locked by another program", "close whatever has it open (a database browser?)"
             case sqlite3.SQLITE_READONLY | sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM:

@@ -57,3 +57,5 @@ class StateStatus:
     """Frames of peers that sent more than their rate."""
     clock_ahead_ms: int
     """How far the newest block waits for its time: this machine's clock is ahead of the voters' by about that."""
+    is_disk_full: bool
+    """The store waits for room, and this node with it."""

@@ -29,6 +29,10 @@ SEQ_MAX = (1 << 63) - 1
 LANE_SIZE_BYTES = 42
 
 
+class DiskFullError(HostError):
+    """Nothing was kept, and the same call works once there is room."""
+
+
 @dataclass(frozen=True, slots=True)
 class Record:
     """One entry of the journal."""
@@ -381,4 +385,4 @@ class MemoryStore:
 
     def _refuse_if_full(self) -> None:
         if self._disk.is_full:
-            raise HostError("the store cannot grow: the disk is full", hint="free some space on it")
+            raise DiskFullError("the store cannot grow: the disk is full", hint="free some space on it")

@@ -38,13 +38,17 @@ from formation.state.service import StateService
 from formation.state.store import MemoryDisk, MemoryStore
 
 START_MS = 1_800_000_000_000
+DAY_NS = 86_400_000 * NS_PER_MS
 USER = KeyPair(b"u" * 32)
 OTHER = KeyPair(b"o" * 32)
 
 
 class TrioClock:
+    def __init__(self, ahead_ns: int = 0) -> None:
+        self._ahead_ns = ahead_ns
+
     def now_ns(self) -> int:
-        return START_MS * NS_PER_MS + int(trio.current_time() * 1e9)
+        return START_MS * NS_PER_MS + int(trio.current_time() * 1e9) + self._ahead_ns
 
 
 class Cluster:
@@ -400,3 +404,33 @@ async def test_rubbish_on_a_topic_is_its_authors(autojump_clock: trio.testing.Mo
         await one._p2p.publish_event(topic, b"\xff rubbish")
         await trio.sleep(1)
         assert [(s.node_id, s.last_offence) for s in two._p2p.scores()] == [(one._node_id, "rejected")]
+
+
+async def test_a_voter_with_a_full_disk_waits_and_goes_on(autojump_clock: trio.abc.Clock) -> None:
+    """It neither ends, nor gathers in memory what it cannot write; with room it is a voter again, and has lost nothing."""
+    async with running() as (cluster, _):
+        full, other = cluster.services[0], cluster.services[1]
+        cluster.disks[0].is_full = True
+        full.mention_event(advertised("waited"), cluster.keys[0].node_id)
+        await eventually(lambda: full.status().is_disk_full, timeout_s=3600)
+        counts = full.replica.counts
+        await other.append_event(advertised("n1"), cluster.keys[1].node_id, level=Level.CERTIFIED)
+        await trio.sleep(10)
+        assert full.replica.counts == counts
+        await cluster.stop(3)
+        cluster.disks[0].is_full = False
+        await full.append_event(ClaimMade(ttl_ms=0), "address/100.64.0.1", level=Level.FINAL)
+        await eventually(lambda: {node.name for node in full.view.nodes()} == {"waited", "n1"})
+        assert not full.status().is_disk_full
+
+
+async def test_timers_go_on_when_the_clock_is_set_forward(autojump_clock: trio.abc.Clock) -> None:
+    """What was a day away by a wrong clock is due when it is set right, and all later timers stand behind that one."""
+    async with running(1) as (cluster, _):
+        service = cluster.services[0]
+        await eventually(lambda: not service._wakes)
+        due_ns = service._clock.now_ns() + DAY_NS
+        service._carry_out(WakeAt(due_ns))
+        await trio.sleep(1)
+        service._clock = TrioClock(DAY_NS)
+        await eventually(lambda: due_ns not in service._wakes)

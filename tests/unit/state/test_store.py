@@ -17,7 +17,7 @@ from formation.core.errors import HostError, UsageError
 from formation.state.disk import DiskStore
 from formation.state.disk_files import Files, host_error
 from formation.state.sqlite import MIGRATIONS, TIDY_COUNT, Migration, SqliteView, WriteUnknownError
-from formation.state.store import MemoryDisk, MemoryStore, Record, Store
+from formation.state.store import DiskFullError, MemoryDisk, MemoryStore, Record, Store
 
 NETWORK = b"n" * 32
 LANE = b"l" * 42
@@ -357,9 +357,9 @@ def test_a_full_disk_of_the_twin_refuses_and_recovers() -> None:
     disk = MemoryDisk(is_full=True)
     store = MemoryStore(disk)
     store.open(NETWORK)
-    with pytest.raises(HostError, match="full"):
+    with pytest.raises(DiskFullError, match="full"):
         store.commit([block(1)])
-    with pytest.raises(HostError, match="full"):
+    with pytest.raises(DiskFullError, match="full"):
         store.checkpoint(b"meta", {}, [])
     disk.is_full = False
     store.commit([block(2)])
@@ -436,10 +436,10 @@ def test_a_full_disk_is_told_and_commits_work_again_when_there_is_space(tmp_path
     for record in (large, Record(1, os.urandom(5000), LANE, 2), large):
         if call == "create" and record is not large:
             continue
-        with pytest.raises(HostError, match="full") as caught:
+        with pytest.raises(DiskFullError, match="full") as caught:
             store.commit([record])
         assert "space" in caught.value.hint
-        with pytest.raises(HostError, match="full"):
+        with pytest.raises(DiskFullError, match="full"):
             store.checkpoint(b"new", {1: b"new"}, [large])
     files.is_on = False
     store.commit([block(2)])
@@ -471,7 +471,7 @@ def test_a_refused_write_that_cannot_be_wiped_stops_the_store(tmp_path: Path) ->
     store.open(NETWORK)
     store.commit([block(1)])
     files.is_on = True
-    with pytest.raises(HostError, match="full"):
+    with pytest.raises(DiskFullError, match="full"):
         store.commit([Record(1, os.urandom(5000), LANE, 2)])
     files.is_on = False
     with pytest.raises(HostError, match="not known"):
@@ -492,7 +492,7 @@ def test_a_full_database_leaves_the_checkpoint_before(tmp_path: Path) -> None:
     store.commit([block(1)])
     database = store._view._db()
     database.execute(f"PRAGMA max_page_count={database.execute('PRAGMA page_count').fetchone()[0]}")
-    with pytest.raises(HostError, match="disk is full"):
+    with pytest.raises(DiskFullError, match="disk is full"):
         store.checkpoint(b"new", {1: os.urandom(200_000)}, [block(2)])
     assert contents(store) == (b"", {}, [block(1)])
     database.execute("PRAGMA max_page_count=1000000")
