@@ -1,0 +1,102 @@
+"""Voters on machines of their own: each a network namespace, a file system and a wall clock. The last f of them are liars.
+
+Made inside a namespace of mounts and processes (see __main__.py), whose end takes everything away.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from random import Random
+
+from formation.cli.local_network import LocalNetwork, LocalNode
+from formation.core.manifest import Draft
+from tests.chaos.history import Failure, Recorder
+from tests.chaos.link import Host, Link
+from tests.chaos.node import open_dials
+from tests.e2e.nat_lab import PORT, public_ip
+
+# Memory, taken as it is used: disks of VMs are sparse.
+DISK_SIZE_BYTES = 16 << 30
+
+
+class Machine:
+    """One node, and what it stands on."""
+
+    def __init__(self, network: LocalNetwork, node: LocalNode, address: str, *, is_liar: bool, logs: Path) -> None:
+        self.node, self.name, self.is_liar = node, node.name, is_liar
+        self.host = Host(address)
+        self.life = 0
+        self._network = network
+        self._dials_path = node.folder.with_suffix(".dials")
+        self.dials = open_dials(self._dials_path)
+        self._is_wanted = False
+        self._lock = threading.RLock()
+        self._mount_disk()
+        (node.folder / "node.log").symlink_to(logs / f"{node.name}.log")
+        # A liar could run any VM twice, and nobody promises otherwise.
+        hypervisor = "none" if is_liar else "qemu"
+        with (node.folder / "config.toml").open("a") as config:
+            config.write(f'public_address = "{address}"\nhypervisor = "{hypervisor}"\n')
+
+    def start(self) -> None:
+        command = [sys.executable, "-m", "tests.chaos.node", str(self.node.folder / "config.toml"), str(self._dials_path)]
+        command += ["liar"] if self.is_liar else []
+        with self._lock, (self.node.folder / "node.log").open("ab") as log:
+            self.life += 1
+            self.node.process = self.host.inside(
+                lambda: subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self._network.env)
+            )
+            self._is_wanted = True
+
+    def kill(self) -> None:
+        with self._lock:
+            self._is_wanted = False
+            self._network.kill(self.node)
+
+    def signal(self, number: int) -> None:
+        assert self.node.process is not None
+        self.node.process.send_signal(number)
+
+    def supervise(self, recorder: Recorder) -> None:
+        """Start a node again that ended by itself, as systemd would; a correct one never should."""
+        with self._lock:
+            if self._is_wanted and not self.node.is_running:
+                if not self.is_liar:
+                    recorder.note(Failure(at_s=recorder.now_s(), what=f"{self.name} ended: {self.node.last_words()}"))
+                self.start()
+
+    def resize_disk(self, size_bytes: int) -> bool:
+        """False: more than that is in use."""
+        command = ["mount", "-o", f"remount,size={size_bytes}", str(self.node.folder)]
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+    def _mount_disk(self) -> None:
+        files = {path: path.read_bytes() for path in self.node.folder.iterdir()}
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_BYTES},mode=700", "disk", self.node.folder], check=True)
+        for path, data in files.items():
+            path.touch(mode=0o600)
+            path.write_bytes(data)
+
+
+class Lab:
+    """All machines and the link between them; nothing runs yet."""
+
+    def __init__(self, folder: Path, *, voter_count: int, logs: Path, rng: Random) -> None:
+        numbers = range(1, voter_count + 1)
+        draft = Draft("chaos", tuple((f"node{number}", (f"/ip4/{public_ip(number)}/tcp/{PORT}",)) for number in numbers))
+        settings = ('dns_host = "off"', 'gpus = ["none"]', "disk_gib = 12")
+        self.network = LocalNetwork.found(draft, folder=folder, node_settings=settings)
+        self.machines = [
+            Machine(self.network, node, public_ip(number), is_liar=number > correct_count(voter_count), logs=logs)
+            for number, node in zip(numbers, self.network.nodes, strict=True)
+        ]
+        self.correct = [machine for machine in self.machines if not machine.is_liar]
+        self.liars = [machine for machine in self.machines if machine.is_liar]
+        self.link = Link([machine.host for machine in self.machines], rng)
+
+
+def correct_count(voter_count: int) -> int:
+    return voter_count - (voter_count - 1) // 3

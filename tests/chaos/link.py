@@ -1,0 +1,112 @@
+"""A network in user space: each host is a network namespace whose only way out is a TUN device that this process reads.
+
+Packets are lost and delayed below TCP and WireGuard, so both meet what they would on a real line. The namespaces have no
+names: they end with this process and those that were started in them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import os
+import select
+import socket
+import struct
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from random import Random
+from typing import TypeVar
+
+from tests.e2e.nat_lab import sh
+
+# Jumbo frames: the memory of a guest that moves passes through Python, a packet at a time.
+MTU_BYTES = 9000
+# 36 MB under way; more is dropped, as by any router.
+QUEUED_COUNT_MAX = 4096
+_IDLE_S = 0.2
+_CLONE_NEWNET = 0x40000000
+_TUNSETIFF = 0x400454CA
+_TUN_WITHOUT_HEADER = 0x1001
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Harm:
+    """What happens to packets on some ways."""
+
+    ways: frozenset[tuple[str, str]]
+    """(from, to), as addresses."""
+    loss_share: float = 0.0
+    delay_s: float = 0.0
+    """Each takes up to a fifth longer, so they overtake each other."""
+
+
+class Host:
+    """One namespace."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        # A namespace belongs to a thread, and to what that thread opens and starts.
+        self._thread = ThreadPoolExecutor(1)
+        self.tun_fd = self.inside(self._make)
+
+    def inside(self, work: Callable[[], T]) -> T:
+        """Open a socket or start a process there."""
+        return self._thread.submit(work).result()
+
+    def close(self) -> None:
+        os.close(self.tun_fd)
+        self._thread.shutdown()
+
+    def _make(self) -> int:
+        if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), "cannot make a network namespace")
+        fd = os.open("/dev/net/tun", os.O_RDWR)
+        fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", b"line", _TUN_WITHOUT_HEADER))
+        sh("ip link set lo up", f"ip address add {self.address}/24 dev line", f"ip link set line mtu {MTU_BYTES} up")
+        return fd
+
+
+class Link:
+    """Carries IPv4 between hosts."""
+
+    def __init__(self, hosts: Sequence[Host], rng: Random) -> None:
+        self.counts: Counter[str] = Counter()
+        self._rng = rng
+        self._addresses = {host.tun_fd: host.address for host in hosts}
+        self._fds = {host.address: host.tun_fd for host in hosts}
+        self._harms: list[Harm] = []
+        self._queue: list[tuple[float, int, bytes]] = []
+
+    @contextlib.contextmanager
+    def harmed(self, harm: Harm) -> Iterator[None]:
+        self._harms.append(harm)
+        try:
+            yield
+        finally:
+            self._harms.remove(harm)
+
+    def step(self) -> None:
+        """Wait a moment for packets, and deliver those that are due."""
+        wait_s = max(0.0, self._queue[0][0] - time.monotonic()) if self._queue else _IDLE_S
+        for fd in select.select(list(self._addresses), [], [], min(wait_s, _IDLE_S))[0]:
+            self._take(self._addresses[fd], os.read(fd, MTU_BYTES))
+        while self._queue and self._queue[0][0] <= time.monotonic():
+            os.write(*heappop(self._queue)[1:])
+
+    def _take(self, source: str, packet: bytes) -> None:
+        target = socket.inet_ntoa(packet[16:20])
+        if packet[0] >> 4 != 4 or target not in self._fds:
+            return
+        harms = [harm for harm in tuple(self._harms) if (source, target) in harm.ways]
+        if len(self._queue) >= QUEUED_COUNT_MAX or any(self._rng.random() < harm.loss_share for harm in harms):
+            self.counts["lost"] += 1
+            return
+        delay_s = sum(harm.delay_s for harm in harms) * self._rng.uniform(1.0, 1.2)
+        self.counts["delayed" if delay_s else "passed"] += 1
+        heappush(self._queue, (time.monotonic() + delay_s, self._fds[target], packet))

@@ -1,0 +1,168 @@
+"""One run: found a network and get VMs running, do the calendar's harm under load, then ask for proof of recovery.
+
+Before and after the faults nothing is timed: the run waits for conditions, with the patience that a busy machine needs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from formation.cli.local_network import local_network
+from formation.core.errors import FormationError
+from formation.core.event import ClaimMade
+from formation.core.manifest import Draft
+from tests.chaos.check import equal_at_rest
+from tests.chaos.faults import FAULTS, Planned, plan
+from tests.chaos.history import Failure, Fault, Record, Recorder
+from tests.chaos.lab import Lab, Machine
+from tests.chaos.node import LIE_COUNT
+from tests.chaos.users import Desk, LeaseUser, NameUser, VmUser
+from tests.chaos.witness import Witness
+from tests.e2e.conftest import Commands
+
+HISTORY_FILE = "history.jsonl"
+GUEST = Path(__file__).with_name("guest")
+# A lease, a pause between starts and an emulated boot take a minute where other programs want the processors too.
+PATIENCE_S = 240.0
+_POLL_S = 0.5
+
+
+class Run:
+    """See the module; `folder` is for the nodes, `out` for what stays."""
+
+    def __init__(self, *, seed: int, voter_count: int, folder: Path, out: Path) -> None:
+        self._seed = seed
+        self._recorder = Recorder(out / HISTORY_FILE)
+        self._lab = Lab(folder, voter_count=voter_count, logs=out, rng=self._rng("link"))
+        self._desk = Desk(self._lab, self._recorder)
+        self._witness = Witness(self._lab, self._recorder)
+        self._has_failed = False
+        self._rests: list[Record] = []
+
+    def play(self, *, duration_s: float, vm_count: int, failover_s: int, kinds: Sequence[str]) -> None:
+        lab = self._lab
+        calendar = plan(self._rng("plan"), duration_s=duration_s, voter_count=len(lab.machines), kinds=kinds)
+        with _repeating([lab.link.step, self._witness.step, self._supervise]):
+            image = self._found()
+            owners = [
+                VmUser(self._desk, self._witness, image, self._rng(f"vm {index}"), failover_s=failover_s)
+                for index in range(vm_count)
+            ]
+            others = [
+                kind(self._desk, at, self._rng(f"{kind.__name__} {at.name}")).step
+                for kind in (NameUser, LeaseUser)
+                for at in lab.correct
+            ]
+            for owner in owners:
+                self._expect("a VM runs", owner.have_running)
+            with _repeating([*others, *(owner.step for owner in owners)]):
+                self._harm(calendar)
+            self._recover(owners)
+        lab.network.stop()
+        self._say(f"packets: {dict(lab.link.counts)}; lies: {sum(liar.dials[LIE_COUNT] for liar in lab.liars)}")
+
+    def _found(self) -> dict[str, Any]:
+        """Start all nodes; the guests' image."""
+        for machine in self._lab.machines:
+            machine.start()
+        # No mirror of Debian is reached from the lab: a node outside fills the cache that the first one builds from.
+        settings = ('hypervisor = "none"', 'mesh = "off"', 'dns_host = "off"')
+        with local_network(Draft("cache", (("cache", ("/ip4/127.0.0.1/tcp/0",)),)), node_settings=settings) as outside:
+            Commands(outside)("image", "build", str(GUEST))
+        self._lab.network.wait_until_meshed(timeout_s=PATIENCE_S)
+        Commands(self._lab.network)("image", "build", str(GUEST))
+        return dict(self._lab.correct[0].node.client.get("/v1/images/beat"))
+
+    def _harm(self, calendar: Sequence[Planned]) -> None:
+        moments = [(at_s, each) for each in calendar for at_s in (each.begin_s, each.end_s)]
+        going: dict[Planned, tuple[Iterator[str], float, str]] = {}
+        zero_s = self._recorder.now_s()
+        for at_s, each in sorted(moments, key=lambda moment: moment[0]):
+            time.sleep(max(0.0, zero_s + at_s - self._recorder.now_s()))
+            machine = self._lab.machines[each.machine_index]
+            if each in going:
+                fault, begin_s, how = going.pop(each)
+                next(fault, None)
+                end_s = self._recorder.now_s()
+                self._recorder.note(Fault(begin_s=begin_s, end_s=end_s, kind=each.kind, node=machine.name, how=how))
+            else:
+                fault = FAULTS[each.kind](self._lab, machine, self._rng(str(each)))
+                going[each] = fault, self._recorder.now_s(), (how := next(fault))
+                self._say(f"{machine.name}: {each.kind} for {each.end_s - each.begin_s:.0f} s {how}")
+
+    def _recover(self, owners: Sequence[VmUser]) -> None:
+        # The correct ones are a quorum, and must do without whatever the liars alone have.
+        for liar in self._lab.liars:
+            liar.kill()
+        for machine in self._lab.correct:
+            self._expect(f"{machine.name} has a claim ordered", partial(self._claim, machine))
+        for owner in owners:
+            self._expect("a VM runs", owner.have_running)
+        self._expect("a VM moves", owners[0].have_moved)
+        self._expect("its guest goes on", owners[0].have_running)
+        self._expect("it is deleted", owners[0].have_none)
+        self._expect("all agree", self._agree)
+        for rest in self._rests:
+            self._recorder.note(rest)
+
+    def _claim(self, at: Machine) -> bool:
+        """A lane is ordered from its beginning: after this, nothing that the node took before is still under way."""
+        key = f"name/end-{at.name}-{len(self._desk.accounts)}"
+        return self._desk.send(at, "claim", self._desk.sign(self._desk.new_account(), ClaimMade(ttl_ms=0), key))
+
+    def _agree(self) -> bool:
+        self._rests = [self._desk.rest_of(machine) for machine in self._lab.correct]
+        return not any(equal_at_rest(self._rests))
+
+    def _expect(self, what: str, attempt: Callable[[], bool]) -> None:
+        # After one failure the others are tried once, for the history.
+        deadline_s = self._recorder.now_s() + (0 if self._has_failed else PATIENCE_S)
+        while True:
+            with contextlib.suppress(FormationError):
+                if attempt():
+                    self._say(what)
+                    return
+            if self._recorder.now_s() > deadline_s:
+                break
+            time.sleep(_POLL_S)
+        self._has_failed = True
+        self._recorder.note(Failure(at_s=self._recorder.now_s(), what=f"waited in vain until {what}"))
+
+    def _supervise(self) -> None:
+        time.sleep(_POLL_S)
+        for machine in self._lab.machines:
+            machine.supervise(self._recorder)
+
+    def _rng(self, purpose: str) -> Random:
+        return Random(f"{self._seed} {purpose}")
+
+    def _say(self, text: str) -> None:
+        """With the time of day, as the nodes' logs have it, and the history's."""
+        print(f"{time.strftime('%T', time.gmtime())} {self._recorder.now_s():7.1f}  {text}", flush=True)
+
+
+@contextlib.contextmanager
+def _repeating(steps: Sequence[Callable[[], None]]) -> Iterator[None]:
+    """Each in a thread of its own while the block lasts; what one raised is raised at the end."""
+    is_over = threading.Event()
+
+    def repeat(step: Callable[[], None]) -> None:
+        while not is_over.is_set():
+            step()
+
+    with ThreadPoolExecutor(len(steps)) as threads:
+        futures = [threads.submit(repeat, step) for step in steps]
+        try:
+            yield
+        finally:
+            is_over.set()
+    for future in futures:
+        future.result()

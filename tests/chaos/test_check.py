@@ -1,0 +1,135 @@
+"""The checker accepts a history of a network that works, and each of its rules fails where it should, by itself."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from itertools import combinations, permutations
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from tests.chaos.check import RULES, violations
+from tests.chaos.history import Beat, Booted, Call, Failure, Fault, Lease, Outcome, Record, Recorder, Rest, Verb
+from tests.chaos.locks import why_not_linearizable
+
+
+def call(user: str, verb: Verb, key: str, begin_s: float, outcome: Outcome = "ok", *, node: str = "n1") -> Call:
+    return Call(user=user, node=node, verb=verb, key=key, value="v", begin_s=begin_s, end_s=begin_s + 1, outcome=outcome)
+
+
+LEASE = Lease(at_s=1, node="n1", life=1, key="l", holder="n1", fence=(1, 0), granted_ms=0, expires_ms=50, may_yield=False)
+NEXT_LEASE = replace(LEASE, at_s=2, holder="n2", fence=(2, 0), granted_ms=50, expires_ms=100)
+BEAT = Beat(at_s=1, node="n1", vm="web", boot="first", number=1)
+REST = Rest(node="n1", names={"shop": "c"}, values={"k": "v"}, vms={"web": "n1"}, running=("web",))
+LIFE: list[Record] = [
+    Fault(begin_s=0, end_s=3, kind="kill", node="n2"),
+    call("a", "claim", "shop", 0.5),
+    call("b", "claim", "shop", 0, "refused"),
+    call("c", "claim", "shop", 2, "unknown"),
+    call("a", "release", "shop", 4),
+    call("b", "claim", "shop", 6, "refused"),
+    call("a", "put", "k", 4, node="n2"),
+    call("a", "put", "maybe", 0, "unknown"),
+    call("a", "create", "web", 0),
+    call("a", "create", "old", 0),
+    call("a", "delete", "old", 2, "unknown"),
+    LEASE,
+    NEXT_LEASE,
+    replace(LEASE, at_s=3, life=2),
+    replace(LEASE, key="moved", may_yield=True),
+    replace(NEXT_LEASE, key="moved", granted_ms=10),
+    Booted(at_s=0, vm="web", pids=(7,)),
+    BEAT,
+    replace(BEAT, at_s=2, node="n2", number=2),
+    replace(BEAT, at_s=3, boot="second"),
+]
+
+
+def ending(rest: Rest) -> list[Record]:
+    return [*LIFE, rest, replace(rest, node="n2", running=())]
+
+
+GOOD = ending(REST)
+BAD: dict[str, tuple[str, list[Record]]] = {
+    "a value is lost": ("nothing_lost", ending(replace(REST, values={}))),
+    "a value is forged": ("nothing_lost", ending(replace(REST, values={"k": "v", "maybe": "theft"}))),
+    "a VM is lost": ("nothing_lost", [*GOOD, call("a", "create", "db", 0)]),
+    "a deleted VM is back": ("nothing_lost", [*GOOD, call("a", "delete", "web", 2)]),
+    "two hold a name": ("linearizable", [*GOOD, call("b", "claim", "shop", 2)]),
+    "a free name is refused": ("linearizable", [*GOOD, call("b", "claim", "free", 2, "refused")]),
+    "a name is lost": ("linearizable", ending(replace(REST, names={}))),
+    "a name is forged": ("linearizable", ending(replace(REST, names={"shop": "c", "other": "c"}))),
+    "a fence has two holders": ("one_holder", [*GOOD, replace(LEASE, node="n2", holder="n2")]),
+    "a renewal is forgotten": ("one_holder", [*GOOD, replace(LEASE, node="n2", expires_ms=51)]),
+    "a fence falls": ("one_holder", [*GOOD, replace(LEASE, at_s=3)]),
+    "two processes boot": ("one_instance", [*GOOD, Booted(at_s=1, vm="web", pids=(7, 8))]),
+    "an old boot goes on": ("one_instance", [*GOOD, replace(BEAT, at_s=4, number=3)]),
+    "a guest is left behind": ("one_instance", [*GOOD, replace(BEAT, at_s=2, number=2)]),
+    "states differ": ("equal_at_rest", [*LIFE, REST, replace(REST, node="n2", vms={"web": "n2"})]),
+    "a process is left": ("equal_at_rest", ending(replace(REST, running=("web", "old")))),
+    "a VM does not run": ("equal_at_rest", ending(replace(REST, running=()))),
+    "nothing happened": ("equal_at_rest", []),
+    "a node ended": ("recovers", [*GOOD, Failure(at_s=1, what="n1 ended")]),
+    "nobody is served": ("recovers", [*GOOD, Fault(begin_s=8, end_s=9, kind="kill", node="n1")]),
+}
+
+
+def test_what_may_happen_is_accepted() -> None:
+    """Calls that overlap, or take effect long after their user gave up; a move, a failover, a node that starts again."""
+    assert violations(GOOD) == {}
+
+
+@pytest.mark.parametrize("name", BAD)
+def test_what_must_not_happen_breaks_its_rule(name: str) -> None:
+    """And no other."""
+    rule, history = BAD[name]
+    assert list(violations(history)) == [rule]
+
+
+def test_every_rule_is_shown_to_fail() -> None:
+    """A new one needs its case."""
+    assert {rule for rule, _ in BAD.values()} == {rule.__name__ for rule in RULES}
+
+
+def explains(order: tuple[Call, ...], last_holder: str | None) -> bool:
+    holder = None
+    for each in order:
+        is_granted = holder == each.user or (holder is None and each.verb == "claim")
+        if each.outcome == ("refused" if is_granted else "ok"):
+            return False
+        if is_granted:
+            holder = each.user if each.verb == "claim" else None
+    return holder == last_holder and all(b.outcome == "unknown" or a.begin_s <= b.end_s for a, b in combinations(order, 2))
+
+
+@pytest.mark.slow
+def test_the_search_says_what_trying_every_order_says() -> None:
+    """Its short cuts lose no order."""
+    rng, verdicts = Random(1), set()
+    verbs: tuple[Verb, ...] = ("claim", "release")
+    outcomes: tuple[Outcome, ...] = ("ok", "refused", "unknown")
+    for _ in range(500):
+        calls = [call(rng.choice("ab"), rng.choice(verbs), "k", rng.uniform(0, 4), rng.choice(outcomes)) for _ in range(5)]
+        last_holder, answered = rng.choice(("a", "b", None)), {each for each in calls if each.outcome != "unknown"}
+        orders = (order for count in range(6) for order in permutations(calls, count) if answered <= set(order))
+        is_linearizable = any(explains(order, last_holder) for order in orders)
+        assert is_linearizable == (not why_not_linearizable(calls, last_holder=last_holder)), calls
+        verdicts.add(is_linearizable)
+    assert verdicts == {True, False}
+
+
+@pytest.mark.slow
+def test_the_checker_judges_a_file(tmp_path: Path) -> None:
+    """Its status tells a good history from a bad one, and both from none."""
+    path = tmp_path / "history.jsonl"
+    command, recorder = [sys.executable, "-m", "tests.chaos.check", str(path)], Recorder(path)
+    for record in GOOD:
+        recorder.note(record)
+    assert subprocess.call(command) == 0
+    recorder.note(Failure(at_s=1, what="n1 ended"))
+    assert subprocess.call(command) == 1
+    path.write_text('{"type": "call"}\n')
+    assert subprocess.call(command) == 2

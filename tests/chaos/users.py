@@ -1,0 +1,226 @@
+"""The workload: users who contend for names, write values, and make, move and delete VMs; nodes that contend for leases.
+
+Users ask correct nodes only, by the API, and send each wish once. Each `step` is one deed and the pause after it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import socket
+import time
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+from formation.client.keystore import Signer
+from formation.client.vm_request import request_of
+from formation.client.wish import sign_wish
+from formation.core.codec import encode
+from formation.core.errors import ConflictError, FormationError, NotFoundError
+from formation.core.event import ClaimMade, ClaimReleased, Event, ValuePut, VmDeleted, event_body
+from formation.core.ids import vm_id_of
+from formation.core.intent import SignedIntent
+from formation.core.keys import KeyPair
+from formation.node.bulk import SOCKET_NAME
+from formation.p2p.frames import encode_frame
+from tests.chaos import witness
+from tests.chaos.history import Call, Lease, Outcome, Recorder, Rest, Verb
+from tests.chaos.lab import Lab, Machine
+
+# Names and accounts are new after so long: the checker's search stays small, and no quota is reached in a run of hours.
+ERA_S = 30
+LEASE_TTL_MS = 5_000
+LEASE_KEYS = tuple(f"address/100.64.0.{number}" for number in range(1, 7))
+# A guest that was heard so lately is taken to run.
+_FRESH_S = 2.0
+_LOCK_REFUSAL = re.compile("held by|nobody holds")
+
+
+@dataclass(slots=True)
+class Desk:
+    """What all users share."""
+
+    lab: Lab
+    recorder: Recorder
+    accounts: list[str] = field(default_factory=list)
+
+    def new_account(self) -> Signer:
+        key = KeyPair.generate()
+        self.accounts.append(key.account_id)
+        return Signer(account_id=key.account_id, key=key)
+
+    def sign(self, user: Signer, event: Event, key: str = "") -> SignedIntent:
+        return sign_wish(user, self.lab.network.manifest.network_id, verb=event.verb, body=event_body(event), object_id=key)
+
+    def send(self, at: Machine, verb: Verb, wish: SignedIntent, value: str = "") -> bool:
+        key = wish.intent.object_id or vm_id_of(wish.digest)
+        return self.call(
+            at, verb, lambda: at.node.client.post_intent(wish.signed.raw), user=wish.account_id, key=key, value=value
+        )
+
+    def call(self, at: Machine, verb: Verb, ask: Callable[[], object], *, user: str, key: str, value: str) -> bool:
+        """Ask, and note what came of it; whether it was acknowledged."""
+        begin_s, why = self.recorder.now_s(), ""
+        outcome: Outcome = "ok"
+        try:
+            ask()
+        except FormationError as exc:
+            is_refused = isinstance(exc, NotFoundError) or (
+                isinstance(exc, ConflictError) and _LOCK_REFUSAL.search(exc.message)
+            )
+            outcome, why = "refused" if is_refused else "unknown", exc.message
+        end_s = self.recorder.now_s()
+        self.recorder.note(
+            Call(
+                user=user, node=at.name, verb=verb, key=key, value=value, begin_s=begin_s, end_s=end_s, outcome=outcome, why=why
+            )
+        )
+        return outcome == "ok"
+
+    def rest_of(self, machine: Machine) -> Rest:
+        """Raises FormationError where it does not answer."""
+        rows = machine.node.client.rows
+        values = [row for account in self.accounts for row in rows("/v1/values", "values", {"account": account})]
+        return Rest(
+            node=machine.name,
+            names={row["id"]: row["owner"] for row in rows("/v1/claims", "claims", {"space": "name"})},
+            values={f"{row['account']}/{row['key']}": row["text"] for row in values},
+            vms={row["vm_id"]: row["node"] for row in rows("/v1/vms", "vms")},
+            running=tuple(each.vm_id for each in witness.hypervisors(machine)),
+        )
+
+
+class NameUser:
+    """Stays with one node, so that both sides of a partition are asked."""
+
+    def __init__(self, desk: Desk, at: Machine, rng: Random) -> None:
+        self._desk, self._at, self._rng = desk, at, rng
+        self._era, self._user = 0, desk.new_account()
+
+    def step(self) -> None:
+        desk, rng = self._desk, self._rng
+        if (era := int(desk.recorder.now_s() / ERA_S)) != self._era:
+            self._era, self._user = era, desk.new_account()
+        name, value = f"name/{rng.choice('ab')}{era}", rng.randbytes(8).hex()
+        match rng.randrange(3):
+            case 0:
+                desk.send(self._at, "claim", desk.sign(self._user, ClaimMade(ttl_ms=0, note="dns=192.0.2.1"), name))
+            case 1:
+                desk.send(self._at, "release", desk.sign(self._user, ClaimReleased(), name))
+            case _:
+                key = f"{self._user.account_id}/{value}"
+                desk.send(self._at, "put", desk.sign(self._user, ValuePut(value=value.encode()), key), value)
+        time.sleep(rng.uniform(0, 0.6))
+
+
+class LeaseUser:
+    """Has one node claim addresses, which it never releases, and notes all leases that the node shows."""
+
+    def __init__(self, desk: Desk, at: Machine, rng: Random) -> None:
+        self._recorder, self._at, self._rng = desk.recorder, at, rng
+        self._shown: dict[str, object] = {}
+
+    def step(self) -> None:
+        with contextlib.suppress(OSError):
+            self._claim()
+        with contextlib.suppress(FormationError):
+            self._look("address")
+            self._look("placement")
+        time.sleep(self._rng.uniform(0.5, 1.5))
+
+    def _claim(self) -> None:
+        op = [ClaimMade.verb, self._rng.choice(LEASE_KEYS), event_body(ClaimMade(ttl_ms=LEASE_TTL_MS))]
+        with socket.socket(socket.AF_UNIX) as door:
+            door.settimeout(LEASE_TTL_MS / 1000)
+            door.connect(str(self._at.node.folder / SOCKET_NAME))
+            door.sendall(encode_frame(encode([1, "write", 2, [op]])))
+            door.recv(4096)
+
+    def _look(self, space: str) -> None:
+        life = self._at.life
+        for row in self._at.node.client.rows("/v1/claims", "claims", {"space": space}):
+            shown = (row["owner"], row["fence"], row["expires_ms"])
+            if life == self._at.life and self._shown.get(row["id"]) != shown:
+                self._shown[row["id"]] = shown
+                lease = Lease(
+                    at_s=self._recorder.now_s(),
+                    node=self._at.name,
+                    life=life,
+                    key=row["id"],
+                    holder=row["owner"],
+                    fence=tuple(row["fence"]),
+                    granted_ms=row["granted_ms"],
+                    expires_ms=row["expires_ms"],
+                    may_yield=space == "placement",
+                )
+                self._recorder.note(lease)
+
+
+class VmUser:
+    """Wants one VM at a time, and asks any node. A wish that was not answered may make a second one, which is deleted."""
+
+    def __init__(self, desk: Desk, ears: witness.Witness, image: dict[str, Any], rng: Random, *, failover_s: int) -> None:
+        self._desk, self._witness, self._image, self._rng = desk, ears, image, rng
+        self._user, self._failover_s = desk.new_account(), failover_s
+
+    def step(self) -> None:
+        with contextlib.suppress(FormationError):
+            at, vms = self._look()
+            if not vms:
+                self._create(at)
+            elif len(vms) > 1 or self._rng.random() < 0.07:
+                self._delete(at, vms[-1])
+            elif self._is_heard(vms[0]) and self._rng.random() < 0.4:
+                self._move(at, vms[0])
+        time.sleep(self._rng.uniform(2, 6))
+
+    def have_running(self) -> bool:
+        """One try to have a VM whose guest counts; like the next two, it raises FormationError where no node answers."""
+        at, vms = self._look()
+        if not vms:
+            self._create(at)
+        return bool(vms) and all(map(self._is_heard, vms))
+
+    def have_moved(self) -> bool:
+        at, vms = self._look()
+        return any(self._is_heard(vm) and self._move(at, vm) for vm in vms)
+
+    def have_none(self) -> bool:
+        at, vms = self._look()
+        for vm in vms:
+            self._delete(at, vm)
+        return not vms
+
+    def _look(self) -> tuple[Machine, list[dict[str, Any]]]:
+        at = self._rng.choice(self._desk.lab.correct)
+        return at, [vm for vm in at.node.client.rows("/v1/vms", "vms") if vm["owner"] == self._user.account_id]
+
+    def _is_heard(self, vm: dict[str, Any]) -> bool:
+        beat = self._witness.last_beats.get(vm["vm_id"])
+        is_there = beat is not None and beat.node == vm["node"] and beat.at_s > self._desk.recorder.now_s() - _FRESH_S
+        return is_there and vm["phase"] == "running"
+
+    def _create(self, at: Machine) -> None:
+        name = f"beat-{self._rng.randbytes(4).hex()}"
+        env = {"NAME": name, "WITNESS": f"{witness.ADDRESS}:{witness.PORT}"}
+        wish = self._desk.sign(self._user, request_of(self._image, name=name, env=env, failover_s=self._failover_s))
+        self._witness.vm_ids[name] = vm_id_of(wish.digest)
+        self._desk.send(at, "create", wish)
+
+    def _delete(self, at: Machine, vm: dict[str, Any]) -> None:
+        self._desk.send(at, "delete", self._desk.sign(self._user, VmDeleted(), vm["vm_id"]))
+
+    def _move(self, at: Machine, vm: dict[str, Any]) -> bool:
+        lab, vm_id = self._desk.lab, vm["vm_id"]
+        to = self._rng.choice([machine for machine in lab.correct if machine.name != vm["node"]])
+        way = encode({"from_node": vm["placement"]["node_id"], "to_node": to.node.key.node_id})
+        permit = sign_wish(self._user, lab.network.manifest.network_id, verb="vm.migrate", body=way, object_id=vm_id)
+        body = {"to": to.name, "permit": urlsafe_b64encode(permit.signed.raw).decode()}
+
+        def ask() -> None:
+            at.node.client.post_json(f"/v1/vms/{vm_id}/migrate", body)
+
+        return self._desk.call(at, "move", ask, user=self._user.account_id, key=vm_id, value=to.name)

@@ -1,0 +1,93 @@
+"""Where VMs really run, found without asking any node: by their processes, and by what their guests say.
+
+Processes alone cannot tell, for a VM that moves has two. So each guest counts aloud, to an address that every machine has for
+itself and no partition cuts off; the kernel notes the time.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import socket
+import struct
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.chaos.history import Beat, Booted, Recorder
+from tests.chaos.lab import Lab, Machine
+from tests.e2e.nat_lab import sh
+
+ADDRESS, PORT = "198.51.100.1", 5514
+_LOOK_INTERVAL_S = 0.1
+_SO_TIMESTAMPNS = 35
+_BEAT = re.compile(r"beat (\S+) (\d+) (\S+)")
+_VM_ID = re.compile(r"\0(vm-[a-z0-9]+)\0")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hypervisor:
+    pid: int
+    vm_id: str
+    has_booted: bool
+    """False: its guest came, or is to come, from another node."""
+
+
+def hypervisors(machine: Machine | None = None) -> set[Hypervisor]:
+    """Those of one machine, or of all."""
+    found = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        try:
+            line = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+        except OSError:
+            continue
+        is_here = machine is None or f"{machine.node.folder}/" in line
+        if is_here and "qemu-system" in line.partition("\0")[0] and (named := _VM_ID.search(line)):
+            found.add(Hypervisor(pid=int(pid), vm_id=named[1], has_booted="\0-incoming\0" not in line))
+    return found
+
+
+class Witness:
+    """Notes beats and processes."""
+
+    def __init__(self, lab: Lab, recorder: Recorder) -> None:
+        self.vm_ids: dict[str, str] = {}
+        """By the name that a guest says; whoever makes a VM enters it."""
+        self.last_beats: dict[str, Beat] = {}
+        self._recorder = recorder
+        self._ears = {machine.host.inside(_listen): machine.name for machine in lab.correct}
+        self._seen: set[Hypervisor] = set()
+        self._noted: set[Hypervisor] = set()
+
+    def step(self) -> None:
+        time.sleep(_LOOK_INTERVAL_S)
+        while ears := select.select(list(self._ears), [], [], 0)[0]:
+            self._hear(ears[0])
+        self._look()
+
+    def _hear(self, ear: socket.socket) -> None:
+        data, [(_, _, stamp)], _, _ = ear.recvmsg(1024, 64)
+        seconds, nanoseconds = struct.unpack("qq", stamp)
+        if said := _BEAT.search(data.decode()):
+            at_s = self._recorder.now_s() - (time.time() - seconds - nanoseconds / 1e9)
+            beat = Beat(at_s=at_s, node=self._ears[ear], vm=self.vm_ids[said[3]], boot=said[1], number=int(said[2]))
+            self.last_beats[beat.vm] = beat
+            self._recorder.note(beat)
+
+    def _look(self) -> None:
+        # A look takes time; those that two looks found were all alive between them.
+        before, self._seen = self._seen, {each for each in hypervisors() if each.has_booted}
+        alive = before & self._seen
+        for vm_id in {each.vm_id for each in alive ^ self._noted}:
+            pids = tuple(sorted(each.pid for each in alive if each.vm_id == vm_id))
+            self._recorder.note(Booted(at_s=self._recorder.now_s(), vm=vm_id, pids=pids))
+        self._noted = alive
+
+
+def _listen() -> socket.socket:
+    sh(f"ip address add {ADDRESS}/32 dev lo")
+    ear = socket.socket(type=socket.SOCK_DGRAM)
+    ear.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+    ear.bind((ADDRESS, PORT))
+    return ear

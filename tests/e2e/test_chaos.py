@@ -1,0 +1,31 @@
+"""The chaos test at its smallest; `nox -s chaos` is the whole (docs/chaos.md)."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.faults import FAULTS
+from tests.chaos.history import Beat, Booted, Call, Fault, Lease, only, read_history
+from tests.chaos.run import HISTORY_FILE
+from tests.e2e.conftest import ROOT
+from tests.e2e.nat_lab import why_not
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
+
+
+def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:
+    """And each had something to judge. The VM's lease is long, so that no busy machine ends it."""
+    if reason := why_not():
+        pytest.skip(reason)
+    options = ("--duration=45s", "--seed=1", "--vms=1", "--failover=2m", f"--out={tmp_path}")
+    assert subprocess.call([sys.executable, "-m", "tests.chaos", *options], cwd=ROOT) == 0
+    history = read_history(tmp_path / HISTORY_FILE)
+    assert {fault.kind for fault in only(Fault, history)} == set(FAULTS)
+    assert {call.verb for call in only(Call, history) if call.outcome == "ok"} >= {"claim", "put", "move"}
+    assert len({beat.node for beat in only(Beat, history)}) > 1
+    assert only(Booted, history)
+    assert only(Lease, history)
