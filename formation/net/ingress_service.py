@@ -45,7 +45,7 @@ REPORT_SIZE_MAX_BYTES = 1024 * 1024
 SHOW_TIMEOUT_S = 30.0
 # A program that cannot start must not cost a core.
 RESTART_S = 2.0
-_ANY_ADDRESS = "0.0.0.0"
+_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - it is for the world
 _HAS_IPV6 = Path("/proc/net/if_inet6")
 
 
@@ -235,7 +235,7 @@ class IngressService:
             for line in lines:
                 try:
                     report = msgspec.json.decode(line, type=Report)
-                except msgspec.DecodeError:
+                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                     return
                 if report.lacks != self.report.lacks:
                     log.info("ingress.lacks", lacks=report.lacks)

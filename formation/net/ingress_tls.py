@@ -11,6 +11,7 @@ clients leave them. Which names a certificate is for, it says itself.
 from __future__ import annotations
 
 import ssl
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,6 +66,8 @@ class Hello:
           ConnectionResetError: that is no greeting.
         """
         self._incoming.write(data)
+        # Of a name that is not ASCII `ssl` prints a traceback before it refuses it, and visitors would fill the log with those.
+        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         try:
             self._ended.do_handshake()
         except ssl.SSLWantReadError:
@@ -73,6 +76,8 @@ class Hello:
             self.name = _READER.take_name()
             if self.name is None:
                 raise ConnectionResetError("not TLS") from exc
+        finally:
+            sys.unraisablehook = hook
 
 
 class Certificates:

@@ -113,6 +113,8 @@ def read_cpio(data: bytes) -> tuple[CpioEntry, ...]:
             name = data[name_at : name_at + name_size - 1].decode()
         except ValueError as exc:
             raise DecodeError(f"cpio: malformed header at byte {offset}") from exc
+        if min(fields) < 0:
+            raise DecodeError(f"cpio: a negative number in the header at byte {offset}")
         data_at = _align(name_at + name_size)
         content = data[data_at : data_at + fields[6]]
         if len(content) != fields[6]:

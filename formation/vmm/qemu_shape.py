@@ -105,7 +105,7 @@ def parse_shape(data: bytes, *, what: str) -> Shape:
         slots = {disk.slot: disk.name for disk in shape.disks}
         for name in names - {ROOT_DISK}:
             check_label(name, what="disk")
-    except (msgspec.MsgspecError, UsageError) as exc:
+    except (msgspec.MsgspecError, UnicodeDecodeError, UsageError) as exc:
         raise ConflictError(f"{what} describes no machine: {exc}", hint="was it made by another version?") from exc
     extras = {*shape.extras}
     are_distinct = len(names) == len(slots) == len(shape.disks) and len(extras) == len(shape.extras)

@@ -1,10 +1,11 @@
 """Coverage-guided fuzzing with atheris (libFuzzer); run by `nox -s fuzz`, which says for how long.
 
     python -m tests.fuzz.coverage_guided decoders -max_total_time=60
+    python -m tests.fuzz.coverage_guided wires    -max_total_time=60     likewise: documents, files, or one decoder's name
     python -m tests.fuzz.coverage_guided replica  -max_total_time=60
     python -m tests.fuzz.coverage_guided fold     -max_total_time=60
 
-`decoders`: the first byte picks one of `decoders.DECODERS`, the rest is what it is given. `replica`: the bytes are the
+`decoders`: the first byte picks one of `GROUPS[target]`, the rest is what it is given. `replica`: the bytes are the
 choices of `replicas.play`, `fold`: those of `folds.live`. Anything raised but DecodeError ends the run with the input, which
 goes into a test. Arguments after the target are libFuzzer's; what it finds of interest is kept in the directory given, if
 one is.
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -21,11 +23,20 @@ from typing import Any
 import atheris
 
 with atheris.instrument_imports(include=["formation"], enable_loader_override=False):
-    from tests.fuzz.decoders import DECODERS, refuses, seeds_of
+    from tests.fuzz.decoders import DECODERS, WITH_SEEDS, refuses, seeds_of
+    from tests.fuzz.documents import DOCUMENTS
+    from tests.fuzz.files import FILES
     from tests.fuzz.folds import live
     from tests.fuzz.replicas import honest_frames, play
+    from tests.fuzz.wires import WIRES
 
-NAMES = tuple(DECODERS)
+GROUPS = {
+    **{name: (name,) for name in DECODERS},
+    "decoders": tuple(name for name in DECODERS if name not in WITH_SEEDS),
+    "documents": tuple(DOCUMENTS),
+    "files": tuple(FILES),
+    "wires": tuple(WIRES),
+}
 
 
 class Choices(Random):
@@ -52,9 +63,9 @@ class Choices(Random):
         return self.getrandbits(8 * n).to_bytes(n, "big") if n else b""
 
 
-def fuzz_decoders(data: bytes) -> None:
+def fuzz_decoders(names: tuple[str, ...], data: bytes) -> None:
     if data:
-        refuses(NAMES[data[0] % len(NAMES)], data[1:])
+        refuses(names[data[0] % len(names)], data[1:])
 
 
 def fuzz_replica(data: bytes) -> None:
@@ -65,11 +76,11 @@ def fuzz_fold(data: bytes) -> None:
     live(Choices(data), height_count=6)
 
 
-TARGETS = {"decoders": fuzz_decoders, "replica": fuzz_replica, "fold": fuzz_fold}
+TARGETS = {"replica": fuzz_replica, "fold": fuzz_fold}
 
 
-def _write_seeds(folder: Path) -> None:
-    for number, name in enumerate(NAMES):
+def _write_seeds(folder: Path, names: tuple[str, ...]) -> None:
+    for number, name in enumerate(names):
         for index, seed in enumerate(seeds_of(name)):
             (folder / f"{number}-{index}").write_bytes(bytes((number,)) + seed)
 
@@ -79,8 +90,8 @@ def main() -> None:
     for with_handover in (False, True):
         honest_frames(with_handover=with_handover)
     with tempfile.TemporaryDirectory() as folder:
-        _write_seeds(Path(folder))
-        atheris.Setup([sys.argv[0], *arguments, folder], TARGETS[target])
+        _write_seeds(Path(folder), GROUPS.get(target, GROUPS["decoders"]))
+        atheris.Setup([sys.argv[0], *arguments, folder], TARGETS.get(target) or partial(fuzz_decoders, GROUPS[target]))
         atheris.Fuzz()
 
 

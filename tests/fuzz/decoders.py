@@ -80,8 +80,11 @@ from formation.state.root_link import RootLink, account_item
 from formation.state.spine_values import Kind, parse_final, parse_proposal, parse_vote, parse_votes
 from formation.vmm.agent_wire import NONCE_SIZE_BYTES, AgentDecoder
 from tests.fuzz.documents import DOCUMENTS
+from tests.fuzz.files import FILES
+from tests.fuzz.wires import WIRES
 from tests.wire.state_values import ACCOUNT_ID, COMMITTEE, ENTRY, HLC, LANES, MANIFEST, NETWORK_ID, OFFER, SOURCE, TREE, VALUES
 
+WITH_SEEDS = {**DOCUMENTS, **FILES, **WIRES}
 ROOT = TREE.root()
 DNS_ZONE = Zone(Names(founders={}), suffix="zone")
 MDNS_SERVICE = service_name(NETWORK_ID)
@@ -288,7 +291,7 @@ DECODERS: Mapping[str, tuple[Callable[[bytes], Any], tuple[str, ...]]] = {
         )
     },
     **{f"parse_event {cls.verb}": (partial(parse_event, cls.verb), (cls.verb,)) for cls in EVENT_TYPES},
-    **{name: (take, tuple(f"{name} {n}" for n in range(len(seeds)))) for name, (take, seeds) in DOCUMENTS.items()},
+    **{name: (take, tuple(f"{name} {n}" for n in range(len(seeds)))) for name, (take, seeds) in WITH_SEEDS.items()},
 }
 """Name → (decoder, names in VALUES of values that it takes or nearly takes)."""
 
@@ -340,7 +343,7 @@ SEEDS = {name: data for name, (_, data) in VALUES.items()} | {
     "dial request": encode_dial_request(DialRequest(node_id=KAD_TOLD[0].node_id, addresses=(DIRECT, CIRCUIT))),
     "dial answer": encode_dial_answer(DialAnswer(status=100, text="refused", address=DIRECT)),
     "punch": encode_punch(PunchMessage(kind=PunchKind.CONNECT, addresses=(DIRECT,))),
-    **{f"{name} {n}": seed for name, (_, seeds) in DOCUMENTS.items() for n, seed in enumerate(seeds)},
+    **{f"{name} {n}": seed for name, (_, seeds) in WITH_SEEDS.items() for n, seed in enumerate(seeds)},
 }
 CORPUS = tuple(data for _, data in VALUES.values() if len(data) < 4096)
 

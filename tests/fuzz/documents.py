@@ -50,19 +50,19 @@ from tests.unit.pack.manifests import CONFIG, MANIFEST, D
 Take = Callable[[bytes], Any]
 
 
-def _refusing(take: Take, *errors: type[FormationError]) -> Take:
+def refusing(take: Take, *errors: type[Exception]) -> Take:
     """A decoder whose refusals have another name: whoever reads them is a person."""
 
     def refuse(data: bytes) -> None:
         try:
             take(data)
         except errors as exc:
-            raise DecodeError(exc.message) from exc
+            raise DecodeError(str(exc)) from exc
 
     return refuse
 
 
-def _json_of(data: bytes) -> bytes:
+def json_of(data: bytes) -> bytes:
     """The JSON of a value that comes as CBOR; what is none stays as it is."""
     try:
         return msgspec.json.encode(decode(data, Any, what="value"), order="sorted")
@@ -74,16 +74,16 @@ def _take_image(data: bytes) -> None:
     """An image's manifest about a config and layers that somebody made up; all else is in order."""
     value = decode(data, Any, what="value")
     config, layers = value if isinstance(value, list) and len(value) == 2 else (value, [])
-    inner = _json_of(encode_plain(config))
+    inner = json_of(encode_plain(config))
     described = {"data": inner, "digest": digest_of(inner), "mediaType": MEDIA_CONFIG, "size": len(inner)}
     whole = {"config": described, "layers": layers, "mediaType": MEDIA_MANIFEST, "schemaVersion": 2}
-    raw = _json_of(encode_plain(whole))
+    raw = json_of(encode_plain(whole))
     assert manifest_bytes(parse_manifest(raw)) == raw
 
 
 def _take_index(data: bytes) -> None:
     """What a registry's or a layout's index leads to, and a manifest, up to what is fetched next."""
-    document = parse_document(_json_of(data), what="image")
+    document = parse_document(json_of(data), what="image")
     if isinstance(document, Manifest):
         check_container(document, what="image")
         return
@@ -93,7 +93,7 @@ def _take_index(data: bytes) -> None:
 
 def _take_config(data: bytes) -> None:
     manifest = Manifest(config=Descriptor(digest=D[0], size=1), layers=[Descriptor(digest=D[1], size=1)])
-    run_defaults(parse_config(_json_of(data), manifest, what="image").config, what="image")
+    run_defaults(parse_config(json_of(data), manifest, what="image").config, what="image")
 
 
 def _take_layer(data: bytes) -> None:
@@ -127,16 +127,16 @@ def _take_answer(data: bytes) -> None:
 def _take_hypervisor(data: bytes) -> None:
     """What Cloud Hypervisor's process says, which a guest may have taken over."""
     decoder = EventDecoder()
-    for piece in (data, data[: len(data) // 2], _json_of(data) + b"\n}"):
+    for piece in (data, data[: len(data) // 2], json_of(data) + b"\n}"):
         decoder.feed(piece)
-    causes_of(_json_of(data))
+    causes_of(json_of(data))
 
 
 def _take_qmp(data: bytes) -> None:
-    QmpCodec().feed(_json_of(data) + b"\n")
+    QmpCodec().feed(json_of(data) + b"\n")
 
 
-def _struct(as_type: type[msgspec.Struct]) -> Take:
+def struct_of(as_type: type[msgspec.Struct]) -> Take:
     return lambda data: encode(decode(data, as_type))
 
 
@@ -165,37 +165,37 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     ),
     "image's manifest, bare": (parse_manifest, (manifest_bytes(MANIFEST),)),
     "chunk list": (partial(parse_chunk_list, size_bytes=20_005), (chunk_list_bytes(_CHUNKS),)),
-    "blob request": (_struct(BlobRequest), (encode(BlobRequest(D[0], 0, 1)),)),
-    "blob answer": (_struct(BlobAnswer), (encode(BlobAnswer("ok", 2, "raw", 1)),)),
-    "blob part": (_refusing(_take_part, RemoteFault), (zstandard.ZstdCompressor().compress(bytes(4096)),)),
+    "blob request": (struct_of(BlobRequest), (encode(BlobRequest(D[0], 0, 1)),)),
+    "blob answer": (struct_of(BlobAnswer), (encode(BlobAnswer("ok", 2, "raw", 1)),)),
+    "blob part": (refusing(_take_part, RemoteFault), (zstandard.ZstdCompressor().compress(bytes(4096)),)),
     "container image": (
-        _refusing(_take_index, UsageError),
+        refusing(_take_index, UsageError),
         (
             encode_plain({"config": _DESCRIPTOR, "layers": [_LAYER_DESCRIPTOR]}),
             encode_plain({"manifests": [{**_DESCRIPTOR, "platform": {"os": "linux", "architecture": "amd64"}}]}),
         ),
     ),
     "container's config": (
-        _refusing(_take_config, UsageError),
+        refusing(_take_config, UsageError),
         (encode_plain({"os": "linux", "architecture": "amd64", "config": _RUN, "rootfs": {"diff_ids": [D[2]]}}),),
     ),
     "saved image": (
-        _refusing(lambda data: parse_saved(_json_of(data), tag="", what="image"), UsageError),
+        refusing(lambda data: parse_saved(json_of(data), tag="", what="image"), UsageError),
         (encode_plain([{"Config": "a", "Layers": ["b"], "RepoTags": ["c:d"]}]),),
     ),
-    "container's layer": (_refusing(_take_layer, UsageError), (LAYER,)),
+    "container's layer": (refusing(_take_layer, UsageError), (LAYER,)),
     "registry's challenge": (lambda data: parse_challenge(data.decode("latin-1")), (b'Bearer realm="https://a",service="b"',)),
     "image's tag": (lambda data: read_tag("did:key:z", "image/" + data.decode("latin-1"), data), (b"web:1.2",)),
     "secrets": (parse_secrets, (encode_secrets(_SECRETS),)),
     "answer of a call": (_take_answer, (encode_answer(b"payload"), encode_error(UsageError("what", hint="how")))),
-    "api request": (_struct(ApiRequest), (encode(ApiRequest("GET", "/v1/vms", "", b"permit")),)),
-    "api answer": (_struct(ApiAnswer), (encode(ApiAnswer(200, "text/plain")),)),
-    "image work": (_struct(WorkRequest), (encode(WorkRequest("build", {"a": "b"}, b"permit")),)),
-    "migration's offer": (_struct(Offer), (encode(Offer(_HOLD, 3, "qemu/kvm", "")),)),
-    "migration's end": (_struct(Whole), (encode(Whole(5, 4)),)),
-    "migration's channel": (_struct(Channel), (encode(Channel(bytes(16), "main")),)),
-    "migration's wish": (_struct(MigrateWish), (encode(MigrateWish(from_node="a", to_node="b")),)),
+    "api request": (struct_of(ApiRequest), (encode(ApiRequest("GET", "/v1/vms", "", b"permit")),)),
+    "api answer": (struct_of(ApiAnswer), (encode(ApiAnswer(200, "text/plain")),)),
+    "image work": (struct_of(WorkRequest), (encode(WorkRequest("build", {"a": "b"}, b"permit")),)),
+    "migration's offer": (struct_of(Offer), (encode(Offer(_HOLD, 3, "qemu/kvm", "")),)),
+    "migration's end": (struct_of(Whole), (encode(Whole(5, 4)),)),
+    "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),
+    "migration's wish": (struct_of(MigrateWish), (encode(MigrateWish(from_node="a", to_node="b")),)),
     "cloud hypervisor": (_take_hypervisor, (encode_plain({"source": "vm", "event": "shutdown", "properties": {}}),)),
-    "qmp": (_refusing(_take_qmp, HostError), (encode_plain({"event": "SHUTDOWN", "data": {"guest": True}}),)),
+    "qmp": (refusing(_take_qmp, HostError), (encode_plain({"event": "SHUTDOWN", "data": {"guest": True}}),)),
 }
 """Name → (decoder, values that it takes)."""

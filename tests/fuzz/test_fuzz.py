@@ -13,13 +13,16 @@ from hypothesis import strategies as st
 
 from formation.core.errors import DecodeError
 from tests.fuzz import decoders
-from tests.fuzz.decoders import CORPUS, DECODERS, SEEDS, judge_plain, refuses, seeds_of
+from tests.fuzz.decoders import CORPUS, DECODERS, SEEDS, WITH_SEEDS, judge_plain, refuses, seeds_of
+from tests.fuzz.documents import json_of
 from tests.fuzz.folds import live
 from tests.fuzz.mutations import any_value, edit_value, every_edit, mutate
 from tests.fuzz.replicas import honest_frames, play, serve
 from tests.wire.state_values import NODE_OP
 
 SMALL = settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+# Of a tar, the fields of its first header; of TLS, up to the name.
+ODD_PLACE_COUNT_MAX = 256
 RANDOMS = st.randoms(use_true_random=True, note_method_calls=False)
 
 
@@ -47,6 +50,16 @@ def test_no_odd_value_in_any_place_raises_another(name: str) -> None:
             refuses(name, data)
 
 
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("name", WITH_SEEDS)
+def test_no_odd_byte_in_a_text_raises_another(name: str) -> None:
+    """One by one, too: what is no UTF-8, ends a string of C, or makes a number negative."""
+    for text in map(json_of, seeds_of(name)):
+        for at in range(min(len(text), ODD_PLACE_COUNT_MAX)):
+            for odd in (b"\xff", b"\0", b"-"):
+                refuses(name, text[:at] + odd + text[at + 1 :])
+
+
 TAKEN = [
     name for name in DECODERS if not name.startswith(("epoch_of", "bulk", "accepted", "attach", "verify_state", "verify_op"))
 ]
@@ -56,6 +69,12 @@ TAKEN = [
 def test_a_decoder_takes_what_it_should(name: str) -> None:
     """The mutations begin with values that are right: else a decoder that refuses everything would pass."""
     assert not any(refuses(name, seed) for seed in seeds_of(name))
+
+
+def test_no_archive_is_read_in_a_circle() -> None:
+    """A name of negative length leads back to its own header."""
+    (archive,) = seeds_of("cpio")
+    assert refuses("cpio", archive[:94] + b"-000006E" + archive[102:])
 
 
 def test_this_fuzzing_finds_a_decoder_that_raises_something_else(monkeypatch: pytest.MonkeyPatch) -> None:

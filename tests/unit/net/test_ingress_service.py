@@ -59,7 +59,16 @@ def service_of(names: Names, net: NetService, *, port: int = 0, settings: Ingres
     )
 
 
-@pytest.mark.parametrize("said", [b"nonsense\n", b'{"open_count": "x"}\n', b"x" * (REPORT_SIZE_MAX_BYTES + 1)])
+@pytest.mark.parametrize(
+    "said",
+    [
+        b"nonsense\n",
+        b'{"open_count": "x"}\n',
+        b'{"certificates": ["\xff"]}\n',
+        b'{"x": %b\n' % (b"[" * 5000),
+        b"x" * (REPORT_SIZE_MAX_BYTES + 1),
+    ],
+)
 async def test_a_program_that_talks_nonsense_is_heard_no_longer(tmp_path: Path, said: bytes) -> None:
     """What it said before stays; its node then ends it."""
     net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.Random(1))

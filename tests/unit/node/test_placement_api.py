@@ -59,7 +59,7 @@ async def test_a_cordoned_node_takes_nothing(tmp_path: Path, jumping_clock: Cloc
     async with running(tmp_path, voters=4, hosts=frozenset({1})) as nodes:
         vm_id, _ = await nodes.boot(index=1)
         await eventually(lambda: len(nodes[0].state.view.nodes()) == 4)
-        for refused in (b"", b"{}", b'{"cordon": "shut"}', b'{"cordon": "open", "x": 1}'):
+        for refused in (b"", b"{}", b'{"cordon": "shut"}', b'{"cordon": "\xff"}', b'{"cordon": "open", "x": 1}'):
             assert (await nodes.client(1).post("/v1/cordon", refused)).error() == (400, "usage")
         wish = nodes.wish(requested(await nodes.build(name="other"), name="other"))
         assert (await nodes.client(1).post("/v1/cordon", b'{"cordon": "cordoned"}')).json() == {"cordon": "cordoned"}

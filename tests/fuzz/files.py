@@ -1,0 +1,134 @@
+"""Decoders of files that others made: Formfiles and their contexts, layers and archives of images, what a VM brings along."""
+
+from __future__ import annotations
+
+import io
+import stat
+import struct
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from tempfile import NamedTemporaryFile, TemporaryDirectory
+
+import msgspec
+
+from formation.core.codec import encode_plain
+from formation.core.errors import ConflictError, DeniedError, UsageError
+from formation.core.ids import digest_of
+from formation.core.manifest import read_manifest
+from formation.node.context_store import _parse
+from formation.node.upload import _unpack
+from formation.pack.base_reference import parse_base
+from formation.pack.cpio import directory, read_cpio, regular_file, write_cpio
+from formation.pack.erofs_reader import read_erofs
+from formation.pack.formfile import decode_formfile, parse_formfile
+from formation.pack.formfile_format import format_formfile
+from formation.pack.ignore import parse_ignored
+from formation.pack.provenance import Provenance, _signed_bytes, read_provenance, sign_provenance
+from formation.vmm.qemu_shape import parse_shape
+from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
+from tests.fuzz.wires import KEY
+from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
+from tests.wire.state_values import MANIFEST
+
+_EXAMPLES = Path(__file__).parents[2] / "examples"
+_TAR_BLOCK_BYTES = 512
+
+
+def _from_file(read: Callable[[Path], object], before: bytes = b"") -> Take:
+    def take(data: bytes) -> None:
+        with NamedTemporaryFile(buffering=0) as file:
+            file.write(before + data)
+            read(Path(file.name))
+
+    return take
+
+
+def _take_formfile(data: bytes) -> None:
+    text = decode_formfile(data, path="Formfile")
+    parse_formfile(text, path="Formfile")
+    format_formfile(text, path="Formfile")
+
+
+def _with_checksums(data: bytes) -> bytes:
+    """A tar whose headers have the right sums, without which no change of one is looked at."""
+    tar = bytearray(data)
+    for at in range(0, len(tar) - _TAR_BLOCK_BYTES + 1, _TAR_BLOCK_BYTES):
+        if tar[at + 257 : at + 262] == b"ustar":
+            tar[at + 148 : at + 156] = b" " * 8
+            tar[at + 148 : at + 155] = b"%06o\0" % sum(tar[at : at + _TAR_BLOCK_BYTES])
+    return bytes(tar)
+
+
+def _take_context(data: bytes) -> None:
+    """Whether it is taken or refused, nothing is written beside the folder."""
+    with TemporaryDirectory() as name:
+        inner = Path(name, "context")
+        inner.mkdir()
+        try:
+            _unpack(io.BytesIO(_with_checksums(data)), inner)
+        finally:
+            assert list(Path(name).iterdir()) == [inner]
+
+
+def _take_statement(data: bytes) -> None:
+    """Anybody can sign, so what is signed is hostile too."""
+    payload = json_of(data)
+    signature = {"keyid": KEY.node_id, "sig": KEY.sign(_signed_bytes(payload))}
+    read_provenance(msgspec.json.encode({"payload": payload, "signatures": [signature]}))
+
+
+def _small_erofs() -> bytes:
+    """From the superblock on: a folder with one file that has an attribute. Made by hand, so that every byte counts."""
+    root, file = 36, 39
+    names = struct.pack("<" + "QHBB" * 3, root, 36, 2, 0, root, 37, 2, 0, file, 39, 1, 0) + b"...a"
+    superblock = struct.pack("<IIIBBH", 0xE0F5E1E2, 0, 0, 12, 0, root)
+    top = struct.pack("<HHHHI20x", 4, 0, stat.S_IFDIR, 2, len(names)) + names
+    leaf = struct.pack("<HHHHI20x12xBBH4s", 0, 3, stat.S_IFREG, 1, 0, 1, 1, 3, b"kabc")
+    return superblock.ljust(128, b"\0") + top.ljust(96, b"\0") + leaf
+
+
+def _both(value: object) -> tuple[bytes, bytes]:
+    """As a value and as text: mutations reach types in one, and bytes in the other."""
+    return encode_plain(value), msgspec.json.encode(value)
+
+
+def _short(tar: bytes) -> bytes:
+    return tar.rstrip(b"\0") + bytes(3 * _TAR_BLOCK_BYTES)
+
+
+_DIGEST = digest_of(b"")
+_PROVENANCE = sign_provenance(
+    Provenance(image=_DIGEST, name="a", built_from=_DIGEST, built_by=KEY.node_id, signed_by=KEY.node_id), KEY.sign
+)
+_STATEMENT = msgspec.json.decode(msgspec.convert(msgspec.json.decode(_PROVENANCE)["payload"], bytes))
+_SHAPE = {
+    "host": {"layout": 2, "version": "7.2", "accelerator": "tcg", "processor": ""},
+    "vcpus": 1,
+    "memory_mib": 128,
+    "added_memory_mib": 0,
+    "extras": [],
+    "disks": [{"name": "root", "size_bytes": 1}, {"name": "data", "size_bytes": 1, "slot": 1}],
+}
+_CONTEXT = make_tar(folder("a/"), member("a/b", "b"), link("c", "a"), hard_link("d", "a/b"), member("é" * 80))
+
+FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
+    "formfile": (refusing(_take_formfile, UsageError), tuple(map(Path.read_bytes, sorted(_EXAMPLES.glob("*/Formfile"))))),
+    "formignore": (
+        refusing(lambda data: parse_ignored(data, path="x").hides("a/b/c.log", is_folder=True), UsageError),
+        (b"# a\n*.log\n!/a/**/[b-c]?\nbuild/\n",),
+    ),
+    "base's name": (
+        refusing(lambda data: parse_base(data.decode(errors="replace")), UsageError),
+        (b"debian:bookworm", f"oci:a.example:5000/b/c@{_DIGEST}".encode(), b"image:web"),
+    ),
+    "context's tar": (refusing(_take_context, UsageError), (_short(_CONTEXT),)),
+    "context's list": (refusing(lambda data: _parse(json_of(data)), UsageError), _both(["a/b", "file", True, 1, "0" * 64])),
+    "layer's headers": (lambda data: DOCUMENTS["container's layer"][0](_with_checksums(data)), (_short(LAYER),)),
+    "erofs": (_from_file(read_erofs, bytes(1024)), (_small_erofs(),)),
+    "cpio": (read_cpio, (write_cpio([directory("a"), regular_file("a/b", b"c")]),)),
+    "provenance": (refusing(read_provenance, DeniedError), (_PROVENANCE,)),
+    "provenance's statement": (_take_statement, _both(_STATEMENT)),
+    "machine's shape": (refusing(lambda data: parse_shape(json_of(data), what="it"), ConflictError), _both(_SHAPE)),
+    "network's manifest": (refusing(_from_file(read_manifest), UsageError, DeniedError), (MANIFEST.to_toml().encode(),)),
+}
+"""Name → (decoder, values that it takes)."""
