@@ -65,8 +65,10 @@ ADMISSION_LOOK_S = 1.0
 TELL_RETRY_S = 5.0
 # Owner may read and write, nobody else: the socket's mode is the API's access rule.
 _SOCKET_UMASK = 0o177
-_TOKEN_FILE_NAME = "api.token"
-_ANY_ADDRESS = ("", "0.0.0.0", "::")
+# Whoever could write to images or the cache would choose what guests run.
+_UMASK_MIN = 0o022
+_TOKEN_FILE_NAME = "api.token"  # noqa: S105 - its file's name
+_ANY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared with
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 # A person may write their own token; one of fewer characters can be guessed.
 TOKEN_SIZE_MIN = 16
@@ -87,6 +89,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     """
     gc.set_threshold(_GC_THRESHOLD)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    os.umask(os.umask(_UMASK_MIN) | _UMASK_MIN)
     supervisor = find_supervisor()
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir):

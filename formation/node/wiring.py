@@ -104,7 +104,8 @@ async def build_node(settings: NodeSettings) -> Node:
     for share in settings.shares:
         check_folder(share, private=(settings.data_dir, settings.cache_dir, settings.api_socket.parent))
     key = load_or_make_key(settings.data_dir)
-    rng = random.Random()
+    # Peers see what it gives, as keys of Kademlia, and must not foresee from that whom this node will ask next.
+    rng = random.SystemRandom()
 
     voters = {voter.node_id: voter.addresses for voter in manifest.voters if voter.node_id != key.node_id}
     linked = frozenset(voters) if key.public_key in {voter.public_key for voter in manifest.voters} else frozenset()
