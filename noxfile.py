@@ -5,12 +5,14 @@ nox -s demo -- --keep                       the main job, on this machine
 nox -s bench                                figures
 nox -s deb                                  the Debian package in dist/, tried in a clean Debian
 nox -s fuzz -- 600                          decoders, a replica and the state under hostile bytes, so many seconds each
+nox -s chaos -- --duration 2h --seed 7      real nodes and VMs under faults, and a verdict
+nox -s audit                                dependencies, secrets, bill of materials
+nox -s lock                                 after a change of dependencies in pyproject.toml
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 
 import nox
 
@@ -83,19 +85,27 @@ def e2e(session: nox.Session) -> None:
     session.run("pytest", "-q", "-n", WORKERS, "--dist", "loadfile", "--durations=15", "tests/e2e", *session.posargs)
 
 
+@nox.session
+def chaos(session: nox.Session) -> None:
+    """Real nodes and VMs under faults, for ten minutes unless `-- --duration` says otherwise; see docs/chaos.md."""
+    session.run("python", "-m", "tests.chaos", *session.posargs)
+
+
 # Of each target, when nobody says otherwise: new coverage comes seldom after it.
 FUZZ_S = "60"
+FUZZ_TARGETS = ("decoders", "documents", "files", "wires", "replica", "fold")
 
 
 @nox.session(venv_backend="venv")
 def fuzz(session: nox.Session) -> None:
     """Coverage-guided: every decoder of hostile bytes, a whole replica, its state; in an environment of its own, for atheris.
 
-    The argument is how many seconds each of the three goes on. What they find stays in the session's folder.
+    Arguments: how many seconds each target goes on, and which if not all. What they find stays in the session's folder.
     """
-    session.install("--quiet", "--editable", ".[dev,fuzz]")
+    session.install("--quiet", "--require-hashes", "--requirement", "requirements.lock")
+    session.install("--quiet", "--editable", ".[fuzz]")
     limit = f"-max_total_time={session.posargs[0] if session.posargs else FUZZ_S}"
-    for target in ("decoders", "replica", "fold"):
+    for target in session.posargs[1:] or FUZZ_TARGETS:
         corpus = session.create_tmp() + f"/{target}"
         os.makedirs(corpus, exist_ok=True)
         # A minute for one input is a hang; libFuzzer itself would wait for twenty.
@@ -132,14 +142,20 @@ def deb(session: nox.Session) -> None:
     session.run("pytest", "-q", "tests/packaging", *session.posargs)
 
 
-@nox.session
+@nox.session(venv_backend="venv")
 def lock(session: nox.Session) -> None:
-    """Write requirements.lock anew from pyproject.toml's ranges, in a fresh environment."""
-    folder = session.create_tmp()
-    shutil.rmtree(folder, ignore_errors=True)
-    session.run("python", "-m", "venv", folder)
-    session.run(f"{folder}/bin/pip", "install", "--quiet", "--editable", ".[dev]")
-    frozen = session.run(f"{folder}/bin/pip", "freeze", "--exclude-editable", silent=True)
-    assert isinstance(frozen, str)
-    with open("requirements.lock", "w", encoding="ascii") as file:
-        file.write("# Every package at the version that was tested; written by `nox -s lock`.\n" + frozen)
+    """Bring requirements.lock in line with pyproject.toml; versions that it has stay where they can.
+
+    `-- --upgrade-package NAME` moves one on, `-- --upgrade` all.
+    """
+    session.install("--quiet", "uv==0.13.8")
+    target = ("--extra=dev", "--python-version=3.11", "--python-platform=linux")
+    form = ("--generate-hashes", "--no-annotate", "--custom-compile-command=nox -s lock", "--output-file=requirements.lock")
+    session.run("uv", "pip", "compile", "--quiet", "pyproject.toml", *target, *form, *session.posargs)
+
+
+@nox.session(venv_backend="venv")
+def audit(session: nox.Session) -> None:
+    """Known vulnerabilities of dependencies, secrets in the repository, and dist/sbom.cdx.json; fails where it cannot tell."""
+    session.install("--quiet", "pip-audit==2.10.1", "detect-secrets==1.5.0")
+    session.run("python", "-m", "tests.security.audit")

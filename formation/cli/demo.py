@@ -172,7 +172,7 @@ def _fetch(url: str) -> str:
     deadline = time.monotonic() + PAGE_TIMEOUT_S
     while True:
         try:
-            with urlopen(url, timeout=5) as answer:
+            with urlopen(url, timeout=5) as answer:  # noqa: S310 - http, to its own guest
                 return str(answer.read(_PAGE_SIZE_MAX_BYTES).decode("utf-8", "replace"))
         except (URLError, OSError) as exc:
             if time.monotonic() > deadline:

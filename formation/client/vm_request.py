@@ -68,5 +68,5 @@ def desire_of(vm: Mapping[str, Any], phase: str, *, is_restart: bool = False, re
 
 def random_name(image_name: str) -> str:
     """The image's name and four random letters: unlikely to be taken, easy to type."""
-    suffix = "".join(random.choices(string.ascii_lowercase, k=_SUFFIX_LENGTH))
+    suffix = "".join(random.choices(string.ascii_lowercase, k=_SUFFIX_LENGTH))  # noqa: S311 - no secret
     return f"{image_name[: 62 - _SUFFIX_LENGTH]}-{suffix}"

@@ -32,7 +32,7 @@ GUEST_ADDRESS = "10.0.2.15"
 
 _FILE_NAME = "leases.json"
 # Published ports of a node behind address translation must listen somewhere.
-_ANY_ADDRESS = "0.0.0.0"
+_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - published ports are for others
 _LOOPBACK = "127.0.0.1"
 
 

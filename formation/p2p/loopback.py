@@ -63,7 +63,7 @@ class LoopbackNetwork:
         gossip_loss: float = 0.0,
         stream_loss: float = 0.0,
     ) -> None:
-        self.rng = random.Random(seed)
+        self.rng = random.Random(seed)  # noqa: S311 - simulations repeat by their seed
         self.delay_range_s = delay_s
         self.gossip_loss = gossip_loss
         self.stream_loss = stream_loss

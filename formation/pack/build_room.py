@@ -202,7 +202,7 @@ def furnish(root: str, *, given: str, has_network: bool) -> None:
         os.symlink(target, f"{root}/dev/{name}")
     for name in ("shm", "pts"):
         os.mkdir(f"{root}/dev/{name}")
-    _mount("tmpfs", f"{root}/dev/shm", MS_NOSUID | MS_NODEV, _SHARED_MEMORY)
+    _mount("tmpfs", f"{root}/dev/shm", MS_NOSUID | MS_NODEV, _SHARED_MEMORY)  # noqa: S108 - the build's own
     _mount("devpts", f"{root}/dev/pts", MS_NOSUID | MS_NOEXEC, b"newinstance,ptmxmode=0666,mode=0620")
     os.symlink("pts/ptmx", f"{root}/dev/ptmx")
     _mount("proc", f"{root}/proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, None)
@@ -215,7 +215,7 @@ def furnish(root: str, *, given: str, has_network: bool) -> None:
     _mount("tmpfs", f"{root}/sys", MS_READ_ONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, b"size=4k")
     _mount("tmpfs", f"{root}/run", MS_NOSUID | MS_NODEV, _RUN_OPTIONS)
     os.mkdir(f"{root}/run/lock")
-    os.chmod(f"{root}/run/lock", 0o1777)
+    os.chmod(f"{root}/run/lock", 0o1777)  # noqa: S103 - as in any Debian
     if given:
         os.mkdir(f"{root}{GIVEN}")
         _bind(given, f"{root}{GIVEN}")

@@ -64,19 +64,13 @@ def _install_python(tree: Path) -> None:
     """An environment as `venv` makes it, but for Debian's Python and the place where it will be."""
     home = tree / HOME
     packages = home / "lib" / PYTHON / "site-packages"
-    options = ("--quiet", "--disable-pip-version-check", "--no-compile", "--no-warn-script-location")
-    _run(
-        sys.executable,
-        "-m",
-        "pip",
-        "install",
-        *options,
-        "--target",
-        str(packages),
-        "--constraint",
-        str(ROOT / "requirements.lock"),
-        str(ROOT),
-    )
+    pip = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+    with TemporaryDirectory(prefix="formation-wheels-") as wheels:
+        # All of the lock file, by its hashes; what only the tests need is left behind.
+        _run(*pip, "wheel", "--wheel-dir", wheels, "--require-hashes", "--requirement", str(ROOT / "requirements.lock"))
+        _run(*pip, "wheel", "--wheel-dir", wheels, "--no-deps", str(ROOT))
+        options = ("--no-compile", "--no-warn-script-location", "--no-index", "--find-links", wheels)
+        _run(*pip, "install", *options, "--target", str(packages), "formation")
     for stray in ("bin", *_STRAYS):
         shutil.rmtree(packages / stray, ignore_errors=True)
     (home / "bin").mkdir()

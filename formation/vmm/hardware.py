@@ -29,7 +29,7 @@ class Feature(StrEnum):
     PLUG_DISK = "add and remove disks"
     SNAPSHOT = "snapshot memory"
     PIN_CPUS = "give a VM host CPUs for itself"
-    PASS_GPU = "give a VM a GPU"
+    PASS_GPU = "give a VM a GPU"  # noqa: S105 - no password
     SHARE_FOLDER = "give a VM a folder of the host"
     JOIN_MESH = "give a VM a place on the mesh"
     MIGRATE = "migrate"

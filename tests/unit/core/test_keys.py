@@ -96,7 +96,7 @@ def test_a_key_without_write_permission_is_fine(tmp_path: Path) -> None:
         f"{HEADER}\r\n{'00' * 32}\r\n",
         f"{'00' * 32}\n",
         f"{HEADER}\n{'00' * 32}\n{' ' * 300}more",
-        "-----BEGIN OPENSSH PRIVATE KEY-----\n",
+        "-----BEGIN OPENSSH PRIVATE KEY-----\n",  # pragma: allowlist secret
     ],
 )
 def test_what_is_not_a_key_file_is_refused(tmp_path: Path, text: str) -> None:

@@ -1,0 +1,36 @@
+"""The lock file is whole, and the audit never takes silence for an answer."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.security.audit import CLEAN, FOUND, KNOWN_BAD, ROOT, UNKNOWN, judge_dependencies, read_lock
+
+
+def test_all_that_is_needed_is_locked_with_hashes() -> None:
+    """`bootstrap` installs the lock file and nothing else."""
+    project, lock = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"], read_lock()
+    for needed in map(Requirement, project["dependencies"] + project["optional-dependencies"]["dev"]):
+        pin = lock.get(canonicalize_name(needed.name))
+        assert pin is not None, f"{needed}: nox -s lock"
+        assert pin[0] in needed.specifier, f"{needed}: nox -s lock"
+    assert [name for name, (_, hashes) in lock.items() if not hashes] == [], "nox -s lock"
+
+
+@pytest.mark.parametrize(
+    ("of_bad", "of_ours", "status"),
+    [
+        ({"urllib3": ["A"]}, {"a": [], "b": []}, CLEAN),
+        ({"urllib3": ["A"]}, {"a": ["B"]}, FOUND),
+        ({"urllib3": ["A"]}, {"a": []}, UNKNOWN),
+        ({"urllib3": []}, {"a": [], "b": []}, UNKNOWN),
+        ({}, {}, UNKNOWN),
+    ],
+)
+def test_clean_means_that_all_were_looked_up(of_bad: dict[str, list[str]], of_ours: dict[str, list[str]], status: int) -> None:
+    """In a database that knows of something."""
+    assert judge_dependencies({"a": "1", "b": "1"}, lambda asked: of_bad if asked == KNOWN_BAD else of_ours)[0] == status
