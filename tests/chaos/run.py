@@ -71,12 +71,12 @@ class Run:
 
     def _found(self) -> dict[str, Any]:
         """Start all nodes; the guests' image."""
-        for machine in self._lab.machines:
-            machine.start()
         # No mirror of Debian is reached from the lab: a node outside fills the cache that the first one builds from.
         settings = ('hypervisor = "none"', 'mesh = "off"', 'dns_host = "off"')
         with local_network(Draft("cache", (("cache", ("/ip4/127.0.0.1/tcp/0",)),)), node_settings=settings) as outside:
             Commands(outside)("image", "build", str(GUEST))
+        for machine in self._lab.machines:
+            machine.start()
         self._lab.network.wait_until_meshed(timeout_s=PATIENCE_S)
         Commands(self._lab.network)("image", "build", str(GUEST))
         return dict(self._lab.correct[0].node.client.get("/v1/images/beat"))

@@ -182,6 +182,10 @@ class VmUser:
         at, vms = self._look()
         if not vms:
             self._create(at)
+        for vm in vms:
+            # One whose boot met a fault has failed, as documented, and waits for its owner.
+            if vm["phase"] == "failed":
+                self._delete(at, vm)
         return bool(vms) and all(map(self._is_heard, vms))
 
     def have_moved(self) -> bool:
@@ -211,7 +215,7 @@ class VmUser:
         self._desk.send(at, "create", wish)
 
     def _delete(self, at: Machine, vm: dict[str, Any]) -> None:
-        self._desk.send(at, "delete", self._desk.sign(self._user, VmDeleted(), vm["vm_id"]))
+        self._desk.send(at, "delete", self._desk.sign(self._user, VmDeleted(), vm["vm_id"]), f"{vm['phase']} {vm['reason']}")
 
     def _move(self, at: Machine, vm: dict[str, Any]) -> bool:
         lab, vm_id = self._desk.lab, vm["vm_id"]

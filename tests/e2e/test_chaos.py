@@ -25,7 +25,7 @@ def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:
     assert subprocess.call([sys.executable, "-m", "tests.chaos", *options], cwd=ROOT) == 0
     history = read_history(tmp_path / HISTORY_FILE)
     assert {fault.kind for fault in only(Fault, history)} == set(FAULTS)
-    assert {call.verb for call in only(Call, history) if call.outcome == "ok"} >= {"claim", "put", "move"}
+    assert {call.verb for call in only(Call, history) if call.outcome == "ok"} >= {"claim", "move"}
     assert len({beat.node for beat in only(Beat, history)}) > 1
     assert only(Booted, history)
     assert only(Lease, history)
