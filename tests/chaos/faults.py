@@ -20,7 +20,7 @@ from typing import TypeVar
 from formation.core.clock import NS_PER_S
 from formation.core.errors import FormationError
 from tests.chaos.attacks import ATTACKS, DENIABLE, PROVABLE, Attack
-from tests.chaos.lab import DISK_SIZE_BYTES, Lab, Machine, correct_count
+from tests.chaos.lab import DISK_SIZE_BYTES, Lab, Machine
 from tests.chaos.link import Harm
 from tests.chaos.node import ATTACK, CLOCK_SHIFT_NS
 from tests.chaos.witness import hypervisors
@@ -31,6 +31,7 @@ LENGTH_FACTORS = (0.2, 0.4, 0.7, 1.9)
 # What a node wrote while its clock was ahead waits until that time has come, and the end of the run would wait with it.
 CLOCK_AHEAD_S = (1, 5, 20)
 CLOCK_BACK_S = (2, 60, 600, 86_400)
+GUEST_WEIGHT = 4
 T = TypeVar("T")
 
 
@@ -128,29 +129,33 @@ class Planned:
     """One entry of the calendar."""
 
     kind: str
-    machine_index: int
+    liar_index: int | None
+    """None: it hits a correct machine, see `choose_victim`."""
     begin_s: float
     end_s: float
 
 
-def plan(rng: Random, *, duration_s: float, voter_count: int, kinds: Sequence[str]) -> list[Planned]:
-    """Every kind once at least, however short the run is; a machine has one fault at a time."""
+def plan(rng: Random, *, duration_s: float, liar_count: int, kinds: Sequence[str]) -> list[Planned]:
+    """Every kind once at least, however short the run is; two accidents at a time at most."""
     accidents, deniable, provable = (
         [each.__name__ for each in group if each.__name__ in kinds] for group in (_ACCIDENTS, DENIABLE, PROVABLE)
     )
     count = int(duration_s / INTERVAL_S)
     calendar: list[Planned] = []
     for kind, begin_s, slot_s in _spread(_deal(rng, accidents, count), duration_s):
-        going = [each for each in calendar[-1:] if each.end_s > begin_s]
-        index = rng.choice(sorted(set(range(correct_count(voter_count))) - {each.machine_index for each in going}))
         # Two wrong clocks and a liar would be a quorum about the time, and leases do not claim to survive that.
         factor = rng.choice(LENGTH_FACTORS[:-1] if kind == "clock_ahead" else LENGTH_FACTORS)
-        calendar.append(Planned(kind=kind, machine_index=index, begin_s=begin_s, end_s=begin_s + slot_s * factor))
-    for index in range(correct_count(voter_count), voter_count):
+        calendar.append(Planned(kind=kind, liar_index=None, begin_s=begin_s, end_s=begin_s + slot_s * factor))
+    for index in range(liar_count):
         lies = _deal(rng, deniable, count // 2) + provable + _deal(rng, deniable + provable, count)[: count // 4]
         for kind, begin_s, slot_s in _spread(lies, duration_s):
-            calendar.append(Planned(kind=kind, machine_index=index, begin_s=begin_s, end_s=begin_s + slot_s * 0.7))
+            calendar.append(Planned(kind=kind, liar_index=index, begin_s=begin_s, end_s=begin_s + slot_s * 0.7))
     return calendar
+
+
+def choose_victim(unharmed: Sequence[Machine], rng: Random) -> Machine:
+    """Mostly one with guests: VMs leave machines that suffer, and by chance alone few would ever lose theirs."""
+    return rng.choices(unharmed, [1 + GUEST_WEIGHT * len(hypervisors(machine)) for machine in unharmed])[0]
 
 
 def _deal(rng: Random, deck: Sequence[T], count: int) -> list[T]:

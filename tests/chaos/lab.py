@@ -20,6 +20,7 @@ from tests.e2e.nat_lab import PORT, public_ip
 
 # Memory, taken as it is used: disks of VMs are sparse.
 DISK_SIZE_BYTES = 16 << 30
+WITNESS_ADDRESS, WITNESS_PORT = "198.51.100.1", 5514
 
 
 class Machine:
@@ -87,7 +88,7 @@ class Lab:
     def __init__(self, folder: Path, *, voter_count: int, logs: Path, rng: Random) -> None:
         numbers = range(1, voter_count + 1)
         draft = Draft("chaos", tuple((f"node{number}", (f"/ip4/{public_ip(number)}/tcp/{PORT}",)) for number in numbers))
-        settings = ('dns_host = "off"', 'gpus = ["none"]', "disk_gib = 12")
+        settings = ('dns_host = "off"', 'gpus = ["none"]', "disk_gib = 12", f'vm_reach = ["{WITNESS_ADDRESS}"]')
         self.network = LocalNetwork.found(draft, folder=folder, node_settings=settings)
         self.machines = [
             Machine(self.network, node, public_ip(number), is_liar=number > correct_count(voter_count), logs=logs)

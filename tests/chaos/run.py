@@ -20,7 +20,7 @@ from formation.core.errors import FormationError
 from formation.core.event import ClaimMade
 from formation.core.manifest import Draft
 from tests.chaos.check import equal_at_rest
-from tests.chaos.faults import FAULTS, Planned, plan
+from tests.chaos.faults import FAULTS, Planned, choose_victim, plan
 from tests.chaos.history import Failure, Fault, Record, Recorder
 from tests.chaos.lab import Lab, Machine
 from tests.chaos.node import LIE_COUNT
@@ -49,7 +49,7 @@ class Run:
 
     def play(self, *, duration_s: float, vm_count: int, failover_s: int, kinds: Sequence[str]) -> None:
         lab = self._lab
-        calendar = plan(self._rng("plan"), duration_s=duration_s, voter_count=len(lab.machines), kinds=kinds)
+        calendar = plan(self._rng("plan"), duration_s=duration_s, liar_count=len(lab.liars), kinds=kinds)
         with _repeating([lab.link.step, self._witness.step, self._supervise]):
             image = self._found()
             owners = [
@@ -83,19 +83,21 @@ class Run:
 
     def _harm(self, calendar: Sequence[Planned]) -> None:
         moments = [(at_s, each) for each in calendar for at_s in (each.begin_s, each.end_s)]
-        going: dict[Planned, tuple[Iterator[str], float, str]] = {}
+        going: dict[Planned, tuple[Machine, Iterator[str], float, str]] = {}
         zero_s = self._recorder.now_s()
         for at_s, each in sorted(moments, key=lambda moment: moment[0]):
             time.sleep(max(0.0, zero_s + at_s - self._recorder.now_s()))
-            machine = self._lab.machines[each.machine_index]
             if each in going:
-                fault, begin_s, how = going.pop(each)
+                machine, fault, begin_s, how = going.pop(each)
                 next(fault, None)
                 end_s = self._recorder.now_s()
                 self._recorder.note(Fault(begin_s=begin_s, end_s=end_s, kind=each.kind, node=machine.name, how=how))
             else:
-                fault = FAULTS[each.kind](self._lab, machine, self._rng(str(each)))
-                going[each] = fault, self._recorder.now_s(), (how := next(fault))
+                rng, harmed = self._rng(str(each)), [machine for machine, *_ in going.values()]
+                unharmed = [machine for machine in self._lab.correct if machine not in harmed]
+                machine = choose_victim(unharmed, rng) if each.liar_index is None else self._lab.liars[each.liar_index]
+                fault = FAULTS[each.kind](self._lab, machine, rng)
+                going[each] = machine, fault, self._recorder.now_s(), (how := next(fault))
                 self._say(f"{machine.name}: {each.kind} for {each.end_s - each.begin_s:.0f} s {how}")
 
     def _recover(self, owners: Sequence[VmUser]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import select
 import socket
 from contextlib import closing
-from itertools import combinations
 from random import Random
 
 import pytest
@@ -15,15 +14,14 @@ from tests.chaos.link import Harm, Host, Link
 from tests.e2e.nat_lab import PORT, public_ip, why_not
 
 
-@pytest.mark.parametrize(("duration_s", "voter_count"), [(30, 4), (600, 4), (3600, 7)])
-def test_a_calendar_has_every_fault_and_follows_from_its_seed(duration_s: int, voter_count: int) -> None:
-    """And no machine has two at a time, where the end of one would undo the other."""
-    one, same, other = (
-        plan(Random(seed), duration_s=duration_s, voter_count=voter_count, kinds=[*FAULTS]) for seed in (1, 1, 2)
-    )
+@pytest.mark.parametrize(("duration_s", "liar_count"), [(30, 1), (600, 1), (3600, 2)])
+def test_a_calendar_has_every_fault_and_follows_from_its_seed(duration_s: int, liar_count: int) -> None:
+    """And never three accidents at a time, so some machine is free for the next."""
+    one, same, other = (plan(Random(seed), duration_s=duration_s, liar_count=liar_count, kinds=[*FAULTS]) for seed in (1, 1, 2))
     assert one == same != other
     assert {each.kind for each in one} == set(FAULTS)
-    assert all(a.end_s < b.begin_s for a, b in combinations(one, 2) if a.machine_index == b.machine_index)
+    accidents = [each for each in one if each.liar_index is None]
+    assert all(a.end_s < b.begin_s for a, b in zip(accidents, accidents[2:], strict=False))
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from formation.node.bulk import SOCKET_NAME
 from formation.p2p.frames import encode_frame
 from tests.chaos import witness
 from tests.chaos.history import Call, Lease, Outcome, Recorder, Rest, Verb
-from tests.chaos.lab import Lab, Machine
+from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
 
 # Names and accounts are new after so long: the checker's search stays small, and no quota is reached in a run of hours.
 ERA_S = 30
@@ -183,7 +183,7 @@ class VmUser:
         if not vms:
             self._create(at)
         for vm in vms:
-            # One whose boot met a fault has failed, as documented, and waits for its owner.
+            # One whose boot met a fault, or that a liar got, has failed and waits for its owner.
             if vm["phase"] == "failed":
                 self._delete(at, vm)
         return bool(vms) and all(map(self._is_heard, vms))
@@ -209,7 +209,7 @@ class VmUser:
 
     def _create(self, at: Machine) -> None:
         name = f"beat-{self._rng.randbytes(4).hex()}"
-        env = {"NAME": name, "WITNESS": f"{witness.ADDRESS}:{witness.PORT}"}
+        env = {"NAME": name, "WITNESS": f"{WITNESS_ADDRESS}:{WITNESS_PORT}"}
         wish = self._desk.sign(self._user, request_of(self._image, name=name, env=env, failover_s=self._failover_s))
         self._witness.vm_ids[name] = vm_id_of(wish.digest)
         self._desk.send(at, "create", wish)

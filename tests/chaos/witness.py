@@ -16,10 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.chaos.history import Beat, Booted, Recorder
-from tests.chaos.lab import Lab, Machine
+from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
 from tests.e2e.nat_lab import sh
 
-ADDRESS, PORT = "198.51.100.1", 5514
 _LOOK_INTERVAL_S = 0.1
 _SO_TIMESTAMPNS = 35
 _BEAT = re.compile(r"beat (\S+) (\d+) (\S+)")
@@ -86,8 +85,8 @@ class Witness:
 
 
 def _listen() -> socket.socket:
-    sh(f"ip address add {ADDRESS}/32 dev lo")
+    sh(f"ip address add {WITNESS_ADDRESS}/32 dev lo")
     ear = socket.socket(type=socket.SOCK_DGRAM)
     ear.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-    ear.bind((ADDRESS, PORT))
+    ear.bind((WITNESS_ADDRESS, WITNESS_PORT))
     return ear
