@@ -204,7 +204,8 @@ def _join(path: str, parts: list[RawLine]) -> Line:
     _, number, column = pieces[0]
     start = Place(path=path, line=number, column=column, pieces=tuple(pieces) if len(pieces) > 1 else ())
     first = _WORD.match(joined)
-    assert first is not None
+    if first is None:
+        raise start.error("expected a directive before this backslash", hint="remove the line")
     rest = joined[first.end() :].strip()
     blank = len(joined) - first.end() - len(joined[first.end() :].lstrip())
     return Line(

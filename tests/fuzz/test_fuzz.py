@@ -71,6 +71,11 @@ def test_a_decoder_takes_what_it_should(name: str) -> None:
     assert not any(refuses(name, seed) for seed in seeds_of(name))
 
 
+def test_a_formfile_that_begins_with_a_backslash_is_refused() -> None:
+    """As a mistake with its place."""
+    assert refuses("formfile", b"\\\nNAME a\n")
+
+
 def test_no_archive_is_read_in_a_circle() -> None:
     """A name of negative length leads back to its own header."""
     (archive,) = seeds_of("cpio")
