@@ -8,11 +8,14 @@ import struct
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
+from typing import Any
 
 import msgspec
+import trio
+from trio.testing import MemoryReceiveStream
 
 from formation.core.codec import encode_plain
-from formation.core.errors import ConflictError, DeniedError, UsageError
+from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.ids import digest_of
 from formation.core.manifest import read_manifest
 from formation.node.context_store import _parse
@@ -24,6 +27,8 @@ from formation.pack.formfile import decode_formfile, parse_formfile
 from formation.pack.formfile_format import format_formfile
 from formation.pack.ignore import parse_ignored
 from formation.pack.provenance import Provenance, _signed_bytes, read_provenance, sign_provenance
+from formation.vmm.file_sync import receive_round
+from formation.vmm.move import Lines
 from formation.vmm.qemu_shape import parse_shape
 from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
 from tests.fuzz.wires import KEY
@@ -77,6 +82,18 @@ def _take_statement(data: bytes) -> None:
     read_provenance(msgspec.json.encode({"payload": payload, "signatures": [signature]}))
 
 
+def _take_round(data: bytes) -> None:
+    """Of the files of a guest that moves: none outgrows what its VM may have."""
+    stream: Any = MemoryReceiveStream()
+    stream.put_data(data)
+    stream.put_eof()
+    with NamedTemporaryFile() as file:
+        try:
+            trio.run(receive_round, Lines(stream), [(Path(file.name), 64)])
+        finally:
+            assert Path(file.name).stat().st_size <= 64
+
+
 def _small_erofs() -> bytes:
     """From the superblock on: a folder with one file that has an attribute. Made by hand, so that every byte counts."""
     root, file = 36, 39
@@ -109,6 +126,7 @@ _SHAPE = {
     "extras": [],
     "disks": [{"name": "root", "size_bytes": 1}, {"name": "data", "size_bytes": 1, "slot": 1}],
 }
+_ROUND = struct.pack(">BBQI BBQI3s BBQI", 1, 0, 64, 0, 2, 0, 8, 3, b"one", 3, 0, 0, 0)
 _CONTEXT = make_tar(folder("a/"), member("a/b", "b"), link("c", "a"), hard_link("d", "a/b"), member("é" * 80))
 
 FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
@@ -129,6 +147,7 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "provenance": (refusing(read_provenance, DeniedError), (_PROVENANCE,)),
     "provenance's statement": (_take_statement, _both(_STATEMENT)),
     "machine's shape": (refusing(lambda data: parse_shape(json_of(data), what="it"), ConflictError), _both(_SHAPE)),
+    "moving files": (refusing(_take_round, HostError, UnavailableError), (_ROUND,)),
     "network's manifest": (refusing(_from_file(read_manifest), UsageError, DeniedError), (MANIFEST.to_toml().encode(),)),
 }
 """Name → (decoder, values that it takes)."""
