@@ -184,7 +184,7 @@ class VmUser:
             self._create(at)
         for vm in vms:
             # One whose boot met a fault, or that a liar got, has failed and waits for its owner.
-            if vm["phase"] == "failed":
+            if vm["status"]["phase"] == "failed":
                 self._delete(at, vm)
         return bool(vms) and all(map(self._is_heard, vms))
 
