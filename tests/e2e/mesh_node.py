@@ -16,6 +16,7 @@ from formation.core.clock import SystemClock
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
 from formation.core.keys import write_key_file
+from formation.core.spec import VmRecord
 from formation.net.access import Networks
 from formation.net.fabric import Fabric
 from formation.net.host_fabric import HostFabric
@@ -47,12 +48,13 @@ class Node(reach_node.Node):
             p2p=self.p2p, is_member=lambda _: True, is_willing=lambda: config["is_relay"], shortcut=shortcut
         )
         self.paths = PathService(node_id=self.who.node_id, p2p=self.p2p, relay=self.relay, clock=SystemClock())
+        self.vms: list[VmRecord] = []
         self.mesh = MeshService(
             data_dir=folder,
             network_id=NETWORK,
             node_id=self.who.node_id,
             nodes=lambda: self.members.values(),
-            vms=lambda: (),
+            vms=lambda: self.vms,
             networks=Networks(),
             clock=SystemClock(),
             port=self.who.port,
