@@ -1,23 +1,130 @@
-"""How figures are told: median, minimum, maximum, count, and on what they were taken."""
+"""Results in words and bars, for a terminal. Pure."""
 
 from __future__ import annotations
 
-import os
-import platform
-import statistics
-import subprocess
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+from bench.results import OURS, Figure, Result, Summary, ratio
+from bench.scenario import Scenario
+
+BAR_WIDTH = 16
+# Of fewer samples the 99th percentile is the largest, which is told anyway.
+P99_COUNT_MIN = 100
+# Two sets of three samples of the same thing lie apart by chance one time in ten; smaller ones say nothing.
+APART_COUNT_MIN = 3
 
 
-def row(what: str, values: Sequence[float], unit: str) -> str:
-    """One line: median (min … max), n."""
-    low, middle, high = min(values), statistics.median(values), max(values)
-    return f"  {what:<44} {middle:>10.2f} {unit:<5} ({low:.2f} … {high:.2f}, n={len(values)})"
+def number(value: float) -> str:
+    """Three digits: no figure here is good for more."""
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{rounded:g}"
 
 
-def header(title: str) -> str:
-    """What was measured, on what."""
-    commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False).stdout.strip()
-    load = os.getloadavg()[0]
-    machine = f"{os.cpu_count()} cores, Python {platform.python_version()}, Linux {platform.release().split('-')[0]}"
-    return f"{title}\n  {machine}, load {load:.1f}, commit {commit or 'none'}"
+def spread(summary: Summary) -> str:
+    """How far the samples lie apart, and how many they are."""
+    if summary.count == 1:
+        return "n=1"
+    tail = f", p99 {number(summary.p99)}" if summary.count >= P99_COUNT_MIN else ""
+    return f"{number(summary.low)} … {number(summary.high)}{tail}, n={summary.count}"
+
+
+def name_of(figure: Figure) -> str:
+    """Its system; what was not measured says so."""
+    return figure.system if figure.basis == "measured" else f"{figure.system} ({figure.basis})"
+
+
+def ours_over(figure: Figure, group: Sequence[Figure]) -> Summary | None:
+    """The group's first, if that is ours, over this one."""
+    return ratio(group[0], below=figure) if figure is not group[0] and group[0].system.startswith(OURS) else None
+
+
+def circumstances(result: Result) -> str:
+    """On what it ran, and what that cost."""
+    versions = ", ".join(f"{name} {version}" for name, version in result.versions.items())
+    return (
+        f"{result.began[:10]}, commit {result.commit}; {result.machine}; {versions}.\n"
+        f"Load average {result.load[0]} before, {result.load[1]} after; {result.took_s:.0f} s, {result.cpu_s:.0f} s of CPU,"
+        f" {number(result.written_bytes / 1e6)} MB written, largest process {result.memory_mib_max:.0f} MiB."
+    )
+
+
+def remarks(result: Result, scenario: Scenario | None) -> Iterator[str]:
+    """What there is to say besides figures."""
+    if scenario is not None and scenario.group == "growth":
+        for what in scenario.plots:
+            if powers := [f"{name} {told}" for name, line in curves(result, what).items() if (told := _power(line))]:
+                yield f"Slope of “{what}”: {'; '.join(powers)}"
+    yield from result.notes
+    yield from (f"Left out: {lack}" for lack in result.lacks)
+    yield from (f"FAULT: {fault}" for fault in result.faults)
+
+
+def curves(result: Result, what: str) -> dict[str, list[Figure]]:
+    """By system, what of a quantity has a place on logarithmic axes; from left to right."""
+    found: dict[str, list[Figure]] = {}
+    for figure in sorted(result.figures, key=lambda each: each.at or 0):
+        if figure.what == what and figure.at and figure.summary.low > 0:
+            found.setdefault(name_of(figure), []).append(figure)
+    return found
+
+
+def _power(line: Sequence[Figure]) -> str:
+    """The term that dominates is the slope at the far end."""
+    if len(line) < 2:
+        return ""
+    (near, low), (far, high) = ((figure.at or 0, figure.summary.median) for figure in line[-2:])
+    return f"as n^{math.log(high / low) / math.log(far / near):z.1f} from {near:,} to {far:,}"
+
+
+def as_text(result: Result, scenario: Scenario | None) -> str:
+    """All of it; the bars of a quantity have one scale."""
+    lines, last = circumstances(result).splitlines(), ""
+    for (what, at), group in result.groups().items():
+        if what != last:
+            lines.append(what + (f", by {scenario.axis}" if scenario and at is not None else ""))
+        last, largest = what, max(each.summary.median for each in result.figures if each.what == what)
+        for figure in group:
+            median, over = figure.summary.median, ours_over(figure, group)
+            bar = "█" * math.ceil(BAR_WIDTH * median / largest) if largest > 0 else ""
+            name = name_of(figure) if at is None else f"{at:,}: {name_of(figure)}"
+            line = f"  {name:<38} {bar:<{BAR_WIDTH}} {number(median):>9} {figure.unit} ({spread(figure.summary)})"
+            lines.append(line + (f"; ours / this {number(over.median)} ({spread(over)})" if over else ""))
+    return "\n  ".join((f"{result.scenario}, {result.size}", *lines, *remarks(result, scenario))) + "\n"
+
+
+def compare(*, before: Mapping[str, Result], after: Mapping[str, Result]) -> Iterator[str]:
+    """Lines on our figures and on their ratios; the ratios depend less on what else the machine did."""
+    for name in {**before, **after}:
+        if name not in before or name not in after:
+            yield f"{name}: only {'before' if name in before else 'after'}"
+            continue
+        old, new = before[name], after[name]
+        yield f"{name}: commit {old.commit} → {new.commit}, load average {old.load[0]} → {new.load[0]}"
+        yield from (f"  the {what}s differ" for what in ("plan", "machine") if getattr(old, what) != getattr(new, what))
+        yield from (f"  FAULT: {fault}" for fault in (*old.faults, *new.faults))
+        olds, news = dict(_comparable(old)), dict(_comparable(new))
+        for label in olds | news:
+            yield f"  {label}: {_change(old=olds.get(label), new=news.get(label))}"
+
+
+def _comparable(result: Result) -> Iterator[tuple[str, Summary]]:
+    for (what, at), group in result.groups().items():
+        label = what if at is None else f"{what} at {at:,}"
+        for figure in group:
+            over = ours_over(figure, group)
+            if over is None or figure.system.startswith(OURS):
+                yield f"{label}, {name_of(figure)} [{figure.unit}]", figure.summary
+            else:
+                yield f"{label}, ours / {name_of(figure)}", over
+
+
+def _change(*, old: Summary | None, new: Summary | None) -> str:
+    if old is None or new is None:
+        return f"only {'after' if old is None else 'before'}"
+    if min(old.count, new.count) < APART_COUNT_MIN:
+        verdict = "too few samples"
+    else:
+        verdict = "HIGHER" if new.low > old.high else "LOWER" if new.high < old.low else "within the spread"
+    share = f" ({new.median / old.median - 1:+.0%})" if old.median else ""
+    return f"{number(old.median)} → {number(new.median)}{share}, {verdict}"

@@ -13,13 +13,13 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
-from bench.report import header, row
+from bench.sheet import Sheet, require
 from formation.core.config import default_values
-from formation.core.units import format_size
 from formation.pack.blobs import BlobStore
 from formation.pack.debian import DebianSuite
 from formation.pack.image_builder import ImageBuilder, ImageParts
@@ -29,9 +29,17 @@ from formation.pack.service import read_inputs
 ROOT = Path(__file__).parents[2]
 CACHE = Path(default_values({}, is_root=True)["node.cache_dir"])
 SUITE = "bookworm"
-ROUNDS = 3
 _PACKAGE = "nginx-light"
 _IMAGE = "localhost/formation-bench"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    is_compared: bool
+    """Whether the others build, too."""
 
 
 class _Node:
@@ -66,46 +74,37 @@ class _Node:
         return time.monotonic() - started_s, parts
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    cold: list[float] = []
-    again: list[float] = []
-    changed: list[float] = []
-    alone: list[float] = []
-    containers: list[float] = []
-    parts: ImageParts | None = None
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("mmdebstrap", "mkfs.erofs")
     with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="bench-build-") as name:
         folder = Path(name)
         context = folder / "web"
         shutil.copytree(ROOT / "examples" / "web", context)
-        _Node(folder / "first").build(context)  # fetches what everybody needs
-        has_buildah = shutil.which("buildah") is not None
-        if has_buildah:
+        if plan.is_compared:
+            _Node(folder / "first").build(context)  # fetches what everybody needs
+        # Not among what `bootstrap` unpacks: it works only where it is installed.
+        if has_buildah := plan.is_compared and shutil.which("buildah") is not None:
             _prepare_buildah(folder)
-        for number in range(1 if small else ROUNDS):
-            node = _Node(folder / f"node{number}")
-            took_s, parts = node.build(context)
-            cold.append(took_s)
-            again.append(node.build(context)[0])
-            page = next((context / "site").glob("*.html"))
-            page.write_text(page.read_text() + "!")
-            changed.append(node.build(context)[0])
-            alone.append(_time(lambda: _mmdebstrap(folder / "alone")))
-            shutil.rmtree(folder / "alone")
+        for number in sheet.rounds(plan.rounds):
+            _build_thrice(_Node(folder / f"node{number}"), context, sheet)
+            if plan.is_compared:
+                sheet.add("cold", _time(lambda: _mmdebstrap(folder / "alone")), "s", system="mmdebstrap")
+                shutil.rmtree(folder / "alone")
             if has_buildah:
-                containers.append(_time(lambda: _buildah(context)))
-    print(header("Builds of examples/web"))
-    print(row("cold, over a Debian that is there", cold, "s"))
-    print(row("the same again", again, "s"))
-    print(row("one byte of a page changed", changed, "s"))
-    print(row("mmdebstrap with nginx-light", alone, "s"))
-    if containers:
-        print(row("buildah over the same Debian", containers, "s"))
+                sheet.add("cold", _time(lambda: _buildah(context)), "s", system="buildah")
+    if has_buildah:
         _sh(f"buildah rmi -f {_IMAGE} {_IMAGE}-web")
-    else:
-        print("  buildah is not installed: apt-get install buildah")
-    assert parts is not None
-    print("  layers:", ", ".join(format_size(layer.size_bytes) for layer in parts.layers))
+
+
+def _build_thrice(node: _Node, context: Path, sheet: Sheet) -> None:
+    took_s, parts = node.build(context)
+    sheet.add("cold", took_s, "s")
+    sheet.add("the same again", node.build(context)[0], "s")
+    page = next((context / "site").glob("*.html"))
+    page.write_text(page.read_text() + "!")
+    sheet.add("one byte of a page changed", node.build(context)[0], "s")
+    sheet.add("all layers", sum(layer.size_bytes for layer in parts.layers) / 1e6, "MB")
 
 
 def _time(work: Callable[[], None]) -> float:

@@ -5,38 +5,31 @@ sockets, threads, tasks. All others are killed in random order, one every few se
 signed values: at the voters' bulk doors, where the answer says only that it is on that one node's disk and sent, and at two
 followers' APIs, which hand it to a voter and answer when it is certified. What was answered is accepted; after the last restart
 it must be read, certified, at each of the twelve.
-
-python -m bench.run churn [--small]
-python -m bench.macro.churn --seconds 300 --voters 7
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import random
 import secrets
-import statistics
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.arguments import end_politely
-from bench.macro.state_network import BULK_SOCKET, BulkClient, CannotMeasureError, _data_folder, rss_mib
-from bench.report import header
+from bench.macro.state_network import BULK_SOCKET, BulkClient, add_follower, data_folder, rss_mib
+from bench.sheet import CannotMeasureError, Sheet
 from formation.cli.local_network import LocalNetwork, LocalNode
 from formation.core.errors import FormationError
 from formation.core.event import ValuePut, event_body
 from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
-from formation.core.keys import KeyPair, write_key_file
+from formation.core.keys import KeyPair
 from formation.core.manifest import Draft
 
 NODE_COUNT = 12
-SECONDS = 600.0
-SECONDS_SMALL = 40.0
 # A restart takes two to four seconds of a core: on two cores a faster nemesis would leave nobody up.
 KILL_PAUSE_S = (2.0, 5.0)
 DOWN_S = (0.2, 2.0)
@@ -50,6 +43,16 @@ ANSWER_TIMEOUT_S = 8.0
 LEVEL_OBSERVED, LEVEL_CERTIFIED = 0, 1
 READ_BATCH_COUNT = 200
 _POLL_S = 0.25
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    seconds: float
+    node_count: int
+    voter_count: int
+    seed: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +161,7 @@ class _Writer:
         return sign_intent(self.account.sign, intent, network_id=self.network_id).signed.raw
 
 
-def measure(folder: Path, *, seconds: float, voter_count: int = 4, seed: int = 1) -> Report:
+def measure(folder: Path, *, seconds: float, node_count: int = NODE_COUNT, voter_count: int = 4, seed: int = 1) -> Report:
     """Found the network below an empty folder, torment it, and look; nothing is left of it afterwards.
 
     Raises:
@@ -168,8 +171,8 @@ def measure(folder: Path, *, seconds: float, voter_count: int = 4, seed: int = 1
     settings = ('hypervisor = "none"', 'log_level = "warning"')
     network = LocalNetwork.found(Draft("churn", voters), folder=folder, node_settings=settings)
     try:
-        for number in range(1, NODE_COUNT - voter_count + 1):
-            network.nodes.append(_follower(network, f"follower{number}", settings))
+        for _ in range(node_count - voter_count):
+            add_follower(network, settings)
         for node in network.nodes:
             network.start(node)
         network.wait_until_meshed(network.nodes[:voter_count], timeout_s=MESH_TIMEOUT_S)
@@ -312,25 +315,6 @@ def _status(node: LocalNode) -> Any | None:
         return None
 
 
-def _follower(network: LocalNetwork, name: str, settings: Sequence[str]) -> LocalNode:
-    """A node with the manifest's file and a key of its own; not started."""
-    node = LocalNode(name, network.folder / name, KeyPair.generate())
-    node.folder.mkdir(mode=0o700)
-    write_key_file(node.folder / "node.key", node.key)
-    lines = (
-        "[node]",
-        f'name = "{name}"',
-        f'data_dir = "{node.folder}"',
-        f'cache_dir = "{node.folder / "cache"}"',
-        f'manifest = "{network.folder / "network.toml"}"',
-        f'api_socket = "{node.socket}"',
-        'listen = ["/ip4/127.0.0.1/tcp/0"]',
-        *settings,
-    )
-    (node.folder / "config.toml").write_text("\n".join(lines) + "\n")
-    return node
-
-
 def _await(nodes: Sequence[LocalNode], *, connected_count: int) -> None:
     """Wait until each of them answers and sees so many voters, itself included.
 
@@ -345,53 +329,20 @@ def _await(nodes: Sequence[LocalNode], *, connected_count: int) -> None:
             time.sleep(_POLL_S)
 
 
-def show(report: Report) -> None:
-    """Print the figures."""
-    print(
-        f"  {report.voter_count} voters, {NODE_COUNT - report.voter_count} followers, {report.seconds:.0f} s,"
-        f" {report.kill_count} kills; {report.accepted_count} operations accepted, {report.unanswered_count} not answered"
-    )
-    if report.restart_s:
-        print(
-            f"  restart to first answer                    p50 {statistics.median(report.restart_s):.1f} s,"
-            f" max {max(report.restart_s):.1f} s, n={len(report.restart_s)}"
-        )
-    if report.settle_s:
-        print(
-            f"  all certified at all nodes after the last restart: {max(report.settle_s.values()):.1f} s"
-            f" (p50 of the nodes {statistics.median(report.settle_s.values()):.1f} s)"
-        )
-    for name, count in report.missing.items():
-        print(f"  MISSING at {name}: {count} operations after {SETTLE_MAX_S:.0f} s")
-    print("  node that is never killed      at   memory   files  sockets  threads  tasks")
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    with data_folder() as folder:
+        report = measure(folder, seconds=plan.seconds, node_count=plan.node_count, voter_count=plan.voter_count, seed=plan.seed)
+    sheet.add("killed", report.kill_count, "times")
+    sheet.add("accepted", report.accepted_count, "operations")
+    sheet.add("not answered", report.unanswered_count, "operations")
+    sheet.add("restart to first answer", report.restart_s, "s")
+    sheet.add("last restart until a node has all", report.settle_s.values(), "s")
     for name, samples in report.samples.items():
-        for sample in samples:
-            print(
-                f"  {name:<24} {sample.at_s:>6.0f} s  {sample.rss_mib:>4.0f} MiB  {sample.file_count:>5}"
-                f"  {sample.socket_count:>7}  {sample.thread_count:>7}  {sample.task_count:>5}"
-            )
-    print("  leaks: " + ("; ".join(report.leaks()) or "none"))
-
-
-def _measure_and_show(*, seconds: float, voter_count: int, seed: int) -> None:
-    print(header(f"Churn: {NODE_COUNT} processes, one killed with -9 and restarted every few seconds"))
-    try:
-        with _data_folder() as folder:
-            show(measure(folder, seconds=seconds, voter_count=voter_count, seed=seed))
-    except CannotMeasureError as exc:
-        print(f"  not measured: {exc}")
-
-
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    _measure_and_show(seconds=SECONDS_SMALL if small else SECONDS, voter_count=4, seed=1)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=SECONDS)
-    parser.add_argument("--voters", type=int, default=4)
-    parser.add_argument("--seed", type=int, default=1)
-    given = parser.parse_args()
-    end_politely()
-    _measure_and_show(seconds=given.seconds, voter_count=given.voters, seed=given.seed)
+        for sample in (samples[0], samples[len(samples) // 2], samples[-1]):
+            add = partial(sheet.add, system=name, at=round(sample.at_s))
+            add("memory", sample.rss_mib, "MiB")
+            add("open files", sample.file_count, "files")
+            add("tasks", sample.task_count, "tasks")
+    sheet.faults += (f"{name} lacks {count} operations after {SETTLE_MAX_S:.0f} s" for name, count in report.missing.items())
+    sheet.faults += (f"a leak at {leak}" for leak in report.leaks())

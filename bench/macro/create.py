@@ -9,29 +9,33 @@ from the request to its exit status.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from bench.report import header, row
+from bench.macro.state_network import cpu_s, formation_network
+from bench.results import LIMIT
+from bench.sheet import Sheet, require
 from formation.cli.context import Cli
-from formation.cli.local_network import LocalNetwork, local_network
+from formation.cli.local_network import LocalNetwork
 from formation.cli.wish import run_in_guest
 from formation.core.ids import Digest
-from formation.core.manifest import read_draft
 from formation.core.program import Kind, Program
 from formation.pack.blobs import BlobStore
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.pack.manifest import parse_manifest
 from formation.vmm.agent_wire import NONCE_SIZE_BYTES, AgentDecoder, greeting
 from formation.vmm.devices import AGENT_SOCKET, RUN_FOLDER
+from formation.vmm.guard import NICE
 
-ROUNDS = 5
 EXEC_ROUNDS = 10
 ROOT = Path(__file__).parents[2]
 READY_TIMEOUT_S = 120.0
@@ -40,41 +44,36 @@ DISK_GIB = 1
 STEPS = ("vm.requested", "vm.claimed", "vm.scheduled", "image.ready", "net.leased", "vm.created", "vm.booted", "vm.ready")
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    whole: list[float] = []
-    ours: list[float] = []
-    by_hand: list[float] = []
-    execs: list[float] = []
-    steps: dict[str, list[float]] = {step: [] for step in STEPS[1:]}
-    with local_network(read_draft(ROOT / "peers" / "demo.toml")) as network, tempfile.TemporaryDirectory() as folder:
-        # Installed programs have their bytecode, whatever this environment wants.
-        network.env["PYTHONPYCACHEPREFIX"] = folder
-        network.env.pop("PYTHONDONTWRITEBYTECODE", None)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    voter_count: int
+
+
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("qemu-system-x86_64", "mke2fs")
+    with formation_network(voter_count=plan.voter_count, settings=()) as voters, tempfile.TemporaryDirectory() as folder:
+        network = voters.local
         _formation(network, "image", "build", str(ROOT / "examples" / "hello"))
-        for number in range(1 if small else ROUNDS):
-            name = f"bench{number}"
-            started = time.monotonic()
+        for number in sheet.rounds(plan.rounds):
+            name, started_s = f"bench{number}", time.monotonic()
             _formation(network, "vm", "create", "hello", name, "--require", f"node={network.nodes[0].name}")
-            whole.append(time.monotonic() - started)
+            whole_s = time.monotonic() - started_s
             vm = network.nodes[0].client.get(f"/v1/vms/{name}")
-            ours.append(whole[-1] - vm["status"]["boot_ms"] / 1000)
+            sheet.add("command to ready", whole_s, "s")
+            sheet.add("of that all but the guest's boot", whole_s - vm["status"]["boot_ms"] / 1000, "s")
             for step, took_s in _split(network, vm["trace_id"]).items():
-                steps[step].append(took_s)
-            execs += [_time_exec(network, vm["vm_id"]) for _ in range(EXEC_ROUNDS)]
+                sheet.add("a step", took_s, "s", system=f"until {step}")
+            sheet.add("a program in the guest", [_time_exec(network, vm["vm_id"]) for _ in range(EXEC_ROUNDS)], "s")
             command, kept = _copy_of(vm, Path(folder) / name)
             _formation(network, "vm", "delete", name, "--yes")
-            by_hand.append(_time_by_hand(command, kept))
-    print(header("From command to ready"))
-    print(row("formation vm create, the whole command", whole, "s"))
-    for step, values in steps.items():
-        if values:
-            print(row(f"  … until {step}", values, "s"))
-    print(row("  of that all but the guest's own boot", ours, "s"))
-    print(row("the same guest by hand, exec to ready", by_hand, "s"))
-    print(row("ratio", [a / b for a, b in zip(whole, by_hand, strict=True)], ""))
-    print(row("difference", [a - b for a, b in zip(whole, by_hand, strict=True)], "s"))
-    print(row("a program in the guest, to its exit status", execs, "s"))
+            took_s, used_s = _time_by_hand(command, kept)
+            sheet.add("command to ready", took_s, "s", system="QEMU by hand")
+            sheet.add("command to ready", used_s, "s", system=f"{LIMIT}QEMU's CPU time")
+            sheet.notes.append("Guests were emulated" if re.search(r"\btcg\b", " ".join(command)) else "Guests ran with KVM")
 
 
 def _formation(network: LocalNetwork, *arguments: str) -> None:
@@ -122,7 +121,8 @@ def _copy_of(vm: dict[str, Any], folder: Path) -> tuple[list[str], Path]:
     raise RuntimeError(f"no hypervisor process of {vm_id}")
 
 
-def _time_by_hand(command: list[str], folder: Path) -> float:
+def _time_by_hand(command: list[str], folder: Path) -> tuple[float, float]:
+    """(seconds, seconds of CPU)."""
     (folder / RUN_FOLDER).mkdir()
     disk = folder / "disk.raw"
     with disk.open("wb") as file:
@@ -130,13 +130,20 @@ def _time_by_hand(command: list[str], folder: Path) -> float:
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-F", str(disk)], check=True)
     arguments = [_by_itself(argument) for argument in command if argument != "-S"]
     started = time.monotonic()
-    process = subprocess.Popen(arguments, cwd=folder, stdin=subprocess.DEVNULL)
+    process = subprocess.Popen(arguments, cwd=folder, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_step_back)
     try:
         _await_ready(folder / AGENT_SOCKET)
-        return time.monotonic() - started
+        return time.monotonic() - started, cpu_s(process.pid)
     finally:
         process.kill()
         process.wait()
+
+
+def _step_back() -> None:
+    """As a node's guests do; on a busy machine the priority alone would make a factor of two."""
+    os.nice(NICE)
+    with suppress(OSError):
+        Path("/proc/self/autogroup").write_text(str(NICE))
 
 
 def _by_itself(argument: str) -> str:

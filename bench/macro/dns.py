@@ -3,30 +3,27 @@
 Both are asked by dnsperf from another core, in turns; one question in ten is for a name that is not there. Ours is the node's
 own server with 1,000 VMs in its index, and without the rest of a node. "Each anew" keeps no answers: it is what a flood of ever
 other names costs.
-
-    python -m bench.macro.dns --rounds 9
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import trio
 
-from bench.report import header, row
+from bench.results import LIMIT
+from bench.sheet import Sheet, require
 from formation.core.spec import Placement, PortMap, VmPhase, VmRecord, VmSpec, VmStatus
 from formation.net import dns_wire
 from formation.net.dns import DnsService, DnsSettings
@@ -36,50 +33,30 @@ from formation.net.zone import Zone
 SUFFIX = "formation.internal"
 OWNER = "did:key:bench"
 OURS, ANEW, UNBOUND = "ours", "ours, each anew", "unbound"
-START_TIMEOUT_S = 20
+ECHO = f"{LIMIT}UDP echo in C"
+START_TIMEOUT_S = 60
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """How much is measured."""
 
-    rounds: int = 5
-    seconds: int = 4
-    name_count: int = 1000
+    rounds: int
+    seconds: float
+    name_count: int
 
 
-SMALL = Plan(rounds=1, seconds=1, name_count=100)
-
-
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
-
-
-def measure(plan: Plan) -> dict[str, list[float]]:
-    """Run a plan, print what came of it, and return it: answers a second."""
-    print(header(f"DNS answers a second on one core: {plan.rounds} rounds of {plan.seconds} s"))
-    found: dict[str, list[float]] = defaultdict(list)
-    missing = [tool for tool in ("dnsperf", "unbound") if shutil.which(tool) is None]
-    if missing:
-        print(f"  not here: {', '.join(missing)}; bench/README.md says how to get it")
-    if "dnsperf" in missing:
-        return found
-    kinds = [kind for kind in (OURS, UNBOUND, ANEW) if kind not in missing]
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("dnsperf", "cc")
+    kinds = [kind for kind in (UNBOUND, OURS, ECHO, ANEW) if kind != UNBOUND or sheet.has(UNBOUND)]
     with tempfile.TemporaryDirectory(prefix="formation-bench-") as name, ExitStack() as stack:
         questions = _write_questions(Path(name), plan.name_count)
         ports = {kind: stack.enter_context(_serving(kind, Path(name), plan.name_count)) for kind in kinds}
-        for number in range(plan.rounds):
-            for kind in kinds if number % 2 else reversed(kinds):
-                found[kind].append(_ask(questions, ports[kind], plan.seconds))
-    for kind in kinds:
-        print(row(kind, found[kind], "1/s"))
-    if found[UNBOUND]:
-        for kind in (OURS, ANEW):
-            print(
-                row(f"{kind} / {UNBOUND}", [one / other for one, other in zip(found[kind], found[UNBOUND], strict=True)], "x")
-            )
-    return found
+        for kind in sheet.turns(plan.rounds, kinds):
+            per_s, lost_count = _ask(questions, ports[kind], plan.seconds)
+            sheet.add("answers", per_s, "answers/s", system=kind)
+            sheet.add("not answered", lost_count, "questions", system=kind)
 
 
 def _address(number: int) -> str:
@@ -95,15 +72,13 @@ def _write_questions(folder: Path, name_count: int) -> Path:
     return path
 
 
-def _ask(questions: Path, port: int, seconds: int) -> float:
+def _ask(questions: Path, port: int, seconds: float) -> tuple[float, int]:
     command = ["dnsperf", "-s", "127.0.0.1", "-p", str(port), "-d", str(questions), "-l", str(seconds), "-q", "200"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, preexec_fn=lambda: _pin(-1))
     figure, lost = re.search(r"Queries per second: +([\d.]+)", done.stdout), re.search(r"Queries lost: +(\d+)", done.stdout)
     assert figure is not None, done.stdout
     assert lost is not None, done.stdout
-    if int(lost[1]):
-        print(f"  {lost[1]} questions of one round were not answered")
-    return float(figure[1])
+    return float(figure[1]), int(lost[1])
 
 
 def _pin(which: int) -> None:
@@ -121,18 +96,20 @@ def _serving(kind: str, folder: Path, name_count: int) -> Iterator[int]:
         config = folder / "unbound.conf"
         config.write_text(_unbound_config(folder, port, name_count))
         command = ["unbound", "-d", "-c", str(config)]
+    elif kind == ECHO:
+        command = [str(folder / "reflector"), str(port)]
+        subprocess.run(("cc", "-O2", "-o", command[0], Path(__file__).with_name("reflector.c")), check=True)
     else:
-        command = [sys.executable, "-m", "bench.macro.dns", "--serve", str(port), "--names", str(name_count)]
-        command += ["--anew"] if kind == ANEW else []
-    with subprocess.Popen(command, preexec_fn=lambda: _pin(0)) as process:
+        command = [sys.executable, "-m", "bench.macro.dns", str(port), str(name_count), kind]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=lambda: _pin(0)) as process:
         try:
-            _await_answer(port)
+            _await_answer(port, record_count=int(kind != ECHO))
             yield port
         finally:
             process.terminate()
 
 
-def _await_answer(port: int) -> None:
+def _await_answer(port: int, *, record_count: int) -> None:
     question = bytes.fromhex("00010100000100000000000003") + b"vm1"
     question += bytes((len(key_label(OWNER)),)) + key_label(OWNER).encode() + b"\x09formation\x08internal\0\0\1\0\1"
     deadline_s = time.monotonic() + START_TIMEOUT_S
@@ -146,7 +123,7 @@ def _await_answer(port: int) -> None:
             except OSError:
                 time.sleep(0.05)
                 continue
-            assert answer[7] == 1, "it does not have the names"
+            assert answer[7] == record_count, "it does not have the names"
             return
     raise TimeoutError("a server did not answer")
 
@@ -165,6 +142,7 @@ def _unbound_config(folder: Path, port: int, name_count: int) -> str:
             f'  directory: "{folder}"',
             f'  pidfile: "{folder}/unbound.pid"',
             "  use-syslog: no",
+            f'  logfile: "{folder}/unbound.log"',
             "  so-rcvbuf: 1m",
             f'  local-zone: "{SUFFIX}." static',
             *names,
@@ -193,21 +171,5 @@ async def _serve(port: int, name_count: int, *, is_anew: bool) -> None:
         await nursery.start(service.run)
 
 
-def _from_command_line() -> Plan | None:
-    parser = argparse.ArgumentParser(description="more or fewer rounds")
-    parser.add_argument("--rounds", type=int, default=Plan().rounds)
-    parser.add_argument("--seconds", type=int, default=Plan().seconds)
-    parser.add_argument("--names", type=int, default=Plan().name_count)
-    parser.add_argument("--serve", type=int, default=0, help=argparse.SUPPRESS)
-    parser.add_argument("--anew", action="store_true", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    if arguments.serve:
-        trio.run(lambda: _serve(arguments.serve, arguments.names, is_anew=arguments.anew))
-        return None
-    return Plan(rounds=arguments.rounds, seconds=arguments.seconds, name_count=arguments.names)
-
-
 if __name__ == "__main__":
-    plan = _from_command_line()
-    if plan is not None:
-        measure(plan)
+    trio.run(partial(_serve, int(sys.argv[1]), int(sys.argv[2]), is_anew=sys.argv[3] == ANEW))

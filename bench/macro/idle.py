@@ -1,49 +1,48 @@
-"""What an idle node costs: memory, CPU, bytes written, of each of four that are connected and have nothing to do."""
+"""What a node costs that is connected and has nothing to do, beside a member of etcd in the same seconds."""
 
 from __future__ import annotations
 
-import os
 import time
+from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 
-from bench.report import header, row
-from formation.cli.local_network import LocalNode, local_network
-from formation.core.manifest import read_draft
+from bench.limits import bare_python
+from bench.macro.state_network import cpu_s, etcd_network, formation_network, rss_mib, sent_bytes
+from bench.results import LIMIT, OURS
+from bench.sheet import Sheet
 
-SECONDS = 30.0
-SETTLE_S = 5.0
-ROOT = Path(__file__).parents[2]
-
-
-def _cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+_RATES = (("CPU", "% of a core"), ("sent by TCP", "B/s"), ("written to disk", "B/s"))
 
 
-def _rss_mib(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    member_count: int
+    settle_s: float
+    seconds: float
 
 
-def _written_bytes(pid: int) -> int:
-    lines = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-    return int(lines["write_bytes"])
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    with ExitStack() as stack:
+        systems = dict.fromkeys(stack.enter_context(formation_network(voter_count=plan.member_count, settings=())).pids(), OURS)
+        with sheet.attempt("etcd"):
+            systems |= dict.fromkeys(stack.enter_context(etcd_network(plan.member_count)).pids(), "etcd")
+        time.sleep(plan.settle_s)
+        for _ in sheet.rounds(plan.rounds):
+            before = {pid: (time.monotonic(), _counters(pid)) for pid in systems}
+            time.sleep(plan.seconds)
+            for pid, (began_s, olds) in before.items():
+                took_s = time.monotonic() - began_s
+                for (what, unit), old, new in zip(_RATES, olds, _counters(pid), strict=True):
+                    sheet.add(what, (new - old) / took_s, unit, system=systems[pid])
+                sheet.add("resident memory", rss_mib(pid), "MiB", system=systems[pid])
+            sheet.add("resident memory", bare_python()[1], "MiB", system=f"{LIMIT}bare Python")
 
 
-def _pid(node: LocalNode) -> int:
-    assert node.process is not None
-    return node.process.pid
-
-
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    seconds = 3.0 if small else SECONDS
-    with local_network(read_draft(ROOT / "peers" / "demo.toml")) as network:
-        time.sleep(SETTLE_S)
-        pids = [_pid(node) for node in network.nodes]
-        before = [(_cpu_s(pid), _written_bytes(pid)) for pid in pids]
-        time.sleep(seconds)
-        after = [(_cpu_s(pid), _written_bytes(pid)) for pid in pids]
-        print(header(f"Idle node, one of four connected voters, over {seconds:.0f} s"))
-        print(row("resident memory", [_rss_mib(pid) for pid in pids], "MiB"))
-        print(row("CPU", [100 * (b[0] - a[0]) / seconds for a, b in zip(before, after, strict=True)], "%"))
-        print(row("written to disk", [(b[1] - a[1]) / seconds for a, b in zip(before, after, strict=True)], "B/s"))
+def _counters(pid: int) -> tuple[float, int, int]:
+    moved = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return 100 * cpu_s(pid), sent_bytes([pid]), int(moved["write_bytes"])

@@ -3,22 +3,17 @@
 Both have one core, the same hostname to look at and the same guest behind them; another core has the clients (wrk) and the
 guest (another haproxy, which answers from memory). They take turns. What a node costs beside its program is not in it: it has
 none to do.
-
-    python -m bench.macro.ingress --rounds 9
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -26,13 +21,13 @@ from pathlib import Path
 
 import msgspec
 
-from bench.report import header, row
+from bench.sheet import Sheet, require
 from formation.net.ingress_orders import Backend, Orders, Route, Table
 
 HOST = "shop.example.org"
 OURS, HAPROXY = "ours", "haproxy"
 PAGE_SIZE_BYTES = 1024 * 1024
-START_TIMEOUT_S = 20
+START_TIMEOUT_S = 60
 TOOLS = ("haproxy", "wrk")
 
 
@@ -40,11 +35,8 @@ TOOLS = ("haproxy", "wrk")
 class Plan:
     """How much is measured."""
 
-    rounds: int = 5
-    seconds: int = 4
-
-
-SMALL = Plan(rounds=1, seconds=1)
+    rounds: int
+    seconds: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,33 +49,21 @@ class Load:
     is_closing: bool = False
     figure: str
     unit: str
-    is_time: bool = False
-    """The smaller the better."""
 
 
 LOADS = (
-    Load(name="kept connections, requests", figure=r"Requests/sec: +([\d.]+)()", unit="1/s"),
-    Load(name="new connections, requests", is_closing=True, figure=r"Requests/sec: +([\d.]+)()", unit="1/s"),
+    Load(name="kept connections", figure=r"Requests/sec: +([\d.]+)()", unit="requests/s"),
+    Load(name="new connections", is_closing=True, figure=r"Requests/sec: +([\d.]+)()", unit="requests/s"),
     Load(name="1 MiB answers", path="/big", clients=8, figure=r"Transfer/sec: +([\d.]+)(\w+)", unit="MiB/s"),
-    Load(name="one client, median latency", clients=1, figure=r"50% +([\d.]+)(\w+)", unit="ms", is_time=True),
-    Load(name="32 clients, 99 % latency", figure=r"99% +([\d.]+)(\w+)", unit="ms", is_time=True),
+    Load(name="one client, median latency", clients=1, figure=r"50% +([\d.]+)(\w+)", unit="ms"),
+    Load(name="32 clients, 99 % latency", figure=r"99% +([\d.]+)(\w+)", unit="ms"),
 )
-_SCALES = {"": 1.0, "us": 0.001, "ms": 1.0, "s": 1000.0, "KB": 1 / 1024, "MB": 1.0, "GB": 1024.0}
+_SCALES = {"": 1.0, "us": 0.001, "ms": 1.0, "s": 1000.0, "B": 1 / 1024**2, "KB": 1 / 1024, "MB": 1.0, "GB": 1024.0}
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
-
-
-def measure(plan: Plan) -> dict[tuple[str, str], list[float]]:
-    """Run a plan, print what came of it, and return it: figures by (load, who)."""
-    print(header(f"HTTP through an ingress, one core each: {plan.rounds} rounds of {plan.seconds} s"))
-    found: dict[tuple[str, str], list[float]] = defaultdict(list)
-    missing = [tool for tool in TOOLS if shutil.which(tool) is None]
-    if missing:
-        print(f"  not here: {', '.join(missing)}; bench/README.md says how to get it")
-        return found
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require(*TOOLS)
     with tempfile.TemporaryDirectory(prefix="formation-bench-") as name, ExitStack() as stack:
         folder = Path(name)
         (folder / "big").write_bytes(b"x" * PAGE_SIZE_BYTES)
@@ -92,16 +72,9 @@ def measure(plan: Plan) -> dict[tuple[str, str], list[float]]:
             OURS: stack.enter_context(_ours(guest)),
             HAPROXY: stack.enter_context(_haproxy(folder / "proxy.cfg", _proxy(guest))),
         }
-        for number in range(plan.rounds):
-            for load in LOADS:
-                for kind in (OURS, HAPROXY) if number % 2 else (HAPROXY, OURS):
-                    found[load.name, kind].append(_ask(load, ports[kind], plan.seconds))
-    for load in LOADS:
-        ours, others = found[load.name, OURS], found[load.name, HAPROXY]
-        print(row(f"{load.name}, {OURS}", ours, load.unit))
-        print(row(f"{load.name}, {HAPROXY}", others, load.unit))
-        print(row(f"  {OURS} / {HAPROXY}", [one / other for one, other in zip(ours, others, strict=True)], "x"))
-    return found
+        for load in LOADS:
+            for kind in sheet.turns(plan.rounds, list(ports)):
+                sheet.add(load.name, _ask(load, ports[kind], plan.seconds), load.unit, system=kind)
 
 
 def _ask(load: Load, port: int, seconds: int) -> float:
@@ -211,15 +184,3 @@ backend shop
   server guest 127.0.0.1:{guest}
 """
     )
-
-
-def _from_command_line() -> Plan:
-    parser = argparse.ArgumentParser(description="more or fewer rounds")
-    parser.add_argument("--rounds", type=int, default=Plan().rounds)
-    parser.add_argument("--seconds", type=int, default=Plan().seconds)
-    arguments = parser.parse_args()
-    return Plan(rounds=arguments.rounds, seconds=arguments.seconds)
-
-
-if __name__ == "__main__":
-    measure(_from_command_line())

@@ -4,20 +4,16 @@ Sixteen processes listen and know nobody. At one moment each but the first is to
 all others. A node has found another when it is connected to it: it looks the id's addresses up with whom it knows by then
 (`P2pService.ping` here, which also waits for an answer; `dial` by id in js), and tries again after RETRY_S if nobody could
 tell. One definition for both; our nodes by themselves stop at a few neighbours.
-
-    python -m bench.macro.p2p_discovery --node-count 8
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
-from collections import defaultdict
 from dataclasses import dataclass
 
 from bench.macro.p2p_network import JS, OURS, all_do, present_kinds, running_peers
-from bench.macro.state_network import CannotMeasureError, cpu_s
-from bench.report import header, row
+from bench.macro.state_network import cpu_s
+from bench.sheet import CannotMeasureError, Sheet
 
 FIND_TIMEOUT_S = 50.0
 
@@ -26,11 +22,8 @@ FIND_TIMEOUT_S = 50.0
 class Plan:
     """How much is measured."""
 
-    rounds: int = 5
-    node_count: int = 16
-
-
-SMALL = Plan(rounds=1, node_count=4)
+    rounds: int
+    node_count: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,24 +39,15 @@ class Sample:
     """Of all together, until then."""
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
-
-
-def measure(plan: Plan) -> dict[str, list[Sample]]:
-    """Run a plan, print what came of it, and return it."""
-    print(header(f"{plan.node_count} nodes find one another from one address: {plan.rounds} rounds"))
-    samples: dict[str, list[Sample]] = defaultdict(list)
-    kinds = present_kinds((OURS, JS))
-    for number in range(plan.rounds):
-        for kind in kinds if number % 2 == 0 else kinds[::-1]:
-            try:
-                samples[kind].append(find_all(kind, plan.node_count, seed=str(number)))
-            except CannotMeasureError as exc:
-                print(f"  {kind}, round {number + 1}: {exc}")
-    _tell(samples)
-    return samples
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    for kind in sheet.turns(plan.rounds, present_kinds((OURS, JS), sheet)):
+        with sheet.attempt(kind):
+            sample = find_all(kind, plan.node_count, seed=str(sheet.round))
+            sheet.add("all found all", sample.all_s, "s", system=kind)
+            sheet.add("the first found all", sample.first_node_s, "s", system=kind)
+            sheet.add("one found another, p50", sample.median_pair_s, "s", system=kind)
+            sheet.add("CPU of all together", sample.cpu_s, "s", system=kind)
 
 
 def find_all(kind: str, node_count: int, *, seed: str = "") -> Sample:
@@ -98,27 +82,3 @@ def find_all(kind: str, node_count: int, *, seed: str = "") -> Sample:
         all_s=max(whole_s),
         cpu_s=used_s,
     )
-
-
-def _tell(samples: dict[str, list[Sample]]) -> None:
-    for kind, taken in sorted(samples.items(), reverse=True):
-        print(row(f"{kind}: all found all", [sample.all_s for sample in taken], "s"))
-        print(row(f"{kind}: the first node found all", [sample.first_node_s for sample in taken], "s"))
-        print(row(f"{kind}: one found another (median)", [sample.median_pair_s for sample in taken], "s"))
-        print(row(f"{kind}: CPU of all together", [sample.cpu_s for sample in taken], "s"))
-    pairs = list(zip(samples.get(OURS, ()), samples.get(JS, ()), strict=False))
-    if pairs:
-        print(row("ours / js: all found all", [one.all_s / other.all_s for one, other in pairs], "x"))
-        print(row("ours / js: CPU", [one.cpu_s / other.cpu_s for one, other in pairs if other.cpu_s], "x"))
-
-
-def _from_command_line() -> Plan:
-    parser = argparse.ArgumentParser(description="more rounds, or another size")
-    parser.add_argument("--rounds", type=int, default=Plan().rounds)
-    parser.add_argument("--node-count", type=int, default=Plan().node_count)
-    arguments = parser.parse_args()
-    return Plan(rounds=arguments.rounds, node_count=arguments.node_count)
-
-
-if __name__ == "__main__":
-    measure(_from_command_line())

@@ -6,44 +6,41 @@ dials two more (by the seed, so the same for both). *Direct* is what voters' blo
 other node, ours the product's links, in js a stream with frames behind their lengths.
 
 A message counts as delivered at a node if it is there within DEADLINE_S of when it was due; latencies are over all pairs of
-message and receiver. First come fixed rates that both are meant to hold; then the rate is doubled until fewer than
+message and receiver. First comes a fixed rate that all are meant to hold; then the rate is doubled until fewer than
 DELIVERED_SHARE_MIN arrive in time, and the gap is halved some times. What that tells is the messages a second from the first
 that was due to the last that came, of the best run that held: a backlog at its end makes it no better. A mesh that does
 not work any more after an overload is replaced.
 
 Systems take turns within a round, every second round backwards; ratios are of one round.
-
-    python -m bench.macro.p2p_gossip --node-counts 4 --sizes 1024 --ways gossip --rounds 1
 """
 
 from __future__ import annotations
 
-import argparse
 import math
 import random
-import sys
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from typing import Literal
 
-from bench.arguments import numbers, words
+from bench.limits import measure_costs
+from bench.macro import serf
 from bench.macro.p2p_network import (
     JS,
     OURS,
     PeerProcess,
     all_do,
     connect,
-    percentile,
     present_kinds,
     running_peers,
     wait_each,
 )
-from bench.macro.state_network import CannotMeasureError, cpu_s
-from bench.report import header, row
+from bench.macro.state_network import cpu_s
+from bench.results import LIMIT, percentile
+from bench.sheet import Sheet
 
 GOSSIP, DIRECT = "gossip", "direct"
 DEADLINE_S = 2.0
@@ -58,17 +55,7 @@ EXTRA_DIALS = 2
 # What a mesh has to do after an overload to be used again.
 PROBE_RATE_PER_S, PROBE_S = 10.0, 1.0
 _POLL_S = 0.1
-# Messages a second that both hold on two cores, the second near what the slower one does.
-RATES_PER_S: dict[tuple[int, int], tuple[float, float]] = {
-    (4, 256): (50, 200),
-    (4, 1024): (50, 200),
-    (4, 65536): (10, 50),
-    (16, 256): (10, 30),
-    (16, 1024): (10, 30),
-    (16, 65536): (2, 5),
-}
-MOST = math.inf
-RATES_ELSE_PER_S = (10.0, 20.0)
+SERF = "serf"
 _runs = count(1)
 
 
@@ -76,35 +63,23 @@ _runs = count(1)
 class Plan:
     """How much is measured."""
 
-    rounds: int = 3
-    node_counts: tuple[int, ...] = (4, 16)
-    sizes: tuple[int, ...] = (256, 1024, 65536)
-    ways: tuple[str, ...] = (GOSSIP, DIRECT)
-    kinds: tuple[str, ...] = (OURS, JS)
-    duration_s: float = 5.0
-    """At a fixed rate."""
-    overload_s: float = 3.0
-    """At each of the rates that are tried."""
-    warm_up_s: float = 2.0
-    bisections: int = 2
-    doublings: int = 20
-    """At most; with 0 and no bisections nothing is overloaded."""
-    seed: int = 1
-
-
-SMALL = Plan(
-    rounds=1, node_counts=(4,), sizes=(1024,), duration_s=0.5, overload_s=0.5, warm_up_s=0.2, bisections=0, doublings=1
-)
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class What:
-    """One kind of run; `rate_per_s` MOST: what it holds at most."""
-
-    node_count: int
-    size: int
-    way: str
+    rounds: int
+    node_counts: tuple[int, ...]
+    sizes: tuple[int, ...]
+    ways: tuple[Literal["gossip", "direct"], ...]
+    has_serf: bool
     rate_per_s: float
+    duration_s: float
+    """At that rate."""
+    overload_s: float
+    """At each of the rates that are tried."""
+    warm_up_s: float
+    warm_up_rate_per_s: float
+    """Also the first of the rates that are tried."""
+    bisections: int
+    doublings: int
+    """At most; with 0 and no bisections nothing is overloaded."""
+    seed: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,8 +94,6 @@ class Sample:
     """Messages, from when the first was due until the last one came."""
     cpu_ms: float
     """Of each node for each message, idle work included."""
-    late_ms: float
-    """The latest that a message was published after it was due; beyond DEADLINE_S no more were."""
 
     @property
     def held(self) -> bool:
@@ -128,52 +101,59 @@ class Sample:
         return self.delivered_share >= DELIVERED_SHARE_MIN
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    kinds = present_kinds((OURS, JS), sheet)
+    for node_count in plan.node_counts:
+        for way in plan.ways:
+            for kind in sheet.turns(plan.rounds, (*kinds, SERF) if plan.has_serf and way == GOSSIP else kinds):
+                with sheet.attempt(f"{kind}, {node_count} nodes, {way}"):
+                    if kind == SERF:
+                        _run_serf(plan, node_count, sheet)
+                    else:
+                        _run_all(plan, node_count, sheet, kind=kind, way=way)
 
 
-def measure(plan: Plan) -> dict[tuple[str, What], list[Sample]]:
-    """Run a plan, print what came of it, and return it."""
-    print(header(f"Messages in meshes: {plan.rounds} rounds of {plan.duration_s:g} s, all nodes publish in turn"))
-    samples: dict[tuple[str, What], list[Sample]] = defaultdict(list)
-    kinds = present_kinds(plan.kinds)
-    try:
-        for number in range(plan.rounds):
-            for node_count in plan.node_counts:
-                for way in plan.ways:
-                    for kind in kinds if number % 2 == 0 else kinds[::-1]:
-                        _run_round(plan, number, kind, node_count, way, samples)
-    except KeyboardInterrupt:
-        print("  interrupted: what was measured until then")
-    _tell(samples)
-    return samples
-
-
-def _run_round(
-    plan: Plan, number: int, kind: str, node_count: int, way: str, samples: dict[tuple[str, What], list[Sample]]
-) -> None:
-    where = f"{kind}, {node_count} nodes, {way}, round {number + 1}"
-    # It takes an hour: who waits should see that it goes on.
-    print(f"  {where} …", file=sys.stderr, flush=True)
-    try:
-        _run_all(plan, kind, node_count, way, samples)
-    except CannotMeasureError as exc:
-        print(f"  {where} not measured to its end: {exc}")
-
-
-def _run_all(plan: Plan, kind: str, node_count: int, way: str, samples: dict[tuple[str, What], list[Sample]]) -> None:
+def _run_all(plan: Plan, node_count: int, sheet: Sheet, *, kind: str, way: str) -> None:
     with _Meshes(kind, node_count, way, plan.seed) as meshes:
         for size in plan.sizes:
-            rates = RATES_PER_S.get((node_count, size), RATES_ELSE_PER_S)
+            what = f"{way}, {size} B"
             # What is compiled and opened with the first messages is not what is asked for.
-            run(meshes.peers, way, size=size, rate_per_s=rates[1], duration_s=plan.warm_up_s)
-            for rate in rates:
-                sample = meshes.run(size=size, rate_per_s=rate, duration_s=plan.duration_s)
-                samples[kind, What(node_count, size, way, rate)].append(sample)
-            best = _saturate(plan, meshes, size, rates[1])
-            if best is not None:
-                samples[kind, What(node_count, size, way, MOST)].append(best)
+            run(meshes.peers, way, size=size, rate_per_s=plan.warm_up_rate_per_s, duration_s=plan.warm_up_s)
+            sample = meshes.run(size=size, rate_per_s=plan.rate_per_s, duration_s=plan.duration_s)
+            _add(sample, node_count, sheet, what=what, kind=kind)
+            if (kind, way) == (OURS, GOSSIP):
+                costs = measure_costs()
+                least_ms = (costs.sign_s + costs.hop_s + costs.verify_s) * 1e3
+                sheet.add(f"{what}: p50", least_ms, "ms", system=f"{LIMIT}sign, send, verify", at=node_count, basis="modelled")
+            if best := _saturate(plan, meshes, size, plan.warm_up_rate_per_s):
+                sheet.add(f"{what}: most, all in time", best.per_s, "messages/s", system=kind, at=node_count)
+
+
+def _run_serf(plan: Plan, node_count: int, sheet: Sheet) -> None:
+    message_count = math.ceil(plan.rate_per_s * plan.duration_s / node_count) * node_count
+    with ExitStack() as stack:
+        cluster = serf.SerfCluster(stack, node_count)
+        time.sleep(plan.warm_up_s)
+        for size in (size for size in plan.sizes if size <= serf.SIZE_MAX_BYTES):
+            before_s, began_s = sum(map(cpu_s, cluster.pids)), time.monotonic()
+            took_us = cluster.publish(message_count=message_count, size=size, rate_per_s=plan.rate_per_s, deadline_s=DEADLINE_S)
+            sample = Sample(
+                p50_ms=percentile(took_us, 0.5) / 1e3,
+                p99_ms=percentile(took_us, 0.99) / 1e3,
+                delivered_share=sum(each <= DEADLINE_S * 1e6 for each in took_us) / (message_count * (node_count - 1)),
+                per_s=message_count / (time.monotonic() - began_s),
+                cpu_ms=(sum(map(cpu_s, cluster.pids)) - before_s) * 1e3 / (message_count * node_count),
+            )
+            _add(sample, node_count, sheet, what=f"{GOSSIP}, {size} B", kind=SERF)
+
+
+def _add(sample: Sample, node_count: int, sheet: Sheet, *, what: str, kind: str) -> None:
+    add = partial(sheet.add, system=kind, at=node_count)
+    add(f"{what}: p50", sample.p50_ms, "ms")
+    add(f"{what}: p99", sample.p99_ms, "ms")
+    add(f"{what}: CPU of a node for one", sample.cpu_ms, "ms")
+    add(f"{what}: in time", 100 * sample.delivered_share, "%")
 
 
 # ── meshes ──────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -293,7 +273,6 @@ def run(peers: Sequence[PeerProcess], way: str, *, size: int, rate_per_s: float,
         delivered_share=in_time / (wanted_each * node_count),
         per_s=published_count / took_s if latencies_us else 0.0,
         cpu_ms=used_s * 1e3 / (max(1, published_count) * node_count),
-        late_ms=late_ms,
     )
 
 
@@ -317,77 +296,3 @@ def _saturate(plan: Plan, meshes: _Meshes, size: int, first_rate_per_s: float) -
             rate = 2 * rate if good else rate / 2
         steps += 1
     return best
-
-
-# ── telling ─────────────────────────────────────────────────────────────────────────────────────────────────────────
-
-
-def _tell(samples: dict[tuple[str, What], list[Sample]]) -> None:
-    for what in sorted({replace(what, rate_per_s=MOST) for _, what in samples}):
-        shown = sorted(w for _, w in samples if (w.node_count, w.size, w.way) == (what.node_count, what.size, what.way))
-        print(f"  {what.node_count} nodes, {what.size} B, {what.way}")
-        for one in dict.fromkeys(shown):
-            found = {kind: samples[kind, one] for kind in (OURS, JS) if (kind, one) in samples}
-            for kind, taken in found.items():
-                for line in _rate_rows(kind, one, taken) if one.rate_per_s < MOST else _saturation_rows(kind, taken):
-                    print(line)
-            if len(found) == 2:
-                for line in _ratios(one, found[OURS], found[JS]):
-                    print(line)
-        if what.way == DIRECT and (JS, replace(what, way=GOSSIP)) in samples and (OURS, what) in samples:
-            pairs = _pairs(samples[OURS, what], samples[JS, replace(what, way=GOSSIP)])
-            print(row("  ours direct / js gossip: most", [one.per_s / other.per_s for one, other in pairs], "x"))
-
-
-def _rate_rows(kind: str, what: What, taken: Sequence[Sample]) -> list[str]:
-    label = f"  {kind} at {what.rate_per_s:g}/s"
-    lines = [
-        row(f"{label}: p50", [sample.p50_ms for sample in taken], "ms"),
-        row(f"{label}: p99", [sample.p99_ms for sample in taken], "ms"),
-        row(f"{label}: CPU of each node for one", [sample.cpu_ms for sample in taken], "ms"),
-    ]
-    if not all(sample.held for sample in taken):
-        lines.append(row(f"{label}: NOT HELD, in time", [100 * sample.delivered_share for sample in taken], "%"))
-    return lines
-
-
-def _saturation_rows(kind: str, taken: Sequence[Sample]) -> list[str]:
-    return [row(f"  {kind}: most, all in time", [sample.per_s for sample in taken], "msg/s")]
-
-
-def _ratios(what: What, ours: Sequence[Sample], js: Sequence[Sample]) -> list[str]:
-    pairs = _pairs(ours, js)
-    if what.rate_per_s == MOST:
-        return [row("  ours / js: most", [one.per_s / other.per_s for one, other in pairs], "x")]
-    label = f"  ours / js at {what.rate_per_s:g}/s"
-    return [
-        row(f"{label}: p50", [one.p50_ms / other.p50_ms for one, other in pairs], "x"),
-        row(f"{label}: p99", [one.p99_ms / other.p99_ms for one, other in pairs], "x"),
-        row(f"{label}: CPU", [one.cpu_ms / other.cpu_ms for one, other in pairs], "x"),
-    ]
-
-
-def _pairs(ones: Sequence[Sample], others: Sequence[Sample]) -> list[tuple[Sample, Sample]]:
-    """Of the same round, if all rounds were measured."""
-    return list(zip(ones, others, strict=False))
-
-
-def _from_command_line() -> Plan:
-    parser = argparse.ArgumentParser(description="one part of the figures, or a longer run")
-    argument = partial(parser.add_argument, default=None)
-    argument("--node-counts", type=numbers, help="such as 4,16")
-    argument("--sizes", type=numbers, help="bytes of a message, 16 or more")
-    argument("--ways", type=words, help="gossip,direct")
-    argument("--kinds", type=words, help="ours,js")
-    argument("--rounds", type=int)
-    argument("--duration-s", "--seconds", type=float)
-    argument("--overload-s", type=float)
-    argument("--bisections", type=int)
-    argument("--doublings", type=int)
-    argument("--seed", type=int)
-    given = {name: value for name, value in vars(parser.parse_args()).items() if value is not None}
-    return replace(Plan(), **given)
-
-
-if __name__ == "__main__":
-    measure(_from_command_line())

@@ -16,24 +16,22 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from bench.macro.state_network import CannotMeasureError
+from bench.rivals import JS_LIBP2P
+from bench.sheet import CannotMeasureError, Sheet
 
-S = TypeVar("S")
-
-OURS, JS = "ours", "js"
+OURS, JS = "ours", "js-libp2p"
 # Ours, with streams that are all alike.
 UNORDERED = "unordered"
 # Ours with images: `image_peer.py`.
 IMAGES = "images"
 FOLDER = Path(__file__).parent
 ROOT = FOLDER.parents[1]
-JS_PACKAGES = ROOT / "tests" / "interop" / "node_modules" / "libp2p"
 NODE_MAJOR_MIN = 20
 # Sixteen that start at a time share the cores, and importing the libraries takes each a second.
 START_TIMEOUT_S = 120.0
@@ -55,17 +53,15 @@ def missing_reason(kind: str) -> str | None:
     version = subprocess.run([node, "--version"], capture_output=True, text=True, check=False, timeout=20).stdout.strip()
     if not version.startswith("v") or int(version[1:].partition(".")[0]) < NODE_MAJOR_MIN:
         return f"Node.js here is {version}, js-libp2p needs {NODE_MAJOR_MIN}"
-    if not JS_PACKAGES.is_dir():
+    if not JS_LIBP2P.is_dir():
         return "the JavaScript packages are not installed: ./bootstrap setup"
     return None
 
 
-def present_kinds(kinds: Sequence[str]) -> tuple[str, ...]:
-    """Those that can run here; of the others it is printed why not."""
+def present_kinds(kinds: Sequence[str], sheet: Sheet) -> tuple[str, ...]:
+    """Those that can run here; of the others it is written down why not."""
     reasons = {kind: missing_reason(kind) for kind in kinds}
-    for kind, reason in reasons.items():
-        if reason is not None:
-            print(f"  {kind} not measured: {reason}")
+    sheet.lacks += filter(None, reasons.values())
     return tuple(kind for kind, reason in reasons.items() if reason is None)
 
 
@@ -255,18 +251,3 @@ def moved_bytes(pid: int) -> int | None:
     listing = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
     lines = [line for line in listing.splitlines() if f"pid={pid}," in line]
     return sum(int(number) for line in lines for number in re.findall(r"\bbytes_(?:sent|received):(\d+)", line))
-
-
-def take_turns(rounds: int, subjects: Sequence[S], run: Callable[[S], None], name_of: Callable[[S], str]) -> None:
-    """Run each so often, in one order and back in turn; what cannot be measured is said and left out."""
-    for number in range(rounds):
-        for subject in subjects if number % 2 == 0 else subjects[::-1]:
-            try:
-                run(subject)
-            except CannotMeasureError as exc:
-                print(f"  {name_of(subject)}, round {number + 1} not measured to its end: {exc}")
-
-
-def percentile(values: Sequence[float], share: float) -> float:
-    """Of sorted values; nan of none."""
-    return values[min(len(values) - 1, int(len(values) * share))] if values else float("nan")

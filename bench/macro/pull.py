@@ -4,13 +4,10 @@ All on loopback, from one process to another, in turns. `raw stream` is one libp
 rsync (its daemon) and HTTP (Python's server, `curl`) write to disk, too, and check nothing by SHA-256. The second version has
 5 % of its bytes changed, in pieces of 100 kB all over it, each a byte longer than what it replaces: HTTP has no way to send
 less than all.
-
-python -m bench.macro.pull --rounds 5 --size-mb 200
 """
 
 from __future__ import annotations
 
-import argparse
 import re
 import shutil
 import socket
@@ -18,56 +15,48 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
+from bench.limits import DISK_FOLDER, keep_s
 from bench.macro.image_peer import make_content
-from bench.macro.p2p_network import IMAGES, PeerProcess, connect, take_turns
-from bench.macro.state_network import CannotMeasureError
-from bench.report import header, row
+from bench.macro.p2p_network import IMAGES, PeerProcess, connect
+from bench.results import LIMIT
+from bench.sheet import CannotMeasureError, Sheet
 
 CHANGED_SHARE = 0.05
-RAW, PULL, RSYNC, HTTP = "raw stream", "pull", "rsync", "HTTP"
-_START_TIMEOUT_S = 10.0
+RAW, PULL, RSYNC, HTTP = "raw stream", "ours", "rsync", "HTTP"
+FIRST, MOVED, SECOND = "first version", "second version, moved", "second version, time"
+_START_TIMEOUT_S = 60.0
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(rounds=1 if small else 5, size_mb=2 if small else 200)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    size_mb: int
 
 
-def measure(*, rounds: int, size_mb: int) -> dict[tuple[str, str], list[float]]:
-    """Run, print what came of it, and return it: (what, way) -> figures."""
-    print(header(f"An image of {size_mb} MB on loopback: {rounds} rounds"))
-    samples: dict[tuple[str, str], list[float]] = defaultdict(list)
-    # Where images lie on a node: a disk, and not memory.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as name, _two_peers(Path(name)) as (holder, asker):
-        number = iter(range(rounds * 10))
-
-        def run(way: str) -> None:
-            seed = next(number)
-            if way == RAW:
-                took = holder("pour", peer=asker.node_id, size=size_mb * 10**6, piece=1 << 20)
-                samples["MB/s", way].append(took["size"] / 1e6 / took["seconds"])
-            elif way == PULL:
-                _run_pull(holder, asker, size_mb, seed, samples)
-            else:
-                _run_other(way, Path(name) / way, size_mb, seed, samples)
-
-        ways = [RAW, PULL, *(way for way, tool in ((RSYNC, "rsync"), (HTTP, "curl")) if _has(way, tool))]
-        take_turns(rounds, ways, run, str)
-    for (what, way), values in sorted(samples.items()):
-        print(row(f"{way}: {what.rpartition('; ')[0] or 'first version'}", values, what.rpartition("; ")[2]))
-    return samples
-
-
-def _has(way: str, tool: str) -> bool:
-    if shutil.which(tool) is None:
-        print(f"  {way} not measured: this machine lacks {tool}")
-        return False
-    return True
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    ways = [RAW, PULL, *(way for way, tool in ((RSYNC, "rsync"), (HTTP, "curl")) if sheet.has(tool))]
+    size_bytes = plan.size_mb * 10**6
+    with tempfile.TemporaryDirectory(dir=DISK_FOLDER) as name, _two_peers(Path(name)) as (holder, asker):
+        # Root's daemon of rsync reads as nobody.
+        Path(name).chmod(0o755)
+        for way in sheet.turns(plan.rounds, ways):
+            with sheet.attempt(way):
+                if way == RAW:
+                    took = holder("pour", peer=asker.node_id, size=size_bytes, piece=1 << 20)
+                    sheet.add(FIRST, took["size"] / 1e6 / took["seconds"], "MB/s", system=way)
+                    sheet.add(FIRST, plan.size_mb / keep_s(size_bytes), "MB/s", system=f"{LIMIT}SHA-256, disk")
+                elif way == PULL:
+                    _run_pull(holder, asker, plan.size_mb, sheet)
+                else:
+                    _run_other(way, Path(name) / way, plan.size_mb, sheet)
 
 
 @contextmanager
@@ -83,28 +72,26 @@ def _two_peers(folder: Path) -> Iterator[tuple[PeerProcess, PeerProcess]]:
             peer.end()
 
 
-def _run_pull(
-    holder: PeerProcess, asker: PeerProcess, size_mb: int, seed: int, samples: dict[tuple[str, str], list[float]]
-) -> None:
-    for changed, what in ((0.0, ""), (CHANGED_SHARE, "second version, ")):
-        digest = holder("make", size=size_mb * 10**6, seed=seed, changed=changed, packs=False, timeout_s=300.0)
+def _run_pull(holder: PeerProcess, asker: PeerProcess, size_mb: int, sheet: Sheet) -> None:
+    for changed in (0.0, CHANGED_SHARE):
+        digest = holder("make", size=size_mb * 10**6, seed=sheet.round, changed=changed, packs=False, timeout_s=300.0)
         took = asker("pull", digest=digest, holders=[holder.node_id], timeout_s=300.0)
         if changed:
-            samples[f"{what}moved; %", PULL].append(took["bytes"] / size_mb / 1e4)
-            samples[f"{what}time; s", PULL].append(took["seconds"])
+            sheet.add(MOVED, took["bytes"] / size_mb / 1e4, "%", system=PULL)
+            sheet.add(SECOND, took["seconds"], "s", system=PULL)
         else:
-            samples["MB/s", PULL].append(size_mb / took["seconds"])
+            sheet.add(FIRST, size_mb / took["seconds"], "MB/s", system=PULL)
 
 
-def _run_other(way: str, folder: Path, size_mb: int, seed: int, samples: dict[tuple[str, str], list[float]]) -> None:
+def _run_other(way: str, folder: Path, size_mb: int, sheet: Sheet) -> None:
     served = folder / "served"
     served.mkdir(parents=True, exist_ok=True)
     with _server(way, served) as port:
         for changed in (0.0, CHANGED_SHARE):
-            (served / "blob").write_bytes(make_content(size_mb * 10**6, seed, changed=changed, packs=False))
+            (served / "blob").write_bytes(make_content(size_mb * 10**6, sheet.round, changed=changed, packs=False))
             begun_s = time.monotonic()
             if way == HTTP:
-                command = ["curl", "-sfo", str(folder / "blob"), f"http://127.0.0.1:{port}/blob"]
+                command = ["curl", "--noproxy", "*", "-sfo", str(folder / "blob"), f"http://127.0.0.1:{port}/blob"]
             else:
                 command = ["rsync", "--stats", "--no-whole-file", "--fsync", "-I", f"rsync://127.0.0.1:{port}/served/blob", "."]
             done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
@@ -112,12 +99,12 @@ def _run_other(way: str, folder: Path, size_mb: int, seed: int, samples: dict[tu
             if done.returncode:
                 raise CannotMeasureError(done.stderr[-300:])
             if not changed:
-                samples["MB/s", way].append(size_mb / seconds)
+                sheet.add(FIRST, size_mb / seconds, "MB/s", system=way)
             elif way == RSYNC:
                 moved = re.search(r"Total bytes received: ([\d,]+)", done.stdout)
                 assert moved is not None
-                samples["second version, moved; %", way].append(int(moved[1].replace(",", "")) / size_mb / 1e4)
-                samples["second version, time; s", way].append(seconds)
+                sheet.add(MOVED, int(moved[1].replace(",", "")) / size_mb / 1e4, "%", system=way)
+                sheet.add(SECOND, seconds, "s", system=way)
     shutil.rmtree(folder)
 
 
@@ -132,7 +119,9 @@ def _server(way: str, served: Path) -> Iterator[int]:
         config = served.parent / "rsyncd.conf"
         config.write_text(f"use chroot = no\n[served]\npath = {served}\n")
         command = ["rsync", "--daemon", "--no-detach", f"--port={port}", "--address=127.0.0.1", f"--config={config}"]
-    process = subprocess.Popen(command, cwd=served, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        command, cwd=served, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     try:
         deadline_s = time.monotonic() + _START_TIMEOUT_S
         while True:
@@ -147,11 +136,3 @@ def _server(way: str, served: Path) -> Iterator[int]:
     finally:
         process.kill()
         process.wait()
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="more or fewer rounds")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--size-mb", type=int, default=200)
-    arguments = parser.parse_args()
-    measure(rounds=arguments.rounds, size_mb=arguments.size_mb)

@@ -1,101 +1,77 @@
-"""The longest time in which nobody could write, after one member was killed without warning.
-
-64 clients write to all members but one, that one is killed (etcd's leader; of ours any, for there is none), and the
-clients go on. What counts is the longest gap between two successes of anybody from the kill on; beside it stands the
-longest before it, which is what the machine does by itself.
-"""
+"""The longest time in which nobody could write, after members were killed without warning."""
 
 from __future__ import annotations
 
+import math
 import time
-from collections import defaultdict
 from dataclasses import dataclass
 
-from bench.macro.state_load import Network, make_network
-from bench.macro.state_network import CannotMeasureError, Load, loadgen, start_load
-from bench.report import header, row
+from bench.macro.state_network import Load, Network, loadgen, make_network, start_load
+from bench.results import LIMIT, OURS
+from bench.sheet import CannotMeasureError, Sheet
 
-CLIENT_COUNT = 64
-WARM_UP_S = 1.0
+# The generator tells of no shorter ones.
+GAP_MIN_MS = 20.0
+# Of the time after the kill; the generator and the killer do not start at the very same moment.
+NEVER_SHARE = 0.9
+# etcd loses what was on its way to the dead leader: patient clients would measure their own patience, not its election.
+WRITE_TIMEOUT_S = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """How much is measured."""
 
-    rounds: int = 5
-    before_s: float = 2.0
-    after_s: float = 5.0
-    key_count: int = 16_000
+    rounds: int
+    kill_counts: tuple[int, ...]
+    """Each is an f: of 3f+1 members so many are killed at once."""
+    client_count: int
+    warm_up_s: float
+    before_s: float
+    after_s: float
+    key_count: int
 
 
-SMALL = Plan(rounds=1, before_s=0.5, after_s=4.0, key_count=4_000)
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    loadgen()
+    for kill_count in plan.kill_counts:
+        for system in sheet.turns(plan.rounds, (OURS, "etcd")):
+            with sheet.attempt(system), make_network(system, 3 * kill_count + 1, key_count=plan.key_count) as network:
+                load, killed_ms = _kill_under_load(network, plan, kill_count, sheet)
+                if load.wrong_count:
+                    raise CannotMeasureError(load.complaint())
+                sheet.add("longest gap", longest_ms(load, ended_since_ms=killed_ms), "ms", system=system, at=kill_count)
+                if load.gaps and load.gaps[-1][1] > NEVER_SHARE * plan.after_s * 1e3:
+                    sheet.notes.append(f"Round {sheet.round + 1}: the gap of {network.name} may have outlasted the run")
+                calm = f"{LIMIT}before the kill" if system == OURS else "etcd before the kill"
+                sheet.add("longest gap", longest_ms(load, ended_before_ms=killed_ms), "ms", system=calm, at=kill_count)
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
-
-
-def measure(plan: Plan) -> None:
-    """Run a plan and print what came of it."""
-    print(header(f"Longest gap in writing after kill -9 of one member, {CLIENT_COUNT} clients at the others"))
-    after: dict[str, list[float]] = defaultdict(list)
-    before: dict[str, list[float]] = defaultdict(list)
-    failed: set[str] = set()
-    for _ in range(plan.rounds):
-        for system in ("etcd-3", "etcd-4", "ours-4"):
-            if system in failed:
-                continue
-            try:
-                loadgen()
-                with make_network(system, key_count=plan.key_count) as network:
-                    load, killed_ms = _kill_under_load(network, plan)
-            except CannotMeasureError as exc:
-                failed.add(system)
-                print(f"  {system} not measured: {exc}")
-                continue
-            after[system].append(longest_ms(load, ended_since_ms=killed_ms))
-            before[system].append(longest_ms(load, ended_before_ms=killed_ms))
-            if load.wrong_count:
-                print(f"  {system}: {load.complaint()}")
-    for system in after:
-        print(row(f"{system}: longest gap after the kill", after[system], "ms"))
-        print(row(f"{system}: longest gap before it", before[system], "ms"))
-    for base in ("etcd-3", "etcd-4"):
-        pairs = [(one, other) for one, other in zip(after["ours-4"], after[base], strict=False) if other]
-        if pairs:
-            print(row(f"ours-4 / {base}", [one / other for one, other in pairs], "x"))
-
-
-def longest_ms(load: Load, *, ended_since_ms: float = 0.0, ended_before_ms: float = float("inf")) -> float:
-    """The longest gap that ended in this time; 0: none was longer than what the generator tells of (20 ms)."""
+def longest_ms(load: Load, *, ended_since_ms: float = 0.0, ended_before_ms: float = math.inf) -> float:
+    """The longest gap that ended in this time, GAP_MIN_MS at least."""
     return max(
         (length_ms for begin_ms, length_ms in load.gaps if ended_since_ms <= begin_ms + length_ms < ended_before_ms),
-        default=0.0,
+        default=GAP_MIN_MS,
     )
 
 
-def _kill_under_load(network: Network, plan: Plan) -> tuple[Load, float]:
+def _kill_under_load(network: Network, plan: Plan, kill_count: int, sheet: Sheet) -> tuple[Load, float]:
     """(what the clients saw, Unix ms of the kill)."""
-    victim = network.next_victim()
+    worst = network.next_victim()
+    targets = sorted(network.targets(), key=lambda target: target != worst)
     run = start_load(
         network,
-        targets=[target for target in network.targets() if target != victim],
-        client_count=CLIENT_COUNT,
-        warm_up_s=WARM_UP_S,
+        targets=targets[kill_count:],
+        client_count=plan.client_count,
+        warm_up_s=plan.warm_up_s,
         duration_s=plan.before_s + plan.after_s,
-        further=[f"-keys={plan.key_count}"],
+        further=[f"-keys={plan.key_count}", f"-timeout={WRITE_TIMEOUT_S}s"],
     )
-    time.sleep(WARM_UP_S + plan.before_s)
-    # Had etcd's leadership moved meanwhile, this would end a member that clients are at; so it is looked at again.
-    killed = network.kill_one()
+    time.sleep(plan.warm_up_s + plan.before_s)
+    if network.next_victim() != worst:
+        sheet.notes.append(f"Round {sheet.round + 1}: the leader of {network.name} had changed before the kill")
     killed_ms = time.time() * 1000
-    load = run.result()
-    if killed != victim:
-        raise CannotMeasureError("the leader changed before anything was killed: try again")
-    return load, killed_ms
-
-
-if __name__ == "__main__":
-    main(small=False)
+    for target in targets[:kill_count]:
+        network.kill(target)
+    return run.result(), killed_ms

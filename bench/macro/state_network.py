@@ -15,50 +15,51 @@ import os
 import re
 import secrets
 import shutil
-import signal
 import socket
 import subprocess
 import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from formation.cli.local_network import LocalNetwork
+from bench.limits import DISK_FOLDER
+from bench.rivals import UNPACKED
+from bench.sheet import CannotMeasureError as CannotMeasureError
+from bench.sheet import LackError, require
+from formation.cli.local_network import LocalNetwork, LocalNode
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError, error_from_code
-from formation.core.event import DelegationGiven, event_body
+from formation.core.event import DelegationGiven, ValuePut, event_body
 from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
-from formation.core.keys import KeyPair
+from formation.core.keys import KeyPair, write_key_file
 from formation.core.manifest import Draft
 from formation.p2p.frames import FrameDecoder, encode_frame
 
 SOURCES = Path(__file__).parent / "loadgen"
 # Where Debian's golang-*-dev packages lie.
-GO_LIBRARIES = Path("/usr/share/gocode")
-INSTALL = "apt-get install --no-install-recommends etcd-server golang-go golang-etcd-server-dev iproute2"
+GO_LIBRARIES = (Path("/usr/share/gocode"), UNPACKED / "usr/share/gocode")
+# For nodes that do nothing but keep the state.
+STATE_ONLY = ('hypervisor = "none"', 'log_level = "warning"')
 BULK_SOCKET = "bulk.sock"
 # Just below what one account may have (state/quota.py, state/claims.py).
 KEYS_PER_ACCOUNT = 4_000
 NAMES_PER_ACCOUNT = 250
 DELEGATION_MS = 24 * 3600 * 1000
-LEVEL_FINAL = 2
-START_TIMEOUT_S = 60.0
-STOP_TIMEOUT_S = 12.0
+LEVEL_CERTIFIED, LEVEL_FINAL = 1, 2
+# Thirty nodes may start at once on two cores.
+START_TIMEOUT_S = 180.0
 ANSWER_TIMEOUT_S = 30.0
 _POLL_S = 0.1
 _BUILD_TIMEOUT_S = 600.0
 # A run lasts as long as it was told to and a little for connecting and reading back.
 _RUN_SLACK_S = 60.0
 _MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
-
-
-class CannotMeasureError(Exception):
-    """Something is missing on this machine; the text says what to do."""
 
 
 class Network(Protocol):
@@ -74,17 +75,53 @@ class Network(Protocol):
         """Of each member that runs."""
         ...
 
-    def kill_one(self) -> str:
-        """SIGKILL the member whose loss hurts most (etcd's leader; of ours any, so the first); its target."""
+    def kill(self, target: str) -> None:
+        """SIGKILL a member."""
         ...
 
     def next_victim(self) -> str:
-        """The target of the member that `kill_one` would kill now."""
+        """The target of the member whose loss hurts most: etcd's leader; of ours any, so the first."""
         ...
 
     def client_arguments(self) -> list[str]:
         """What the load generator must know besides the targets."""
         ...
+
+    def revive(self) -> None:
+        """Start the members that were killed, with what is on their disks."""
+        ...
+
+    def mark(self, target: str) -> str:
+        """Write a new key at a member, behind all that was written there before; the key."""
+        ...
+
+    def has_mark(self, target: str, *, key: str) -> bool:
+        """Whether a member's own copy has it."""
+        ...
+
+
+def make_network(system: str, member_count: int, *, key_count: int, claim_count: int = 0) -> AbstractContextManager[Network]:
+    """So many members of `etcd` or of `ours`."""
+    if system == "etcd":
+        return etcd_network(member_count)
+    return formation_network(voter_count=member_count, key_count=key_count, claim_count=claim_count)
+
+
+def wait_until(condition: Callable[[], object], what: str, *, pause_s: float = 0.02) -> None:
+    """Ask again and again; a member that refuses or does not listen is not there yet.
+
+    Raises:
+      CannotMeasureError: not in START_TIMEOUT_S.
+    """
+    deadline_s, why = time.monotonic() + START_TIMEOUT_S, ""
+    while time.monotonic() < deadline_s:
+        try:
+            if condition():
+                return
+        except (CannotMeasureError, FormationError, OSError) as exc:
+            why = f" ({exc})"
+        time.sleep(pause_s)
+    raise CannotMeasureError(f"not in {START_TIMEOUT_S:.0f} s: {what}{why}")
 
 
 # ── the load generator ──────────────────────────────────────────────────────────────────────────────────────────────
@@ -130,9 +167,10 @@ class Run:
         try:
             text, words = self.process.communicate(timeout=self.timeout_s)
         except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.communicate()
             raise CannotMeasureError(f"the load generator did not end in {self.timeout_s:.0f} s") from None
+        finally:
+            self.process.kill()
+            self.process.wait()
         if self.process.returncode:
             raise CannotMeasureError(words.strip() or f"the load generator ended with {self.process.returncode}")
         found = json.loads(text)
@@ -170,14 +208,21 @@ def loadgen() -> Path:
     binary = cache / f"loadgen-{digest}"
     if binary.exists():
         return binary
-    if shutil.which("go") is None or not (GO_LIBRARIES / "src/go.etcd.io/etcd/clientv3").is_dir():
-        raise CannotMeasureError(f"the load generator needs Go and etcd's client library: {INSTALL}")
+    require("go")
+    if not any((folder / "src/go.etcd.io/etcd/clientv3").is_dir() for folder in GO_LIBRARIES):
+        raise LackError("the load generator needs golang-etcd-server-dev: ./bootstrap setup")
     with tempfile.TemporaryDirectory() as folder:
         package = Path(folder) / "src" / "loadgen"
         package.mkdir(parents=True)
         for path in sources:
             shutil.copy(path, package)
-        env = {**os.environ, "GO111MODULE": "off", "GOFLAGS": "", "GOPATH": f"{folder}:{GO_LIBRARIES}"}
+        env = {
+            **os.environ,
+            "GO111MODULE": "off",
+            "GOFLAGS": "",
+            "CGO_ENABLED": "0",
+            "GOPATH": ":".join(map(str, (folder, *GO_LIBRARIES))),
+        }
         cache.mkdir(parents=True, exist_ok=True)
         # Under another name until it is whole: two runs may build at once.
         built = cache / f".loadgen-{os.getpid()}"
@@ -196,6 +241,7 @@ def loadgen() -> Path:
 class _Member:
     url: str
     folder: Path
+    command: Sequence[str]
     process: subprocess.Popen[bytes]
 
 
@@ -216,19 +262,36 @@ class EtcdNetwork:
 
     def next_victim(self) -> str:
         """The leader's URL."""
-        for member in self._running():
-            status = _post(f"{member.url}/v3/maintenance/status")
-            if status["header"]["member_id"] == status["leader"]:
-                return member.url
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            for member in self._running():
+                status = _post(f"{member.url}/v3/maintenance/status")
+                if status["header"]["member_id"] == status.get("leader"):
+                    return member.url
+            time.sleep(_POLL_S)
         raise CannotMeasureError(f"{self.name} has no leader")
 
-    def kill_one(self) -> str:
-        """SIGKILL the leader."""
-        victim = self.next_victim()
-        [process] = [member.process for member in self._members if member.url == victim]
+    def kill(self, target: str) -> None:
+        """See `Network`."""
+        [process] = [member.process for member in self._members if member.url == target]
         process.kill()
         process.wait()
-        return victim
+
+    def revive(self) -> None:
+        """See `Network`."""
+        for member in self._members:
+            if member.process.poll() is not None:
+                member.process = _spawn(member.command, member.folder)
+
+    def mark(self, target: str) -> str:
+        """See `Network`."""
+        key = b64encode(secrets.token_bytes(9)).decode()
+        _post(f"{target}/v3/kv/put", key=key, value=key)
+        return key
+
+    def has_mark(self, target: str, *, key: str) -> bool:
+        """See `Network`."""
+        return "kvs" in _post(f"{target}/v3/kv/range", key=key, serializable=True)
 
     def client_arguments(self) -> list[str]:
         """Nothing but its kind."""
@@ -245,22 +308,22 @@ def etcd_network(member_count: int) -> Iterator[EtcdNetwork]:
     Raises:
       CannotMeasureError: no etcd, or it does not start; with its last words.
     """
-    binary = shutil.which("etcd")
-    if binary is None:
-        raise CannotMeasureError(f"etcd is not installed: {INSTALL}")
+    require("etcd")
     network = EtcdNetwork(f"etcd-{member_count}")
-    with _data_folder() as folder:
+    with data_folder() as folder:
         try:
-            network._members += _start_etcd(binary, folder, member_count)
+            network._members += _start_etcd(folder, member_count)
             for member in network._members:
                 _await_etcd(member)
             yield network
         finally:
-            _stop([member.process for member in network._members])
+            # Asked politely, a leader waits seconds for a successor.
+            for target in network.targets():
+                network.kill(target)
 
 
-def _start_etcd(binary: str, folder: Path, count: int) -> Iterator[_Member]:
-    ports = _free_ports(2 * count)
+def _start_etcd(folder: Path, count: int) -> Iterator[_Member]:
+    ports = free_ports(2 * count)
     peers = [f"http://127.0.0.1:{port}" for port in ports[:count]]
     clients = [f"http://127.0.0.1:{port}" for port in ports[count:]]
     names = [f"member{number}" for number in range(1, count + 1)]
@@ -282,15 +345,13 @@ def _start_etcd(binary: str, folder: Path, count: int) -> Iterator[_Member]:
             "logger": "zap",
             "log-level": "error",
         }
-        with (home / "log").open("wb") as log:
-            process = subprocess.Popen(
-                [binary, *(f"--{key}={value}" for key, value in options.items())],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        yield _Member(client, home, process)
+        command = ["etcd", *(f"--{key}={value}" for key, value in options.items())]
+        yield _Member(client, home, command, _spawn(command, home))
+
+
+def _spawn(command: Sequence[str], home: Path) -> subprocess.Popen[bytes]:
+    with (home / "log").open("ab") as log:
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
 
 def _await_etcd(member: _Member) -> None:
@@ -308,9 +369,9 @@ def _await_etcd(member: _Member) -> None:
         time.sleep(_POLL_S)
 
 
-def _post(url: str) -> Any:
-    request = urllib.request.Request(url, data=b"{}", method="POST")
-    with urllib.request.urlopen(request, timeout=5) as answer:
+def _post(url: str, **body: object) -> Any:
+    request = urllib.request.Request(url, data=json.dumps(body).encode(), method="POST")
+    with urllib.request.urlopen(request, timeout=ANSWER_TIMEOUT_S) as answer:
         return json.load(answer)
 
 
@@ -337,11 +398,28 @@ class FormationNetwork:
         """There is no leader whose loss would be worse."""
         return self.targets()[0]
 
-    def kill_one(self) -> str:
-        """SIGKILL the first node that runs."""
-        victim = self.next_victim()
-        self.local.kill(next(node for node in self.local.nodes if node.is_running))
-        return victim
+    def kill(self, target: str) -> None:
+        """See `Network`."""
+        self.local.kill(next(node for node in self.local.nodes if node.folder == Path(target).parent))
+
+    def revive(self) -> None:
+        """See `Network`."""
+        for node in self.local.nodes:
+            if not node.is_running:
+                self.local.start(node)
+
+    def mark(self, target: str) -> str:
+        """See `Network`."""
+        account = self.accounts[0]
+        key = f"{account.account_id}/mark{secrets.token_hex(8)}"
+        with BulkClient(Path(target)) as client:
+            client.write_all([["value.put", key, event_body(ValuePut(value=b"x")), account.public_key]], level=LEVEL_CERTIFIED)
+        return key
+
+    def has_mark(self, target: str, *, key: str) -> bool:
+        """See `Network`."""
+        with BulkClient(Path(target)) as client:
+            return client.read("value", LEVEL_CERTIFIED, key) is not None
 
     def client_arguments(self) -> list[str]:
         """Keys of the accounts, and the network that signatures are for."""
@@ -461,21 +539,22 @@ def _result(answer: list[Any]) -> Any:
 
 
 @contextmanager
-def formation_network(*, voter_count: int = 4, key_count: int = 0, claim_count: int = 0) -> Iterator[FormationNetwork]:
+def formation_network(
+    *, voter_count: int = 4, key_count: int = 0, claim_count: int = 0, settings: Sequence[str] = STATE_ONLY
+) -> Iterator[FormationNetwork]:
     """That many voters, connected to each other, with accounts for so many keys and claims; nothing is left of it afterwards.
 
     Raises:
       CannotMeasureError: they do not start, or have no bulk door.
     """
     draft = Draft("bench", tuple((f"node{number}", ("/ip4/127.0.0.1/tcp/0",)) for number in range(1, voter_count + 1)))
-    with _data_folder() as folder:
-        # The figures are for nodes that do nothing but keep the state.
-        local = LocalNetwork.found(draft, folder=folder, node_settings=('hypervisor = "none"', 'log_level = "warning"'))
+    with data_folder() as folder:
+        local = LocalNetwork.found(draft, folder=folder, node_settings=settings)
         network = FormationNetwork(f"ours-{voter_count}", local)
         try:
             for node in local.nodes:
                 local.start(node)
-            local.wait_until_meshed()
+            local.wait_until_meshed(timeout_s=START_TIMEOUT_S)
             await_doors(network)
             network.make_accounts(max(-(-key_count // KEYS_PER_ACCOUNT), -(-claim_count // NAMES_PER_ACCOUNT)))
             yield network
@@ -485,6 +564,28 @@ def formation_network(*, voter_count: int = 4, key_count: int = 0, claim_count: 
             raise CannotMeasureError("\n".join((exc.message, *tails))) from exc
         finally:
             local.close()
+
+
+def add_follower(network: LocalNetwork, settings: Sequence[str]) -> LocalNode:
+    """A node with the manifest's file and a key of its own; not started."""
+    name = f"follower{len(network.nodes) - len(network.manifest.voters) + 1}"
+    node = LocalNode(name, network.folder / name, KeyPair.generate())
+    node.folder.mkdir(mode=0o700)
+    write_key_file(node.folder / "node.key", node.key)
+    lines = (
+        "[node]",
+        f'name = "{name}"',
+        f'data_dir = "{node.folder}"',
+        f'cache_dir = "{node.folder / "cache"}"',
+        f'manifest = "{network.folder / "network.toml"}"',
+        f'api_socket = "{node.socket}"',
+        'listen = ["/ip4/127.0.0.1/tcp/0"]',
+        "dns_listen = []",
+        *settings,
+    )
+    (node.folder / "config.toml").write_text("\n".join(lines) + "\n")
+    network.nodes.append(node)
+    return node
 
 
 def await_doors(network: FormationNetwork) -> None:
@@ -510,8 +611,8 @@ def rss_mib(pid: int) -> float:
 
 def cpu_s(pid: int) -> float:
     """Processor time used so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    # The clock that clock_getcpuclockid(3) names; /proc counts in steps of 10 ms, too coarse for an idle process.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def sent_bytes(pids: Sequence[int]) -> int:
@@ -520,8 +621,7 @@ def sent_bytes(pids: Sequence[int]) -> int:
     Raises:
       CannotMeasureError: no `ss`.
     """
-    if shutil.which("ss") is None:
-        raise CannotMeasureError(f"ss, which counts bytes, is not installed: {INSTALL}")
+    require("ss")
     listing = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
     wanted = {str(pid) for pid in pids}
     lines = [line for line in listing.splitlines() if wanted & set(re.findall(r"pid=(\d+)", line))]
@@ -532,12 +632,12 @@ def sent_bytes(pids: Sequence[int]) -> int:
 
 
 @contextmanager
-def _data_folder() -> Iterator[Path]:
+def data_folder() -> Iterator[Path]:
     """A directory on a disk: a file system in memory would make every sync free."""
-    base = Path(os.environ.get("TMPDIR") or "/var/tmp")
+    base = Path(DISK_FOLDER)
     kind = _file_system(base)
     if kind in _MEMORY_FILE_SYSTEMS:
-        raise CannotMeasureError(f"{base} is a {kind}, where a sync costs nothing: set TMPDIR to a directory on a disk")
+        raise LackError(f"{base} is a {kind}, where a sync costs nothing: set TMPDIR to a directory on a disk")
     with tempfile.TemporaryDirectory(prefix="formation-bench-", dir=base, ignore_cleanup_errors=True) as folder:
         yield Path(folder)
 
@@ -549,22 +649,9 @@ def _file_system(path: Path) -> str:
     return max(((len(row[1]), index, row[2]) for index, row in enumerate(rows) if row[1] in above), default=(0, 0, ""))[2]
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:
             probe.bind(("127.0.0.1", 0))
         return [probe.getsockname()[1] for probe in probes]
-
-
-def _stop(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    for process in processes:
-        if process.poll() is None:
-            process.send_signal(signal.SIGTERM)
-    deadline = time.monotonic() + STOP_TIMEOUT_S
-    for process in processes:
-        try:
-            process.wait(max(0.0, deadline - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()

@@ -4,14 +4,11 @@ The objects are written first, and the voters restarted, one after the other; th
 a voter must refuse or bound, as fast as it can (`spammer`), for a minute. Each voter's resident memory is looked at twice a
 second, and an honest client writes one value after another and waits until each is certified, in each phase. One run: what
 matters are the bounds.
-
-python -m bench.run spam [--small]
 """
 
 from __future__ import annotations
 
 import json
-import statistics
 import subprocess
 import sys
 import threading
@@ -24,13 +21,12 @@ from typing import Any
 from bench.macro.state_network import (
     KEYS_PER_ACCOUNT,
     BulkClient,
-    CannotMeasureError,
     FormationNetwork,
     await_doors,
     formation_network,
     rss_mib,
 )
-from bench.report import header, row
+from bench.sheet import CannotMeasureError, Sheet
 from formation.cli.local_network import LocalNode
 from formation.core.errors import FormationError
 from formation.core.event import ValuePut, event_body
@@ -48,12 +44,10 @@ WRITE_PAUSE_S = 0.02
 class Plan:
     """How much."""
 
-    object_count: int = 200_000
-    calm_s: float = 10.0
-    spam_s: float = 60.0
-
-
-SMALL = Plan(object_count=4_000, calm_s=2.0, spam_s=15.0)
+    voter_count: int
+    object_count: int
+    calm_s: float
+    spam_s: float
 
 
 @dataclass(slots=True)
@@ -103,7 +97,7 @@ def restart(network: FormationNetwork) -> None:
 
 def watch(network: FormationNetwork, name: str, duration_s: float) -> Watch:
     """Look at the voters' memory, and write one value after the other at the first of them."""
-    found = Watch(name, {pid: [] for pid in network.pids()})
+    found = Watch(name, {pid: [rss_mib(pid)] for pid in network.pids()})
     end_s = time.perf_counter() + duration_s
     over = threading.Event()
 
@@ -155,11 +149,10 @@ def spam(network: FormationNetwork, key_path: Path, duration_s: float) -> subpro
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def run(plan: Plan) -> None:
-    """One run; prints its figures."""
-    with formation_network(key_count=plan.object_count) as network:
-        took_s = fill(network, plan.object_count)
-        print(f"  {plan.object_count} objects were written in {took_s:.0f} s", flush=True)
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    with formation_network(voter_count=plan.voter_count, key_count=plan.object_count) as network:
+        sheet.add("writing the objects", fill(network, plan.object_count), "s")
         key = KeyPair.generate()
         key_path = network.local.folder / "hostile.key"
         write_key_file(key_path, key)
@@ -178,34 +171,23 @@ def run(plan: Plan) -> None:
         if process.returncode:
             raise CannotMeasureError("the hostile node failed: " + err.strip()[-500:])
         phases.append(watch(network, "after it", plan.calm_s))
-        _tell(network, phases, json.loads(out), plan.spam_s)
+        _tell(network, phases, json.loads(out), sheet)
 
 
-def _tell(network: FormationNetwork, phases: Sequence[Watch], sent: dict[str, int], spam_s: float) -> None:
+def _tell(network: FormationNetwork, phases: Sequence[Watch], sent: dict[str, int], sheet: Sheet) -> None:
     for phase in phases:
-        print(row(f"{phase.name}: largest resident memory of a voter", [max(each) for each in phase.rss.values()], "MiB"))
-        if phase.latencies_ms:
-            latencies = sorted(phase.latencies_ms)
-            p99 = latencies[min(len(latencies) - 1, len(latencies) * 99 // 100)]
-            print(
-                f"    an honest write: p50 {statistics.median(latencies):.1f} ms, p99 {p99:.1f} ms, "
-                f"at most {latencies[-1]:.0f} ms, n={len(latencies)}"
-            )
-        for message, count in phase.refusals.items():
-            print(f"    refused {count} times: {message}")
-    peak = max(max(values) for phase in phases[1:] for values in phase.rss.values())
-    verdict = "kept" if peak <= RSS_TARGET_MIB else "NOT KEPT"
-    print(f"  at most {peak:.0f} MiB since the restart, the target is {RSS_TARGET_MIB:.0f} MiB: {verdict}")
-    told = ", ".join(f"{name} {count} ({count / spam_s / 4:.0f}/s a voter)" for name, count in sorted(sent.items()))
-    print(f"  the hostile node sent: {told}")
+        sheet.add("a voter's largest memory", map(max, phase.rss.values()), "MiB", system=phase.name)
+        sheet.add("an honest write", phase.latencies_ms, "ms", system=phase.name)
+        sheet.notes += (f"{phase.name}: refused {count} times: {message}" for message, count in phase.refusals.items())
+    if (peak := max(max(values) for phase in phases[1:] for values in phase.rss.values())) > RSS_TARGET_MIB:
+        sheet.faults.append(f"a voter had {peak:.0f} MiB since the restart, the target is {RSS_TARGET_MIB:.0f}")
+    sheet.notes.append("The hostile node sent: " + ", ".join(f"{name} {count}" for name, count in sorted(sent.items())))
     for node in network.local.nodes:
         state: dict[str, Any] = node.client.get("/v1/state")
-        lanes = [lane for lane in state["lanes"] if lane["condition"] != "closed"]
-        print(
-            f"  {node.name}: {state['dropped_frame_count']} frames above their peer's rate dropped, at least "
-            f"{_fault_count(node)} refused as false, {state['lane_count']} lanes ({len(lanes)} shown), "
-            f"{state['uncertified_count']} blocks uncertified, {state['uncovered_count']} not final"
-        )
+        sheet.add("dropped above their peer's rate", state["dropped_frame_count"], "frames")
+        sheet.add("refused as false, at least", _fault_count(node), "frames")
+        sheet.add("known at the end", state["lane_count"], "lanes")
+        sheet.add("uncertified at the end", state["uncertified_count"], "blocks")
 
 
 def _fault_count(node: LocalNode) -> int:
@@ -213,13 +195,3 @@ def _fault_count(node: LocalNode) -> int:
     lines = (node.folder / "node.log").read_text(errors="replace").splitlines()
     told = [json.loads(line) for line in lines if '"state.peer_fault"' in line]
     return max((line["count"] for line in told), default=0)
-
-
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    plan = SMALL if small else Plan()
-    print(header(f"Spam: {plan.spam_s:.0f} s of a hostile node, four voters, {plan.object_count} objects"))
-    try:
-        run(plan)
-    except CannotMeasureError as exc:
-        print(f"  not measured: {exc}")

@@ -1,15 +1,13 @@
-"""Many VMs on a network of four real nodes: how soon all are ready, what each costs, and what happens when room runs out.
+"""Many VMs on a network of real nodes: how soon all are ready, what each costs, and what happens when room runs out.
 
 *Crowd*: more VMs are asked for than there is room for. Exactly as many as fit must run, each other must say why it waits, and
 no node may be over what it offers. *Cost*: the same network before and with the VMs: the nodes' own memory and CPU by the VM,
 and each hypervisor's memory (proportional: pages that VMs share count once).
-
-    python -m bench.macro.vms --wanted 64 --room 40
 """
 
 from __future__ import annotations
 
-import argparse
+import os
 import subprocess
 import sys
 import time
@@ -18,22 +16,19 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.arguments import end_politely
-from bench.macro.state_network import cpu_s
-from bench.report import header, row
-from formation.cli.local_network import LocalNetwork, local_network
+from bench.macro.p2p_network import proportional_mib
+from bench.macro.state_network import cpu_s, formation_network, rss_mib
+from bench.sheet import Sheet, require
+from formation.cli.local_network import LocalNetwork
 from formation.core.errors import UnavailableError
-from formation.core.manifest import read_draft
 
 ROOT = Path(__file__).parents[2]
 # As many commands at a time as two cores start without queueing each other.
 CLIENT_COUNT = 4
-IDLE_S = 15.0
-# After the last guest was ready: until all have told so, and their helpers have started.
-SETTLE_S = 5.0
 # Forty guests that are emulated on two cores boot for some minutes.
 TIMEOUT_S = 1800.0
 _POLL_S = 0.5
@@ -41,60 +36,54 @@ _POLL_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How many VMs."""
+    """How much is measured."""
 
-    wanted: int = 20
-    room: int = 20
-    """A multiple of the four nodes."""
-    memory_mib: int = 128
-
-
-SMALL = Plan(wanted=5, room=4)
-
-
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    measure(SMALL if small else Plan())
+    node_count: int
+    vm_counts: tuple[int, ...]
+    """For each node, which has room for just so many."""
+    surplus_count: int
+    """Asked for beyond all room."""
+    memory_mib: int
+    settle_s: float
+    idle_s: float
 
 
-def measure(plan: Plan) -> None:
-    """Run a plan and print what came of it.
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("qemu-system-x86_64", "mke2fs")
+    for offered in plan.vm_counts:
+        settings = (f"vcpus = {offered}", f"memory_mib = {offered * plan.memory_mib}")
+        with formation_network(voter_count=plan.node_count, settings=settings) as voters:
+            _run(voters.local, plan, offered, sheet)
 
-    Raises:
-      RuntimeError: a node is over its capacity, or another number of VMs runs than fits.
-    """
-    draft = read_draft(ROOT / "peers" / "demo.toml")
-    offered = plan.room // len(draft.voters)
-    settings = (f"vcpus = {offered}", f"memory_mib = {offered * plan.memory_mib}")
-    with local_network(draft, node_settings=settings) as network:
-        _formation(network, "image", "build", str(ROOT / "examples" / "hello"))
-        before = _nodes_use(network)
+
+def _run(network: LocalNetwork, plan: Plan, offered: int, sheet: Sheet) -> None:
+    add, room = partial(sheet.add, at=offered), offered * plan.node_count
+    _formation(network, "image", "build", str(ROOT / "examples" / "hello"))
+    before = _nodes_use(network, plan)
+    started_s = time.monotonic()
+    names = [f"vm{number}" for number in range(room + plan.surplus_count)]
+    _each(network, names, "vm", "create", "hello", after=("--no-wait", "--cpus", "1", "--memory", f"{plan.memory_mib}MiB"))
+    add("until all are accepted", _since(started_s), "s")
+    _wait_until(network, "running", room)
+    add("until all that fit are ready", _since(started_s), "s")
+    for (old_mib, old_percent), (new_mib, new_percent) in zip(before, _nodes_use(network, plan), strict=True):
+        add("a node's memory", new_mib, "MiB")
+        add("a node's CPU", new_percent, "% of a core")
+        add("a node's memory for each VM", (new_mib - old_mib) / offered, "MiB")
+        add("a node's CPU for each VM", (new_percent - old_percent) / offered, "% of a core")
+    vms = network.nodes[0].client.rows("/v1/vms", "vms")
+    _check_crowd(vms, plan, offered)
+    running = [vm for vm in vms if vm["phase"] == "running"]
+    add("a guest's own boot", [vm["status"]["boot_ms"] / 1000 for vm in running], "s")
+    add("a hypervisor's memory", _hypervisors_mib(network.folder), "MiB")
+    if waiting := [vm["spec"]["name"] for vm in vms if vm not in running]:
+        # They would boot in the room that is freed.
+        _formation(network, "vm", "delete", *waiting, "--yes")
+    for verb, arguments in (("stop", ()), ("delete", ("--yes",))):
         started_s = time.monotonic()
-        names = [f"vm{number}" for number in range(plan.wanted)]
-        create = ("--no-wait", "--cpus", "1", "--memory", f"{plan.memory_mib}MiB")
-        _each(network, names, "vm", "create", "hello", after=create)
-        asked_s = time.monotonic() - started_s
-        vms = _wait_until(network, "running", min(plan.wanted, plan.room))
-        ready_s = time.monotonic() - started_s
-        time.sleep(SETTLE_S)
-        vms = network.nodes[0].client.rows("/v1/vms", "vms")
-        _check_crowd(vms, plan, offered)
-        with_them = _nodes_use(network)
-        running = [vm for vm in vms if vm["phase"] == "running"]
-        print(header(f"{plan.wanted} VMs of {plan.memory_mib} MiB asked for at once, room for {plan.room} on 4 nodes"))
-        print(row("all accepted after", [asked_s], "s"))
-        print(row("all that fit are ready after", [ready_s], "s"))
-        print(row("a guest's own boot", [vm["status"]["boot_ms"] / 1000 for vm in running], "s"))
-        each = len(running) / len(network.nodes)
-        print(row("a node's memory for each VM", [(b[0] - a[0]) / each for a, b in zip(before, with_them, strict=True)], "MiB"))
-        print(row("a node's CPU for each idle VM", [(b[1] - a[1]) / each for a, b in zip(before, with_them, strict=True)], "%"))
-        print(row("a hypervisor's memory", _hypervisors_mib(network.folder), "MiB"))
-        for waiting, count in Counter(vm["reason"] for vm in vms if vm["phase"] != "running").items():
-            print(f"  {count} wait: {waiting}")
-        for verb, arguments in (("stop", ()), ("delete", ("--yes",))):
-            started_s = time.monotonic()
-            _formation(network, "vm", verb, *[vm["spec"]["name"] for vm in running], *arguments)
-            print(row(f"{verb} of {len(running)}, one after the other, each", [_since(started_s) / len(running)], "s"))
+        _formation(network, "vm", verb, *[vm["spec"]["name"] for vm in running], *arguments)
+        add(f"{verb}, for each VM", _since(started_s) / len(running), "s")
 
 
 def _since(started_s: float) -> float:
@@ -104,7 +93,7 @@ def _since(started_s: float) -> float:
 def _check_crowd(vms: Sequence[dict[str, Any]], plan: Plan, offered: int) -> None:
     running = Counter(vm["node"] for vm in vms if vm["phase"] == "running")
     silent = [vm["spec"]["name"] for vm in vms if vm["phase"] != "running" and not vm["reason"]]
-    if running.total() != min(plan.wanted, plan.room) or max(running.values()) > offered or silent:
+    if running.total() != offered * plan.node_count or max(running.values()) > offered or silent:
         raise RuntimeError(f"running by node: {dict(running)}, {offered} fit on each; without a reason: {silent}")
 
 
@@ -134,38 +123,22 @@ def _formation(network: LocalNetwork, *arguments: str) -> None:
         raise RuntimeError(f"formation {' '.join(arguments)}: {done.stderr}")
 
 
-def _nodes_use(network: LocalNetwork) -> list[tuple[float, float]]:
+def _nodes_use(network: LocalNetwork, plan: Plan) -> list[tuple[float, float]]:
     """(MiB resident, percent of a core) of each node's process, idle."""
     pids = [node.process.pid for node in network.nodes if node.process is not None]
+    time.sleep(plan.settle_s)
     started = [cpu_s(pid) for pid in pids]
-    time.sleep(IDLE_S)
-    return [(_rss_mib(pid), 100 * (cpu_s(pid) - then) / IDLE_S) for pid, then in zip(pids, started, strict=True)]
-
-
-def _rss_mib(pid: int) -> float:
-    return _kib_of(Path(f"/proc/{pid}/smaps_rollup"), "Rss") / 1024
+    time.sleep(plan.idle_s)
+    return [(rss_mib(pid), 100 * (cpu_s(pid) - then) / plan.idle_s) for pid, then in zip(pids, started, strict=True)]
 
 
 def _hypervisors_mib(folder: Path) -> list[float]:
     found = []
     for entry in Path("/proc").iterdir():
         try:
-            if entry.name.isdigit() and b"qemu-system" in (entry / "cmdline").read_bytes().partition(b"\0")[0]:
-                found.append(_kib_of(entry / "smaps_rollup", "Pss") / 1024)
+            arguments = (entry / "cmdline").read_bytes() if entry.name.isdigit() else b""
+            if b"qemu-system" in arguments.partition(b"\0")[0] and os.fsencode(folder) in arguments:
+                found.append(proportional_mib(int(entry.name)))
         except OSError:
             continue
     return found
-
-
-def _kib_of(path: Path, key: str) -> float:
-    return next(float(line.split()[1]) for line in path.read_text().splitlines() if line.startswith(f"{key}:"))
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--wanted", type=int, default=Plan().wanted)
-    parser.add_argument("--room", type=int, default=Plan().room)
-    parser.add_argument("--memory-mib", type=int, default=Plan().memory_mib)
-    given = parser.parse_args()
-    end_politely()
-    measure(Plan(wanted=given.wanted, room=given.room, memory_mib=given.memory_mib))

@@ -2,18 +2,17 @@
 
 The cells share a process and nothing else; what would tie them together is the root's state, so its proofs are measured with
 few and with many cells recorded, from asking to a verified record (one certificate of four voters, no wire).
-
-python -m bench.run cells [--small]
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Generator
+from dataclasses import dataclass
 from time import perf_counter
 
 from bench.micro.state_core import ACCOUNT, ACCOUNT_ID, START_NS, Cluster, Stopwatch, wish
-from bench.report import header, row
+from bench.sheet import Sheet
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, verify_ed25519
 from formation.core.event import DelegationGiven, Topic, ValuePut, event_body
@@ -45,6 +44,16 @@ MANIFEST = found_network(
     voters=[(f"n{i}", key, ("/ip4/192.0.2.1/tcp/4700",)) for i, key in enumerate(KEYS)],
     founded_ms=START_NS // NS_PER_MS,
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    working_counts: tuple[int, ...]
+    block_count: int
+    recorded_counts: tuple[int, ...]
+    proof_count: int
 
 
 def per_op(cell_count: int, round_count: int) -> tuple[float, float]:
@@ -140,19 +149,19 @@ def _end_of(steps: Generator[ProofAsk, ProofAnswer, ReadItem], raw: bytes) -> Re
     raise AssertionError("one answer is enough")
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    print(header("Cells: four voters each, no wire, no disk; then proofs of a root's records"))
-    for cell_count in (1, 2) if small else (1, 4, 16):
-        messages, size_bytes = per_op(cell_count, 2 if small else 10)
-        print(row(f"{cell_count} cells: messages of an operation", [messages], ""))
-        print(row(f"{cell_count} cells: bytes of an operation", [size_bytes], "B"))
-    for cell_count in (10, 100) if small else (10, 1_000, 16_000):
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    for cell_count in plan.working_counts:
+        messages, size_bytes = per_op(cell_count, plan.block_count)
+        sheet.add("messages of an operation", messages, "messages", at=cell_count, basis="simulated")
+        sheet.add("bytes of an operation", size_bytes, "B", at=cell_count, basis="simulated")
+    for cell_count in plan.recorded_counts:
         tree, checkpoint = root_of(cell_count)
         source = ProofSource(tree.head(7))
         # The first makes the levels of the tree.
         proof_of(tree, checkpoint, source, "cell-0")
-        found = [proof_of(tree, checkpoint, source, f"cell-{number % cell_count}") for number in range(5 if small else 200)]
-        print(row(f"{cell_count} cells recorded: a proof", [size for size, _, _ in found], "B"))
-        print(row(f"{cell_count} cells recorded: to make it", [1000 * made_s for _, made_s, _ in found], "ms"))
-        print(row(f"{cell_count} cells recorded: to verify it", [1000 * verified_s for _, _, verified_s in found], "ms"))
+        for number in range(plan.proof_count):
+            size_bytes, made_s, verified_s = proof_of(tree, checkpoint, source, f"cell-{number % cell_count}")
+            sheet.add("a proof", size_bytes, "B", at=cell_count)
+            sheet.add("to make it", made_s * 1e3, "ms", at=cell_count)
+            sheet.add("to verify it", verified_s * 1e3, "ms", at=cell_count)

@@ -7,25 +7,23 @@ each other, who need that (`formation/state/gossip.py`); so most nodes reach no 
 Loss applies to each hop of a gossip message (it is gone), and to each chunk of a stream (TCP sends it again, later). Latency is
 drawn anew for each, between the bounds. Values are written at the voters in turn, one a second; delivered is what a node has
 certified.
-
-python -m bench.run sparse [--small]
 """
 
 from __future__ import annotations
 
 import random
-import statistics
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from functools import partial
+from itertools import product
+from typing import Any, Literal, TypeVar
 
 import structlog
 import trio
 import trio.testing
 
-from bench.report import header
+from bench.sheet import Sheet
 from formation.core.clock import NS_PER_MS
 from formation.core.event import NodeAdvertised
 from formation.core.ids import NodeId
@@ -53,8 +51,20 @@ Edge = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    node_counts: tuple[int, ...]
+    graphs: tuple[Literal["ring", "star", "random", "open"], ...]
+    lines: tuple[tuple[float, float, float], ...]
+    """(loss, least and most seconds of a hop)."""
+    op_count: int
+    seeds: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """One line of the table."""
+    """One network."""
 
     node_count: int
     graph: str
@@ -63,6 +73,7 @@ class Setting:
     delay_s: tuple[float, float]
     op_count: int
     seed: int = 1
+    voter_count: int = VOTER_COUNT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,21 +94,25 @@ class Result:
     """Requests, of the whole network; those that find nothing missing, about one a second and node, included."""
     chunk_per_op: float
     """Chunks of streams, of links and requests, sent again or not."""
-    real_s: float
 
 
-def edges_of(graph: str, node_count: int, rng: random.Random) -> frozenset[Edge]:
-    """Pairs (smaller index first); nodes 0 to 3 vote, which are pairs, too.
+def edges_of(graph: str, node_count: int, rng: random.Random, voter_count: int = VOTER_COUNT) -> frozenset[Edge]:
+    """Pairs (smaller index first); the first nodes vote, which are pairs, too.
 
     ring: the voters are neighbours, so the farthest node is half the ring away. star: a follower is the hub, and the only
-    neighbour of all others. random: a random tree and half as many further edges, so about three to a node.
+    neighbour of all others. random: a random tree and half as many further edges, so about three to a node. open: as where
+    all can dial all; a follower has every voter, and dials two other followers.
     """
-    assert node_count > VOTER_COUNT
-    edges = {(a, b) for a in range(VOTER_COUNT) for b in range(a + 1, VOTER_COUNT)}
+    assert node_count >= voter_count
+    edges = {(a, b) for a in range(voter_count) for b in range(a + 1, voter_count)}
     if graph == "ring":
         edges.update(_ordered(index, (index + 1) % node_count) for index in range(node_count))
     elif graph == "star":
         edges.update(_ordered(index, node_count - 1) for index in range(node_count - 1))
+    elif graph == "open":
+        for index in range(voter_count, node_count):
+            earlier = rng.sample(range(voter_count, index), min(2, index - voter_count))
+            edges.update((other, index) for other in (*range(voter_count), *earlier))
     else:
         order = list(range(node_count))
         rng.shuffle(order)
@@ -146,12 +161,12 @@ class SparseNetwork:
     def __init__(self, setting: Setting) -> None:
         self.setting = setting
         self.keys = [KeyPair((index + 1).to_bytes(32, "big")) for index in range(setting.node_count)]
-        voters = [(f"n{index}", key, (address_of(key.node_id),)) for index, key in enumerate(self.keys[:VOTER_COUNT])]
+        voters = [(f"n{index}", key, (address_of(key.node_id),)) for index, key in enumerate(self.keys[: setting.voter_count])]
         self.manifest = found_network("sparse", voters=voters, founded_ms=START_MS)
         self.network = LoopbackNetwork(
             setting.seed, delay_s=setting.delay_s, gossip_loss=setting.loss, stream_loss=setting.loss
         )
-        self.edges = edges_of(setting.graph, setting.node_count, random.Random(setting.seed))
+        self.edges = edges_of(setting.graph, setting.node_count, random.Random(setting.seed), setting.voter_count)
         self.network.allow_only((self.keys[a].node_id, self.keys[b].node_id) for a, b in self.edges)
         self.services: list[StateService] = []
         self.p2ps: list[P2pService] = []
@@ -165,7 +180,7 @@ class SparseNetwork:
             p2p = P2pService(
                 transport=self.network.transport(key.node_id),
                 known_peers={node_id: (address_of(node_id),) for node_id in self._neighbours(index)},
-                linked=voters if index < VOTER_COUNT else frozenset(),
+                linked=voters if index < self.setting.voter_count else frozenset(),
                 rng=random.Random(1000 * self.setting.seed + index),
             )
             service = StateService(
@@ -197,7 +212,7 @@ class SparseNetwork:
 
     async def write(self, number: int) -> None:
         """One operation at the next voter."""
-        writer = number % VOTER_COUNT
+        writer = number % self.setting.voter_count
         name = f"op{number}"
         self.record.written_s[name] = trio.current_time()
         capacity = Resources(vcpus=1, memory_mib=1, disk_gib=1)
@@ -212,7 +227,6 @@ class SparseNetwork:
 
 async def measure(setting: Setting) -> Result:
     """Write all operations and wait until everybody has them; under a clock that jumps."""
-    began_s = time.perf_counter()
     sparse = SparseNetwork(setting)
     wanted = setting.op_count * setting.node_count
     with inline_threads():
@@ -237,7 +251,6 @@ async def measure(setting: Setting) -> Result:
         gossip_per_op=gossip / setting.op_count,
         sync_per_op=requests / setting.op_count,
         chunk_per_op=chunks / setting.op_count,
-        real_s=time.perf_counter() - began_s,
     )
 
 
@@ -261,47 +274,24 @@ def inline_threads() -> Iterator[None]:
 
 
 def run(setting: Setting) -> Result:
-    """One line."""
+    """One network, from its start."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     return trio.run(measure, setting, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def settings(*, small: bool) -> list[Setting]:
-    """The table's lines."""
-    mild, harsh = (0.05, (0.02, 0.1)), (0.30, (0.1, 0.5))
-    if small:
-        return [
-            Setting(node_count=10, graph=graph, loss=loss, delay_s=delay_s, op_count=4)
-            for graph in GRAPHS
-            for loss, delay_s in (mild, harsh)
-        ]
-    return [
-        Setting(node_count=node_count, graph=graph, loss=loss, delay_s=delay_s, op_count=20)
-        for node_count in (10, 25, 50, 100)
-        for graph in GRAPHS
-        for loss, delay_s in (mild, (0.15, (0.02, 0.5)), harsh)
-    ]
-
-
-def line(result: Result) -> str:
-    """One row of the table."""
-    setting = result.setting
-    low, high = (1000 * delay_s for delay_s in setting.delay_s)
-    first, last = result.first_s or (float("nan"),), result.last_s or (float("nan"),)
-    return (
-        f"  {setting.node_count:>5}  {setting.graph:<6} {100 * setting.loss:>4.0f} %  {f'{low:.0f}-{high:.0f} ms':>10}"
-        f"  {100 * result.delivered_count / result.wanted_count:>7.2f} %  {result.gossip_per_op:>9.0f}"
-        f"  {result.gossip_per_op / setting.node_count:>8.1f}  {result.sync_per_op:>7.0f}  {result.chunk_per_op:>8.0f}"
-        f"  {statistics.median(first):>7.2f} s  {statistics.median(last):>6.2f} s  {max(last):>6.2f} s  {result.real_s:>6.1f} s"
-    )
-
-
-def main(*, small: bool) -> None:
-    """Print the table."""
-    print(header("Sparse and lossy: 4 voters among the nodes, one operation a second, simulated network"))
-    print(
-        "  nodes  graph   loss       latency  delivered  gossip/op  per node  sync/op  chunks/op"
-        "  first p50   last p50  last max  real time"
-    )
-    for setting in settings(small=small):
-        print(line(run(setting)), flush=True)
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    for number in sheet.rounds(len(plan.seeds)):
+        for node_count, graph, (loss, least_s, most_s) in product(plan.node_counts, plan.graphs, plan.lines):
+            delay_s, seed = (least_s, most_s), plan.seeds[number]
+            result = run(
+                Setting(node_count=node_count, graph=graph, loss=loss, delay_s=delay_s, op_count=plan.op_count, seed=seed)
+            )
+            name = f"{graph}, {loss:.0%} lost, {least_s * 1e3:.0f}-{most_s * 1e3:.0f} ms"
+            add = partial(sheet.add, system=name, at=node_count, basis="simulated")
+            add("certified at the first node", result.first_s, "s")
+            add("certified at the last node", result.last_s, "s")
+            add("gossip for an operation and node", result.gossip_per_op / node_count, "messages")
+            add("sync for an operation and node", result.sync_per_op / node_count, "requests")
+            if result.delivered_count != result.wanted_count:
+                sheet.faults.append(f"{result.setting}: {result.delivered_count} of {result.wanted_count} delivered")

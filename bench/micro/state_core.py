@@ -3,17 +3,16 @@
 Values under a delegation, 200 bytes each, over 4,000 keys, folded into the final state as they go (a height for each
 second of operations, as on the wire). With `signed`, each operation carries its account's own signature. Time is the
 process's own CPU time, for the machine may be shared.
-
-python -m bench.run state [--small]
 """
 
 from __future__ import annotations
 
 import gc
 import random
+from dataclasses import dataclass
 from time import process_time
 
-from bench.report import header, row
+from bench.sheet import Sheet
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Sign, verify_ed25519
 from formation.core.event import DelegationGiven, OpClass, Topic, ValuePut, event_body
@@ -40,10 +39,24 @@ from formation.state.replica import Replica, ReplicaConfig
 
 NETWORK_ID = NetworkId(b"n" * 32)
 START_NS = 1_800_000_000_000_000_000
+# As a node sets it: see node/run.py.
+GC_THRESHOLD = 100_000
 ROUND_MS = 50
 KEY_COUNT = 4_000
 ACCOUNT = KeyPair(b"a" * 32)
 ACCOUNT_ID = account_id_of(ACCOUNT.public_key)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    voter_counts: tuple[int, ...]
+    loads: tuple[tuple[int, bool], ...]
+    """(operations of a block, whether each is signed by its account)."""
+    block_count: int
+    """Of all voters together; each writes one at least."""
 
 
 class Stopwatch:
@@ -149,8 +162,8 @@ def wish(verb: str, object_id: str, body: bytes, number: int, *, account: KeyPai
     return intent_op(signed, object_id, op_class=op_class)
 
 
-def run(count: int, block_op_count: int, round_count: int, *, is_signed: bool) -> dict[str, float]:
-    """Figures of one run."""
+def run(count: int, block_op_count: int, round_count: int, *, is_signed: bool) -> list[tuple[str, float, str]]:
+    """(what, value, unit) of one run."""
     rng = random.Random(1)
     watch = Stopwatch()
     cluster = Cluster(count, watch)
@@ -183,7 +196,7 @@ def run(count: int, block_op_count: int, round_count: int, *, is_signed: bool) -
             cluster.handle(i, Submit(Topic.VALUE, ops[i]))
             cluster.handle(i, Tick())
         cluster.run()
-    elapsed_s = process_time() - start
+    elapsed_s, verify_s, sign_s = process_time() - start, watch.verify_s, watch.sign_s
     gc.unfreeze()
     certified = min(replica.counts[1] for replica in cluster.replicas) - before
     assert certified == block_op_count * round_count * count
@@ -193,35 +206,20 @@ def run(count: int, block_op_count: int, round_count: int, *, is_signed: bool) -
         replica.tree.update(replica.state.take_dirty())
         roots.add(replica.tree.root())
     assert len(roots) == 1, "the replicas' states differ"
-    return {
-        "rate": certified / elapsed_s,
-        "verify": 100 * watch.verify_s / elapsed_s,
-        "sign": 100 * watch.sign_s / elapsed_s,
-        "signatures": watch.verify_count / certified,
-        "messages": (cluster.message_count - messages) / certified,
-        "bytes": (cluster.size_bytes - size_bytes) / certified,
-        "cpu_us": 1e6 * elapsed_s / certified,
-    }
+    return [
+        ("CPU of all voters for an operation", 1e6 * elapsed_s / certified, "µs"),
+        ("of that in signatures", 100 * (verify_s + sign_s) / elapsed_s, "%"),
+        ("checked for an operation", watch.verify_count / certified, "signatures"),
+        ("messages for an operation", (cluster.message_count - messages) / certified, "messages"),
+        ("sent for an operation", (cluster.size_bytes - size_bytes) / certified, "B"),
+    ]
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    threshold = gc.get_threshold()
-    # As a node sets it: see node/run.py.
-    gc.set_threshold(100_000)
-    print(header("State core: all replicas in one process on one core, no disk, no network, 200-byte values"))
-    plans = [(4, 64, 40, False), (4, 1, 100, False), (4, 64, 10, True), (7, 64, 15, False)]
-    plans += [] if small else [(13, 64, 8, False), (31, 64, 3, False)]
-    for count, block_op_count, round_count, is_signed in plans:
-        turns = max(2, round_count // 10) if small else round_count
-        runs = [run(count, block_op_count, turns, is_signed=is_signed) for _ in range(1 if small else 5)]
-        how = "signed by accounts" if is_signed else "under delegations"
-        print(row(f"n = {count}, {block_op_count} a block, {how}: certified", [r["rate"] for r in runs], "op/s"))
-        for what, unit in (("verify", "%"), ("sign", "%"), ("signatures", "/op"), ("messages", "/op"), ("bytes", "B/op")):
-            print(row(f"  {what}", [r[what] for r in runs], unit))
-        print(row("  CPU of all replicas", [r["cpu_us"] for r in runs], "us/op"))
-    gc.set_threshold(*threshold)
-
-
-if __name__ == "__main__":
-    main(small=False)
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    gc.set_threshold(GC_THRESHOLD)
+    for count in sheet.turns(plan.rounds, plan.voter_counts):
+        for block_op_count, is_signed in plan.loads:
+            name = f"{block_op_count} a block" + (", each signed" if is_signed else "")
+            for what, value, unit in run(count, block_op_count, max(1, plan.block_count // count), is_signed=is_signed):
+                sheet.add(what, value, unit, system=name, at=count, basis="simulated")

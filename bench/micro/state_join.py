@@ -1,10 +1,8 @@
-"""Joining, recovering and remembering: what 200,000 objects cost a newcomer, a restart, and memory.
+"""Joining, recovering and remembering: what many objects, or a long log, cost a newcomer, a restart, and memory.
 
 One voter makes the objects and a tail of operations beyond its last checkpoint. A newcomer fetches and verifies the
 checkpoint, begins with it, and pulls the tail by the sync protocol, all values encoded and decoded on their way but with
-no network between. Then a process of its own recovers from the voter's disk, and its memory is measured.
-
-python -m bench.run join [--small]
+no network between. Then a process of its own recovers from the voter's disk, and its memory is measured. Times are of CPU.
 """
 
 from __future__ import annotations
@@ -15,11 +13,14 @@ import random
 import subprocess
 import sys
 import tempfile
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from time import perf_counter
+from time import process_time
 
-from bench.micro.state_core import NETWORK_ID, START_NS, Cluster, Stopwatch, wish
-from bench.report import header, row
+from bench.limits import DISK_FOLDER
+from bench.micro.state_core import GC_THRESHOLD, NETWORK_ID, START_NS, Cluster, Stopwatch, wish
+from bench.sheet import CannotMeasureError, Sheet
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, verify_ed25519
 from formation.core.event import DelegationGiven, Topic, ValuePut, event_body
@@ -46,18 +47,30 @@ from formation.state.op import delegated_op
 from formation.state.replica import Replica, ReplicaConfig
 from formation.state.store import MemoryStore, Store
 
-VALUE_SIZE_BYTES = 200
 BLOCK_OP_COUNT = 512
 # One account may keep this many objects (quota.OBJECT_COUNT_MAX).
 KEYS_PER_ACCOUNT = 4_000
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    op_counts: tuple[int, ...]
+    object_count_max: int
+    """Each operation makes an object until there are so many; further ones overwrite them."""
+    tail_count: int
+    value_size_bytes: int
+
+
 class Voter(Cluster):
     """A network of one, with a store."""
 
-    def __init__(self, store: Store, account_count: int) -> None:
+    def __init__(self, store: Store, account_count: int, *, value_size_bytes: int) -> None:
         super().__init__(1, Stopwatch())
         self.store = store
+        self._value_size_bytes = value_size_bytes
         self.accounts = [KeyPair(number.to_bytes(32, "big")) for number in range(1, account_count + 1)]
         store.open(NETWORK_ID)
         store.load()
@@ -99,52 +112,62 @@ class Voter(Cluster):
 
     def _op(self, number: int, rng: random.Random) -> list[object]:
         account = self.accounts[number // KEYS_PER_ACCOUNT]
-        event = ValuePut(value=rng.randbytes(VALUE_SIZE_BYTES))
+        event = ValuePut(value=rng.randbytes(self._value_size_bytes))
         return delegated_op(event, f"{account.account_id}/key{number}", account=account.public_key)
 
 
-def run(object_count: int, tail_count: int) -> dict[str, float]:
-    """Figures of one run."""
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    gc.set_threshold(GC_THRESHOLD)
+    for op_count in sheet.turns(plan.rounds, plan.op_counts):
+        _run(plan, op_count, sheet)
+
+
+def _run(plan: Plan, op_count: int, sheet: Sheet) -> None:
+    add, object_count = partial(sheet.add, at=op_count), min(op_count, plan.object_count_max)
     rng = random.Random(1)
-    with tempfile.TemporaryDirectory(dir=os.environ.get("TMPDIR", "/var/tmp")) as folder:
+    with tempfile.TemporaryDirectory(dir=DISK_FOLDER) as folder:
         store = DiskStore(Path(folder) / "state")
-        voter = Voter(store, -(-object_count // KEYS_PER_ACCOUNT))
+        voter = Voter(store, -(-object_count // KEYS_PER_ACCOUNT), value_size_bytes=plan.value_size_bytes)
         voter.delegate()
-        voter.write(0, object_count, rng)
+        began_s = process_time()
+        for done_count in range(0, op_count, object_count):
+            voter.write(0, min(object_count, op_count - done_count), rng)
+        voter.rest(4)
+        add("CPU for an operation", (process_time() - began_s) * 1e6 / op_count, "µs")
         voter.now_ns += 61_000 * NS_PER_MS
         voter.write(0, BLOCK_OP_COUNT, rng)
         voter.rest(8)
         server = voter.replicas[0]
         head = server.checkpoint_head
         assert head is not None
-        voter.write(0, min(tail_count, object_count), rng)
+        if server.tree.item_count < object_count or server.counts[1] < op_count:
+            raise CannotMeasureError(f"the state took {server.tree.item_count} objects in {server.counts[1]} operations only")
+        voter.write(0, min(plan.tail_count, object_count), rng)
         voter.handle(0, CommitReady())
         voter.rest(4)
         gc.collect()
         snapshot_s, tail_s = _join(server, store)
         store.close()
         recovered = subprocess.run(
-            [sys.executable, "-m", "bench.micro.state_join", "--recover", folder],
+            [sys.executable, "-m", "bench.micro.state_join", folder],
             capture_output=True,
             text=True,
             check=True,
         ).stdout.split()
         size_mib = sum(file.stat().st_size for file in Path(folder).rglob("*") if file.is_file()) / 2**20
-    return {
-        "snapshot": snapshot_s,
-        "tail": tail_s,
-        "join": snapshot_s + tail_s,
-        "recover": float(recovered[0]),
-        "rss": float(recovered[1]),
-        "disk": size_mib,
-    }
+    add("CPU to catch up", snapshot_s, "s", system="a newcomer: the checkpoint")
+    add("CPU to catch up", tail_s, "s", system="a newcomer: the tail")
+    add("CPU to catch up", float(recovered[0]), "s", system="a restart")
+    add("room", float(recovered[1]), "MiB", system="memory after a restart")
+    add("room", size_mib, "MiB", system="files")
 
 
 def _join(server: Replica, store: Store) -> tuple[float, float]:
     """(seconds for the checkpoint, seconds for the tail)."""
     key = KeyPair(b"j" * 32)
     config = ReplicaConfig(network_id=NETWORK_ID, founders=_seats(), public_key=key.public_key)
-    start = perf_counter()
+    start = process_time()
     steps = join(
         founders=Committee(0, tuple(seat.public_key for seat in _seats())),
         verify=verify_ed25519,
@@ -171,14 +194,14 @@ def _join(server: Replica, store: Store) -> tuple[float, float]:
     for index, record in enumerate(loaded.records):
         newcomer.recover(record, is_repeat=index < repeats)
     newcomer.finish_recovery()
-    between = perf_counter()
+    between = process_time()
     now_ns = START_NS + 10**15
     for _ in range(50):
         if newcomer.state.height == server.state.height and newcomer.counts[1] > 0:
             break
         _round(newcomer, server, store, now_ns)
     assert newcomer.state.height == server.state.height, "the newcomer did not get level"
-    return between - start, perf_counter() - between
+    return between - start, process_time() - between
 
 
 def _round(newcomer: Replica, server: Replica, store: Store, now_ns: int) -> None:
@@ -216,7 +239,7 @@ def _seats() -> tuple[Seat, ...]:
 
 def recover(folder: Path) -> None:
     """In a process of its own: recover from a voter's disk; print seconds and MiB."""
-    start = perf_counter()
+    start = process_time()
     key = KeyPair(bytes([1]) * 32)
     config = ReplicaConfig(network_id=NETWORK_ID, founders=_seats(), public_key=key.public_key)
     replica = Replica(config, sign=key.sign, verify=verify_ed25519)
@@ -227,23 +250,12 @@ def recover(folder: Path) -> None:
     for index, record in enumerate(loaded.records):
         replica.recover(record, is_repeat=index < repeats)
     replica.finish_recovery()
-    elapsed_s = perf_counter() - start
+    elapsed_s = process_time() - start
     store.close()
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     print(f"{elapsed_s:.3f} {pages * os.sysconf('SC_PAGE_SIZE') / 2**20:.1f}")
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    object_count, tail_count = (4_000, 1_000) if small else (200_000, 49_000)
-    print(header(f"Joining: {object_count} objects of {VALUE_SIZE_BYTES} bytes, {tail_count} operations beyond the checkpoint"))
-    runs = [run(object_count, tail_count) for _ in range(1 if small else 3)]
-    for what, unit in (("snapshot", "s"), ("tail", "s"), ("join", "s"), ("recover", "s"), ("rss", "MiB"), ("disk", "MiB")):
-        print(row(f"  {what}", [each[what] for each in runs], unit))
-
-
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["--recover"]:
-        recover(Path(sys.argv[2]))
-    else:
-        main(small=False)
+    gc.set_threshold(GC_THRESHOLD)
+    recover(Path(sys.argv[1]))

@@ -1,7 +1,5 @@
 """State Store on this disk: commits of one voter beside the bare fdatasync, and beside the same journal in SQLite.
 
-python -m bench.micro.store [--small]
-
 All three write the same bytes in turns, so that what else the disk does hits them alike. "raw" is one pwrite and one
 fdatasync into preallocated space: what the disk can do. Then what a checkpoint, a start and the memory twin cost.
 """
@@ -10,15 +8,15 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import statistics
-import sys
-import tempfile
 import tracemalloc
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from time import perf_counter
 
-from bench.report import header, row
+from bench.macro.state_network import data_folder
+from bench.results import LIMIT, OURS, percentile
+from bench.sheet import Sheet
 from formation.state.disk import DiskStore
 from formation.state.store import MemoryStore, Record
 
@@ -26,6 +24,16 @@ NETWORK = b"n" * 32
 LANE = b"l" * 42
 MS_PER_S = 1000
 Commit = Callable[[Sequence[Record]], None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    commit_count: int
+    bucket_count: int
+    record_count: int
 
 
 class RawJournal:
@@ -79,37 +87,21 @@ def latencies_ms(commit: Commit, batches: Sequence[Sequence[Record]]) -> list[fl
     return sorted(found)
 
 
-def compare_commits(folder: Path, *, count: int, size_bytes: int, commit_count: int, round_count: int) -> None:
+def compare_commits(folder: Path, sheet: Sheet, *, count: int, size_bytes: int, commit_count: int, round_count: int) -> None:
     store = DiskStore(folder / "state")
     store.open(NETWORK)
     commits: dict[str, Commit] = {
-        "raw": RawJournal(folder).commit,
-        "segment log": store.commit,
+        f"{LIMIT}raw": RawJournal(folder).commit,
+        OURS: store.commit,
         "SQLite": SqliteJournal(folder).commit,
     }
-    p50: dict[str, list[float]] = {name: [] for name in commits}
-    p99: dict[str, list[float]] = {name: [] for name in commits}
-    rate: dict[str, list[float]] = {name: [] for name in commits}
-    for turn in range(round_count):
-        batches = [batch(turn * commit_count + i, count, size_bytes) for i in range(commit_count)]
-        for name, commit in commits.items():
-            found = latencies_ms(commit, batches)
-            p50[name].append(statistics.median(found))
-            p99[name].append(found[len(found) * 99 // 100])
-            rate[name].append(MS_PER_S * len(found) / sum(found))
-    print(f"  commits of {count} x {size_bytes} bytes, {commit_count} a round")
-    for name in commits:
-        print(row(f"{name}: p50", p50[name], "ms"))
-        print(row(f"{name}: p99", p99[name], "ms"))
-        print(row(f"{name}: rate", rate[name], "/s"))
-    print(row("segment log / raw, p50", ratios(p50["segment log"], p50["raw"]), "x"))
-    print(row("SQLite / segment log, p50", ratios(p50["SQLite"], p50["segment log"]), "x"))
-    print(row("SQLite / segment log, p99", ratios(p99["SQLite"], p99["segment log"]), "x"))
+    for name in sheet.turns(round_count, list(commits)):
+        batches = [batch(sheet.round * commit_count + i, count, size_bytes) for i in range(commit_count)]
+        found, what = latencies_ms(commits[name], batches), f"commit of {count} × {size_bytes} B"
+        sheet.add(f"{what}: p50", percentile(found, 0.5), "ms", system=name)
+        sheet.add(f"{what}: p99", percentile(found, 0.99), "ms", system=name)
+        sheet.add(f"{what}: rate", MS_PER_S * len(found) / sum(found), "commits/s", system=name)
     store.close()
-
-
-def ratios(above: Sequence[float], below: Sequence[float]) -> list[float]:
-    return [a / b for a, b in zip(above, below, strict=True)]
 
 
 def seconds(action: Callable[[], object]) -> float:
@@ -118,7 +110,7 @@ def seconds(action: Callable[[], object]) -> float:
     return perf_counter() - start
 
 
-def checkpoints(folder: Path, *, bucket_count: int, record_count: int, round_count: int) -> None:
+def checkpoints(folder: Path, sheet: Sheet, *, bucket_count: int, record_count: int, round_count: int) -> None:
     store = DiskStore(folder / "checkpoints")
     store.open(NETWORK)
     content = os.urandom(15_000)
@@ -127,13 +119,12 @@ def checkpoints(folder: Path, *, bucket_count: int, record_count: int, round_cou
     for i in range(round_count):
         dirty = {number: os.urandom(15_000) for number in range(i, bucket_count, 4)}
         whole.append(seconds(lambda dirty=dirty: store.checkpoint(b"", dirty, kept)))  # type: ignore[misc]
-    print(f"  {bucket_count} buckets of 15 kB, {len(kept)} kept blocks of 12.8 kB")
-    print(row("checkpoint, every bucket changed", [whole[0] * MS_PER_S], "ms"))
-    print(row("checkpoint, a quarter changed", [value * MS_PER_S for value in whole[1:]], "ms"))
+    sheet.add(f"checkpoint, all {bucket_count} buckets changed", [whole[0] * MS_PER_S], "ms")
+    sheet.add("checkpoint, a quarter changed", [value * MS_PER_S for value in whole[1:]], "ms")
     store.close()
 
 
-def starts(folder: Path, *, record_count: int, round_count: int) -> None:
+def starts(folder: Path, sheet: Sheet, *, record_count: int, round_count: int) -> None:
     store = DiskStore(folder / "starts")
     store.open(NETWORK)
     for turn in range(record_count // 64):
@@ -149,37 +140,29 @@ def starts(folder: Path, *, record_count: int, round_count: int) -> None:
         opens.append(seconds(lambda: store.open(NETWORK)) * MS_PER_S)
         loads.append(seconds(lambda: sum(1 for _ in store.load().records)) * MS_PER_S)
         store.close()
-    print(f"  a journal of {record_count} records of 800 bytes")
-    print(row("open", opens, "ms"))
-    print(row("load", loads, "ms"))
-    print(row("memory of the index, a block", [kept_bytes / record_count], "B"))
+    sheet.add(f"open {record_count} records", opens, "ms")
+    sheet.add("load them", loads, "ms")
+    sheet.add("memory of the index, a block", [kept_bytes / record_count], "B")
 
 
-def twin(*, commit_count: int, round_count: int) -> None:
+def twin(sheet: Sheet, *, commit_count: int, round_count: int) -> None:
     rates = []
     batches = [batch(i, 4, 200) for i in range(commit_count)]
     for _ in range(round_count):
         store = MemoryStore()
         store.open(NETWORK)
         rates.append(sum(latencies_ms(store.commit, batches)) * 1000 / commit_count)
-    print(row("memory twin, a commit of 4", rates, "us"))
+    sheet.add("memory twin, a commit of 4", rates, "µs")
 
 
-def main(*, small: bool) -> None:
-    """Print the figures."""
-    # In folders here: a temporary folder may be in memory, where a sync is nothing.
-    rounds = 1 if small else 5
-    print(header("State Store: commits, checkpoints and starts of one voter"))
-    for count, size_bytes, commit_count in ((1, 500, 500), (8, 12_800, 200)):
-        with tempfile.TemporaryDirectory(dir=Path.cwd()) as name:
-            number = 50 if small else commit_count
-            compare_commits(Path(name), count=count, size_bytes=size_bytes, commit_count=number, round_count=rounds)
-    with tempfile.TemporaryDirectory(dir=Path.cwd()) as name:
-        folder = Path(name)
-        checkpoints(folder, bucket_count=64 if small else 4096, record_count=640 if small else 50_000, round_count=rounds)
-        starts(folder, record_count=640 if small else 50_000, round_count=rounds)
-    twin(commit_count=100 if small else 10_000, round_count=rounds)
-
-
-if __name__ == "__main__":
-    main(small="--small" in sys.argv)
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    for count, size_bytes in ((1, 500), (8, 12_800)):
+        with data_folder() as folder:
+            compare_commits(
+                folder, sheet, count=count, size_bytes=size_bytes, commit_count=plan.commit_count, round_count=plan.rounds
+            )
+    with data_folder() as folder:
+        checkpoints(folder, sheet, bucket_count=plan.bucket_count, record_count=plan.record_count, round_count=plan.rounds)
+        starts(folder, sheet, record_count=plan.record_count, round_count=plan.rounds)
+    twin(sheet, commit_count=plan.commit_count, round_count=plan.rounds)

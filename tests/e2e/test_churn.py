@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.macro.churn import NODE_COUNT, Report, Sample, measure, show
+from bench.macro.churn import NODE_COUNT, Report, Sample, measure
 
 DURATION_S = float(os.environ.get("FORMATION_CHURN_S", "15"))
 VOTER_COUNT = int(os.environ.get("FORMATION_CHURN_VOTERS", "4"))
@@ -33,7 +33,7 @@ def test_what_grows_is_called_a_leak() -> None:
 def test_what_users_were_told_is_certified_everywhere_after_churn(tmp_path: Path) -> None:
     """Also what one killed voter alone had on its disk; and the nodes that ran all the time hold no more than before."""
     report = measure(tmp_path, seconds=DURATION_S, voter_count=VOTER_COUNT)
-    show(report)
+    print(report)
     assert report.missing == {}
     assert len(report.settle_s) == NODE_COUNT
     assert report.leaks() == []

@@ -14,7 +14,6 @@ import pytest
 
 from bench.macro.image_peer import make_content
 from bench.macro.p2p_network import IMAGES, PeerProcess, connect
-from bench.macro.pull import PULL, measure
 from formation.core.units import MIB
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -82,10 +81,3 @@ def test_a_pull_outlives_its_source_and_its_own_node(tmp_path: Path) -> None:
         assert hashlib.sha256(Path(took["path"]).read_bytes()).digest() == hashlib.sha256(content).digest()
         assert sum(int(holder("served")) for holder in others) <= SIZE_BYTES + UNDER_WAY_MAX_BYTES
         assert not list((tmp_path / "0" / "partial").iterdir())
-
-
-def test_the_figures_count_what_travelled() -> None:
-    """A second version moves less than the first; of times nothing is asked here."""
-    samples = measure(rounds=1, size_mb=8)
-    assert samples["MB/s", PULL]
-    assert 5 <= samples["second version, moved; %", PULL][0] < 50

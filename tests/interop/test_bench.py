@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from bench.macro.p2p_discovery import find_all
 from bench.macro.p2p_gossip import DIRECT, GOSSIP, run, running_mesh
 from bench.macro.p2p_network import JS, OURS, all_do, connect, running_peers, wait_each
 
@@ -28,11 +27,6 @@ def test_streams_between_the_two(kinds: tuple[str, str]) -> None:
         assert one("pour", peer=other.node_id, size=1 << 20, piece=65536)["size"] == 1 << 20
         assert len(one("round_trips", peer=other.node_id, count=3, size=32)) == 3
         assert len(one("requests", peer=other.node_id, count=3, size=32)) == 3
-
-
-def test_all_find_all_from_one_address() -> None:
-    """With Kademlia of its own."""
-    assert find_all(JS, 4).all_s > 0
 
 
 @pytest.mark.parametrize("kinds", [(OURS, JS), (JS, OURS)])

@@ -28,6 +28,9 @@ import (
 const gapMin = 20 * time.Millisecond
 const gapCountMax = 2000
 
+// A run may end in the middle of an election: no answer is not yet a wrong one.
+const readBackMax = 30 * time.Second
+
 // What one client asks of a system. Not shared between goroutines.
 type client interface {
 	// put writes a value; the key belongs to this client alone.
@@ -49,6 +52,7 @@ type options struct {
 	timeout              time.Duration
 	signed               bool
 	level                uint64
+	count                int64
 	network, accounts    string
 }
 
@@ -85,6 +89,7 @@ func main() {
 	flag.DurationVar(&o.warmUp, "warm-up", 2*time.Second, "")
 	flag.DurationVar(&o.duration, "duration", 8*time.Second, "")
 	flag.DurationVar(&o.timeout, "timeout", 10*time.Second, "after which an operation counts as failed")
+	flag.Int64Var(&o.count, "count", 0, "end after so many operations, if that is before the duration; rate and gaps mean nothing then")
 	flag.Uint64Var(&o.level, "level", 1, "bulk: level of puts: 0 observed, 1 certified, 2 final")
 	flag.BoolVar(&o.signed, "signed", false, "bulk: every operation is an intent signed by its account")
 	flag.StringVar(&o.network, "network", "", "bulk, signed: network id in hex")
@@ -128,6 +133,7 @@ type shared struct {
 	lastSuccess int64     // Unix ns
 	number      int64     // of the last claim
 	errorCount  int64
+	sentCount   int64
 
 	mutex     sync.Mutex
 	gaps      [][2]float64
@@ -163,7 +169,7 @@ func (s *shared) work(o *options, index int, c client) {
 	written := make([]byte, o.valueSize)
 	for {
 		sent := time.Now()
-		if sent.After(s.end) {
+		if sent.After(s.end) || (o.count > 0 && atomic.AddInt64(&s.sentCount, 1) > o.count) {
 			break
 		}
 		var err error
@@ -196,7 +202,12 @@ func (s *shared) work(o *options, index int, c client) {
 	}
 	verified, wrong := 0, 0
 	if (o.op == "put" && lastKey >= 0) || (o.op == "claim" && lastNumber >= 0) {
-		if isThere, err := check(o, c, lastKey, written, lastNumber); err != nil {
+		isThere, err := check(o, c, lastKey, written, lastNumber)
+		for giveUp := time.Now().Add(readBackMax); err != nil && time.Now().Before(giveUp); {
+			time.Sleep(100 * time.Millisecond)
+			isThere, err = check(o, c, lastKey, written, lastNumber)
+		}
+		if err != nil {
 			s.fault(fmt.Errorf("reading back: %v", err))
 			wrong = 1
 		} else if isThere {

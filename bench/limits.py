@@ -1,0 +1,86 @@
+"""What this machine allows at best, measured in the same round as what is held against it.
+
+Of many tries the quickest counts: a limit that waited for other programs would flatter us.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from formation.core.codec import verify_ed25519
+from formation.core.keys import KeyPair
+
+DISK_FOLDER = os.environ.get("TMPDIR") or "/var/tmp"
+_MESSAGE = bytes(256)
+_TRY_COUNT = 51
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Costs:
+    """Of the steps that no implementation can do without, each for a small message."""
+
+    sync_s: float
+    sign_s: float
+    verify_s: float
+    hop_s: float
+    """Sent and received by TCP on loopback."""
+
+    def certified_s(self, voter_count: int) -> float:
+        """The writer signs, syncs and sends; voters check, sign, sync and answer side by side; it checks 2f answers."""
+        return 2 * (self.sign_s + self.sync_s + self.hop_s) + (1 + 2 * ((voter_count - 1) // 3)) * self.verify_s
+
+
+def measure_costs() -> Costs:
+    """Some tens of milliseconds."""
+    key = KeyPair.generate()
+    public_key, signature = key.public_key, key.sign(_MESSAGE)
+    with (
+        tempfile.TemporaryFile(dir=DISK_FOLDER) as file,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as near,
+        listener.accept()[0] as far,
+    ):
+        near.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return Costs(
+            sync_s=_least_s(lambda: _write_durably(file.fileno(), _MESSAGE)),
+            sign_s=_least_s(lambda: key.sign(_MESSAGE)),
+            verify_s=_least_s(lambda: verify_ed25519(public_key, _MESSAGE, signature)),
+            hop_s=_least_s(lambda: far.recv(near.send(_MESSAGE))),
+        )
+
+
+def keep_s(size_bytes: int) -> float:
+    """To hash so much and have it on the disk, side by side: the slower of the two."""
+    data = os.urandom(size_bytes)
+    with tempfile.TemporaryFile(dir=DISK_FOLDER) as file:
+        written_s = _least_s(lambda: _write_durably(file.fileno(), data), count=3)
+    return max(written_s, _least_s(lambda: hashlib.sha256(data), count=3))
+
+
+def bare_python() -> tuple[float, float]:
+    """(seconds to start and end, MiB resident) of an interpreter that does nothing."""
+    command = (sys.executable, "-c", "print(open('/proc/self/statm').read().split()[1])")
+    page_count = int(subprocess.check_output(command))
+    return _least_s(lambda: subprocess.check_output(command), count=3), page_count * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def _write_durably(fd: int, data: bytes) -> None:
+    os.pwrite(fd, data, 0)
+    os.fdatasync(fd)
+
+
+def _least_s(work: Callable[[], object], *, count: int = _TRY_COUNT) -> float:
+    took_s = []
+    for _ in range(count):
+        began_s = time.perf_counter()
+        work()
+        took_s.append(time.perf_counter() - began_s)
+    return min(took_s)

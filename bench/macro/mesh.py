@@ -1,0 +1,88 @@
+"""One TCP stream through the mesh, beside the same tunnel made with `wg` and `ip`; and from VM to VM beside node to node.
+
+Three pairs of hosts: nodes without the mesh's rules, which let no TCP to a node; nodes with them and a VM each; two by hand.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from base64 import b64encode
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.macro.mesh_lab import MeshLab, node_to_node
+from bench.macro.namespaces import Way
+from bench.results import LIMIT, OURS
+from bench.sheet import Sheet, require
+from formation.net.mesh import MTU
+from formation.net.namespace import FOLDER, within
+from tests.e2e.lab_node import wait_for
+from tests.e2e.nat_lab import MESH_PORT, public_ip, sh
+from tests.unit.net.mesh_values import member
+
+BY_HAND, VMS, BARE = "wg and ip", "VMs", f"{LIMIT}no tunnel"
+# Interfaces are named after keys, so these are seeds that no test has.
+NODE_SEEDS, HOLDER_SEEDS, GUEST_SEEDS, HAND_SEEDS = (131, 132), (133, 134), (135, 136), (137, 138)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    seconds: float
+
+
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("wg")
+    with ExitStack() as stack:
+        lab = MeshLab(stack)
+        source, target = (FOLDER / lab.hosts.public(seed) for seed in HAND_SEEDS)
+        _by_hand(stack, source, seed=HAND_SEEDS[0], peer_seed=HAND_SEEDS[1])
+        sheet.notes.append("WireGuard: " + _by_hand(stack, target, seed=HAND_SEEDS[1], peer_seed=HAND_SEEDS[0]))
+        ways = {
+            BY_HAND: Way(source=source, target=target, address=f"fd00::{HAND_SEEDS[1]}"),
+            OURS: node_to_node(lab.start(NODE_SEEDS, has_rules=False)),
+            VMS: _vm_to_vm(lab),
+            BARE: Way(source=source, target=target, address=public_ip(HAND_SEEDS[1])),
+        }
+        for way in ways.values():
+            # wireguard-go gets its buffers with the first stream.
+            way.pour(plan.seconds)
+        for name in sheet.turns(plan.rounds, list(ways)):
+            rate = ways[name].pour(plan.seconds)
+            if name != VMS:
+                sheet.add("node to node", rate, "Gbit/s", system=name)
+            if name in (VMS, OURS):
+                sheet.add("VM to VM", rate, "Gbit/s", system=OURS if name == VMS else "node to node")
+
+
+def _vm_to_vm(lab: MeshLab) -> Way:
+    guests = [lab.hosts.public(seed) for seed in GUEST_SEEDS]
+    nodes = lab.start(HOLDER_SEEDS, has_rules=True)
+    addresses = [node("hold_vm", guest=guest) for node, guest in zip(nodes, guests, strict=True)]
+    return Way(source=FOLDER / guests[0], target=FOLDER / guests[1], address=addresses[1])
+
+
+def _by_hand(stack: ExitStack, host: Path, *, seed: int, peer_seed: int) -> str:
+    """One end, as WireGuard's quick start makes it, with the mesh's MTU; which implementation that gave."""
+    name, null = f"fh{os.getpid()}x{seed}", subprocess.DEVNULL
+    config = (
+        f"[Interface]\nPrivateKey={b64encode(member(seed).secret).decode()}\nListenPort={MESH_PORT}\n"
+        f"[Peer]\nPublicKey={b64encode(member(peer_seed).peer_key).decode()}\n"
+        f"Endpoint={public_ip(peer_seed)}:{MESH_PORT}\nAllowedIPs=fd00::{peer_seed}/128\n"
+    )
+    with within(host):
+        is_in_kernel = subprocess.call(("ip", "link", "add", name, "type", "wireguard"), stderr=null) == 0
+        if not is_in_kernel:
+            require("wireguard-go")
+            # In a session of its own, as ours: a busy kernel shares its time out by sessions.
+            process = subprocess.Popen(("wireguard-go", "-f", name), stdout=null, stderr=null, start_new_session=True)
+            stack.callback(stack.enter_context(process).terminate)
+            wait_for(lambda: subprocess.call(("wg", "show", name), stdout=null, stderr=null) == 0, "wireguard-go")
+        subprocess.run(("wg", "setconf", name, "/dev/stdin"), input=config, text=True, check=True)
+        sh(f"ip addr add fd00::{seed}/64 dev {name} nodad", f"ip link set {name} mtu {MTU} up")
+    return "the kernel's" if is_in_kernel else "wireguard-go"

@@ -1,0 +1,90 @@
+"""From the start of a node that was let in to its first echo through the mesh, and to an echo from every other node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import trio
+
+from bench.macro.namespaces import own_network
+from bench.macro.state_network import START_TIMEOUT_S, add_follower, formation_network, wait_until
+from bench.sheet import CannotMeasureError, Sheet, require
+from formation.cli.local_network import LocalNetwork, LocalNode
+from formation.core.errors import HostError
+from formation.net.ipam import node_address
+from formation.net.namespace import FOLDER
+from formation.net.tunnel_ping import ping_through
+from formation.node.mesh_choice import interface_of
+
+# A node without a hypervisor takes no part in the mesh.
+SETTINGS = ('log_level = "warning"',)
+# Of those that only make up the number; more at once would miss their deadlines on two cores.
+BATCH_COUNT = 4
+# Between echoes to a node that has not answered; `formation net ping` would wait 8 s for one that was lost.
+ECHO_PAUSE_S = 0.1
+ECHO_TIMEOUT_S = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    rounds: int
+    """The last so many nodes up to each count are timed."""
+    voter_count: int
+    node_counts: tuple[int, ...]
+
+
+def record(plan: Plan, sheet: Sheet) -> None:
+    """Run a plan."""
+    require("qemu-system-x86_64")
+    with own_network(), formation_network(voter_count=plan.voter_count, settings=SETTINGS) as network:
+        local = network.local
+        for count in plan.node_counts:
+            while (missing := count - plan.rounds - len(local.nodes)) > 0:
+                for node in [_start(local) for _ in range(min(missing, BATCH_COUNT))]:
+                    trio.run(_first_echoes_s, local, node, local.nodes[:1])
+            for _ in sheet.rounds(plan.rounds):
+                _time_join(local, sheet, count)
+
+
+def _start(network: LocalNetwork) -> LocalNode:
+    node = add_follower(network, SETTINGS)
+    admission = {"action": "admit", "node": node.key.node_id}
+    wait_until(lambda: network.nodes[0].client.post_json("/v1/voters", admission), f"{node.name} is let in")
+    network.start(node)
+    return node
+
+
+def _time_join(network: LocalNetwork, sheet: Sheet, count: int) -> None:
+    others = list(network.nodes)
+    node, began_s = _start(network), time.monotonic()
+    wait_until(lambda: node.client.get("/v1/status"), f"{node.name} answers")
+    up_s = time.monotonic()
+    echoes_s = trio.run(_first_echoes_s, network, node, others)
+    sheet.add("start until its API answers", up_s - began_s, "s", at=count)
+    sheet.add("from then to the first echo", min(echoes_s) - up_s, "s", at=count)
+    sheet.add("from then to an echo, of each node", [each - up_s for each in echoes_s], "s", at=count)
+    sheet.add("from then to an echo from all", max(echoes_s) - up_s, "s", at=count)
+
+
+async def _first_echoes_s(network: LocalNetwork, node: LocalNode, others: Sequence[LocalNode]) -> list[float]:
+    """When each of the others first answered, by the monotonic clock."""
+    namespace, heard_s = FOLDER / interface_of(node.key.node_id), dict[str, float]()
+
+    async def ping(other: LocalNode) -> None:
+        with suppress(HostError), trio.move_on_after(ECHO_TIMEOUT_S):
+            await ping_through(namespace, node_address(network.manifest.network_id, other.key.node_id))
+            heard_s.setdefault(other.name, time.monotonic())
+
+    with trio.move_on_after(START_TIMEOUT_S):
+        async with trio.open_nursery() as nursery:
+            while silent := [other for other in others if other.name not in heard_s]:
+                for other in silent:
+                    nursery.start_soon(ping, other)
+                await trio.sleep(ECHO_PAUSE_S)
+        return list(heard_s.values())
+    raise CannotMeasureError(f"{node.name} reached {len(heard_s)} of {len(others)} nodes in {START_TIMEOUT_S:.0f} s")

@@ -1,0 +1,136 @@
+"""Nodes of the mesh without state, each in a namespace on one bridge; and the program that they run."""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from ipaddress import ip_address
+from pathlib import Path
+from string import ascii_lowercase
+from typing import Any
+
+import trio
+
+from bench.macro.namespaces import Way, require_namespaces
+from formation.net.datagrams import OwnPort
+from formation.net.host_fabric import GATEWAY, HostFabric
+from formation.net.mesh import MTU, Change, SetPeers, SetPolicy
+from formation.net.namespace import within
+from formation.net.relay_kernel import KernelRelay
+from formation.net.wireguard import Endpoint, PeerChange
+from formation.node.telemetry import set_up_logs
+from tests.e2e import lab_node, mesh_node
+from tests.e2e.lab_program import Program
+from tests.e2e.nat_lab import MESH_PORT, PORT, NatLab, public_ip, sh
+from tests.unit.net.mesh_values import ANN, member, vm
+
+DIRECT, KERNEL, PROCESS = "direct", "ours, by the relay's kernel", "ours, by the relay's process"
+# Interfaces are named after keys, so these are seeds that no test has.
+ONE, OTHER, RELAY = 141, 142, 143
+RELAY_PORT = 52_000
+
+
+class MeshLab:
+    """Hosts and nodes that end with the stack."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        require_namespaces()
+        self._stack = stack
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="formation-bench-")))
+        self.hosts = stack.enter_context(NatLab())
+        self._program = stack.enter_context(Program(__name__))
+
+    def start(self, seeds: Sequence[int], *, has_rules: bool) -> list[lab_node.Node]:
+        """A mesh of these, in which each reaches each."""
+        members, nodes = {seed: public_ip(seed) for seed in seeds}, []
+        for seed in seeds:
+            known = {member(each).node_id: [f"/ip4/{ip}/tcp/{PORT}"] for each, ip in members.items() if each != seed}
+            config = {"members": members, "known": known, "is_relay": False, "data_dir": str(self._folder / f"mesh{seed}")}
+            nodes.append(
+                lab_node.Node(self._program, self.hosts.public(seed), seed, self._folder, has_rules=has_rules, **config)
+            )
+            self._stack.callback(nodes[-1].kill)
+        lab_node.wait_for(lambda: all(None not in node("ping").values() for node in nodes), "tunnels")
+        return nodes
+
+
+def node_to_node(pair: Sequence[lab_node.Node]) -> Way:
+    """Through the tunnel of two nodes without rules."""
+    (source, _), (target, address) = (node("place") for node in pair)
+    return Way(source=Path(source), target=Path(target), address=address)
+
+
+class _OpenFabric(HostFabric):
+    """Without the mesh's rules, which let no TCP to a node."""
+
+    async def apply(self, changes: Iterable[Change]) -> None:
+        """See `Fabric`."""
+        await super().apply(change for change in changes if not isinstance(change, SetPolicy))
+
+
+class Node(mesh_node.Node):
+    """Besides what it does in the tests, it holds a VM, and passes on by hand."""
+
+    _process: trio.CancelScope | None = None
+
+    def __init__(self, config: dict[str, Any]) -> None:
+        super().__init__(config)
+        self.fabric_type = HostFabric if config["has_rules"] else _OpenFabric
+
+    async def do_lead(self, seed: int, ip: str, port: int) -> None:
+        """Send a peer's packets elsewhere."""
+        change = PeerChange(key=member(seed).peer_key, endpoint=Endpoint(ip_address(ip), port))
+        await self.fabric.apply((SetPeers((change,)),))
+
+    async def do_pass_on(self, kind: str) -> None:
+        """Relay for the other two, or not."""
+        one, other = (Endpoint(ip_address(public_ip(seed)), MESH_PORT) for seed in (ONE, OTHER))
+        flows = {(RELAY_PORT, one, other), (RELAY_PORT, other, one)} if kind == KERNEL else set()
+        await KernelRelay("bench", rate_mbit=0).set_flows(flows)
+        if kind == PROCESS and self._process is None:
+            self._process = trio.CancelScope()
+            self.nursery.start_soon(self._pass_on, self._process, one, other)
+        elif kind != PROCESS and self._process is not None:
+            self._process.cancel()
+            self._process = None
+
+    async def _pass_on(self, scope: trio.CancelScope, one: Endpoint, other: Endpoint) -> None:
+        port = OwnPort(RELAY_PORT)
+        try:
+            with scope:
+                await port.run(lambda source, data: port.send_nowait(other if source == one else one, data))
+        finally:
+            port.close()
+
+    async def do_place(self) -> tuple[str, str]:
+        """Its end's namespace, as a process with other mounts finds it, and its address there."""
+        return f"/proc/{os.getpid()}/root{self.fabric.namespace}", self.mesh.node_address(self.who.node_id)
+
+    async def do_hold_vm(self, guest: str) -> str:
+        """Every member has a VM of one owner; this one's is that namespace, by a veth in its tap's place. Its address."""
+        held = {each.node_id: vm(ascii_lowercase[at], ANN, each.node_id) for at, each in enumerate(self.members.values())}
+        self.vms = list(held.values())
+        nic = await self.mesh.attach(held[self.who.node_id].vm_id)
+        assert nic is not None
+        with within(self.fabric.namespace):
+            sh(
+                f"ip link del {nic.tap}",
+                f"ip link add {nic.tap} mtu {MTU} up type veth peer name eth1 netns {guest}",
+                f"ip addr add {GATEWAY} dev {nic.tap} nodad",
+                f"ip -n {guest} link set eth1 mtu {MTU} up",
+                f"ip -n {guest} addr add {nic.address}/128 dev eth1 nodad",
+                f"ip -n {guest} route add {nic.prefix} via {GATEWAY.ip} dev eth1",
+            )
+        # The route went with the tap.
+        self.mesh.look_nowait()
+        return nic.address
+
+
+def main(config: dict[str, Any]) -> None:
+    """Run until stdin ends."""
+    set_up_logs(level="warning", form="json")
+    logging.getLogger("libp2p").setLevel(logging.CRITICAL)
+    trio.run(Node(config).run)

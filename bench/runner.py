@@ -1,0 +1,114 @@
+"""Runs a scenario in a process of its own: it inherits no heap, namespace or setting of another, and its cost can be told."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import logging
+import os
+import platform
+import re
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from bench.results import Result, encode_results, read_results
+from bench.rivals import environment, version_of
+from bench.scenario import Scenario
+from bench.sheet import CannotMeasureError, Sheet
+
+ROOT = Path(__file__).parents[1]
+# What getrusage(2) counts in.
+_BLOCK_SIZE_BYTES = 512
+
+
+def run_scenario(scenario: Scenario, size: str, changes: Sequence[str] = ()) -> Result:
+    """What came of it, faults included.
+
+    Raises:
+      CannotMeasureError: its process was killed.
+    """
+    with tempfile.NamedTemporaryFile() as file:
+        command = (sys.executable, "-m", "bench.runner", file.name, size, *changes)
+        # In a session of its own, Ctrl-C reaches it once, through us: a second signal would cut its cleaning up short.
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=ROOT, env=environment(), start_new_session=True)
+        try:
+            process.communicate(msgspec.json.encode(scenario))
+        finally:
+            process.terminate()
+            process.wait()
+        if process.returncode:
+            raise CannotMeasureError(f"the driver of {scenario.name} ended with status {process.returncode}")
+        return read_results(Path(file.name))[scenario.name]
+
+
+def end_politely() -> None:
+    """SIGTERM and a closed terminal end this process as Ctrl-C does: its processes and folders go with it."""
+    for each in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(each, lambda number, _: sys.exit(128 + number))
+
+
+def _run_here(scenario: Scenario, size: str, changes: Sequence[str]) -> Result:
+    sheet, plan, commit = Sheet(), scenario.plan(size, changes), _commit()
+    began, began_s, load = datetime.now(UTC), time.monotonic(), os.getloadavg()[0]
+    try:
+        with sheet.attempt(scenario.name):
+            importlib.import_module(scenario.driver).record(plan, sheet)
+    except Exception as exc:  # noqa: BLE001 - the boundary: what was measured until then is kept
+        traceback.print_exc()
+        sheet.faults.append(f"{type(exc).__name__}: {exc}")
+    used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    return Result(
+        scenario=scenario.name,
+        size=size,
+        changes=tuple(changes),
+        plan=dataclasses.asdict(plan),
+        began=began.isoformat(timespec="seconds"),
+        commit=commit,
+        machine=_machine(),
+        versions={"Python": platform.python_version()} | {tool: version_of(tool) for tool in scenario.tools},
+        load=(round(load, 1), round(os.getloadavg()[0], 1)),
+        took_s=round(time.monotonic() - began_s, 1),
+        cpu_s=round(sum(each.ru_utime + each.ru_stime for each in used), 2),
+        memory_mib_max=round(max(_own_peak_kib(), used[1].ru_maxrss) / 1024),
+        written_bytes=sum(each.ru_oublock for each in used) * _BLOCK_SIZE_BYTES,
+        figures=sheet.figures(),
+        notes=tuple(dict.fromkeys(sheet.notes)),
+        lacks=tuple(dict.fromkeys(sheet.lacks)),
+        faults=tuple(sheet.faults),
+    )
+
+
+def _own_peak_kib() -> int:
+    """getrusage(2) would tell that of the process that started us, if it is larger."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+
+
+def _commit() -> str:
+    status, name = subprocess.getstatusoutput("git log -1 --format=%h -- formation")
+    if status:
+        return "none"
+    return name + ("+changes" if subprocess.getoutput("git --no-optional-locks status --porcelain formation") else "")
+
+
+def _machine() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    processor = model[1] if model else platform.machine()
+    return f"{len(os.sched_getaffinity(0))} cores of {processor}, Linux {platform.release().split('-')[0]}"
+
+
+if __name__ == "__main__":
+    end_politely()
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    result = _run_here(msgspec.json.decode(sys.stdin.read(), type=Scenario), sys.argv[2], sys.argv[3:])
+    Path(sys.argv[1]).write_bytes(encode_results([result]))
