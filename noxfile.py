@@ -1,6 +1,6 @@
 """What can be checked and shown; each session runs in the environment that `bootstrap` made.
 
-nox -s lint types imports tests sim interop e2e deb     what `./bootstrap test` runs
+nox -s lint types imports tests sim interop e2e scenarios deb     what `./bootstrap test` runs
 nox -s demo -- --keep                       the main job, on this machine
 nox -s bench                                figures
 nox -s deb                                  the Debian package in dist/, tried in a clean Debian
@@ -17,7 +17,7 @@ import os
 import nox
 
 nox.options.default_venv_backend = "none"
-nox.options.sessions = ["lint", "types", "imports", "tests", "sim", "interop", "e2e", "deb"]
+nox.options.sessions = ["lint", "types", "imports", "tests", "sim", "interop", "e2e", "scenarios", "deb"]
 nox.options.error_on_missing_interpreters = False
 # Two guests at once are what two cores emulate without missing their boot deadline.
 WORKERS = str(min(2, os.cpu_count() or 1))
@@ -55,6 +55,7 @@ def tests(session: nox.Session) -> None:
         "-n",
         WORKERS,
         "tests",
+        "--ignore=tests/bench",
         "--ignore=tests/e2e",
         "--ignore=tests/interop",
         "--ignore=tests/sim",
@@ -130,8 +131,15 @@ def demo(session: nox.Session) -> None:
 
 @nox.session
 def bench(session: nox.Session) -> None:
-    """Figures; see bench/README.md."""
-    session.run("python", "-m", "bench.run", *session.posargs)
+    """The README's figures anew; with arguments, `python -m bench`. See bench/README.md."""
+    words = [word for word in session.posargs if word != "--"] or ["run", "headline", "--publish"]
+    session.run("python", "-m", "bench", *words, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
+
+
+@nox.session
+def scenarios(session: nox.Session) -> None:
+    """The harness of the figures, and each of its scenarios in a tiny size."""
+    session.run("pytest", "-q", "-n", WORKERS, "--durations=5", "tests/bench", *session.posargs)
 
 
 @nox.session
