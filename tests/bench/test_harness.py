@@ -1,0 +1,143 @@
+"""From samples to ratios, files and documents. This file is a driver, too, that measures nothing."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+
+from bench.__main__ import main
+from bench.macro.growth import messages_of
+from bench.macro.state_network import BulkClient
+from bench.pages import KEPT, headline_table, publish
+from bench.plot import plot_curves
+from bench.report import as_text, compare, curves
+from bench.results import Result, ratio, read_results, summarise
+from bench.runner import ROOT
+from bench.scenario import SIZES, ScenarioError, all_scenarios
+from bench.sheet import Sheet, require
+
+
+@dataclass(frozen=True)
+class Plan:
+    values: tuple[float, ...]
+
+
+def record(plan: Plan, sheet: Sheet) -> None:
+    for value in plan.values:
+        sheet.add("inverse", 1 / value, "x")
+
+
+def result_of(sheet: Sheet) -> Result:
+    return replace(read_results(ROOT / KEPT)["dns"], figures=sheet.figures(), faults=tuple(sheet.faults))
+
+
+def answers(**rates: tuple[float, ...]) -> dict[str, Result]:
+    sheet = Sheet()
+    for system in sheet.turns(len(rates["ours"]), list(rates)):
+        sheet.add("answers", rates[system][sheet.round], "answers/s", system=system)
+    return {"dns": result_of(sheet)}
+
+
+def test_nobody_is_always_first() -> None:
+    """Every second round goes backwards."""
+    assert "".join(Sheet().turns(3, "ab")) == "abbaab"
+
+
+def test_a_lost_round_shifts_no_pair() -> None:
+    """Ratios are of the same round, or there are none."""
+    ours, other = answers(ours=(1, 20, 300), unbound=(math.nan, 10, 100))["dns"].figures
+    assert ratio(ours, below=other) == summarise((2, 3))
+
+
+def test_a_lack_is_no_fault() -> None:
+    """Both are written down, and the run goes on."""
+    sheet = Sheet()
+    with sheet.attempt("one"):
+        require("no-such-program")
+    with sheet.attempt("other"):
+        BulkClient(Path("/nowhere"))
+    assert "no-such-program" in sheet.lacks[0]
+    assert sheet.faults[0].startswith("other, round 1: no bulk door")
+
+
+def test_the_table_says_what_is_missing() -> None:
+    """No older figure stands in for it."""
+    assert "| 30 answers/s | unbound: 60 (0.5×) |" in headline_table(answers(ours=(30,), unbound=(60,)))
+    assert "unbound: not measured" in headline_table(answers(ours=(30,)))
+    assert "(with faults) | not measured" in headline_table({"dns": replace(result_of(Sheet()), faults=("it ended",))})
+
+
+def test_the_table_says_when_rounds_disagree() -> None:
+    """Noise is no lead."""
+    assert "(1.5×?)" in headline_table(answers(ours=(1, 3, 4), unbound=(2, 2, 2)))
+
+
+def test_a_slower_machine_changes_no_ratio() -> None:
+    """And one sample is no verdict."""
+    before = answers(ours=(10, 11, 12), unbound=(20, 20, 20))
+    _, alone, beside = compare(before=before, after=answers(ours=(5, 5.5, 6), unbound=(10, 10, 10)))
+    assert alone.endswith("11 → 5.5 (-50%), LOWER")
+    assert beside.endswith("0.55 → 0.55 (+0%), within the spread")
+    _, alone, beside = compare(before=before, after=answers(ours=(1,)))
+    assert alone.endswith("too few samples")
+    assert beside.endswith("only before")
+
+
+def test_what_is_modelled_says_so() -> None:
+    """In words and in plots; and its growth is told."""
+    sheet, scenario = Sheet(), all_scenarios()["voters"]
+    for count in (0, 4, 40):
+        sheet.add(scenario.plots[0], count**2, "ms", at=count, basis="modelled")
+    assert "ours (modelled) as n^2.0 from 4 to 40" in as_text(result_of(sheet), scenario)
+    picture = ElementTree.fromstring(plot_curves(curves(result_of(sheet), scenario.plots[0]), axis="<n>"))
+    assert {"ours (modelled)", "<n>"} <= set(picture.itertext())
+    assert len(picture.findall("{*}circle")) == 2
+
+
+def test_the_model_goes_on_from_the_largest_simulations() -> None:
+    """What was simulated is taken as it is."""
+    assert [messages_of(count, {20: 300, 5: 7, 10: 100}) for count in (5, 30)] == [7, 500]
+
+
+@pytest.mark.slow
+def test_every_size_of_every_scenario_is_a_plan() -> None:
+    """The large ones, too, which no test runs."""
+    assert all(scenario.plan(size) for scenario in all_scenarios().values() for size in SIZES)
+
+
+@pytest.mark.parametrize(("change", "told"), [("round=1", "it has rounds"), ("rounds='x'", "Expected `int`"), ("rounds", "=")])
+def test_a_wrong_plan_is_refused(change: str, told: str) -> None:
+    """Before anything runs."""
+    with pytest.raises(ScenarioError, match=told):
+        all_scenarios()["dns"].plan("small", [change])
+
+
+@pytest.mark.slow
+def test_a_scenario_of_ones_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It is run, reported and compared; a driver that breaks keeps its figures, and fails the command."""
+    own, good, bad = (str(tmp_path / name) for name in ("own.toml", "good.jsonl", "bad.jsonl"))
+    Path(own).write_text('title = "t"\nabout = ""\ndriver = "tests.bench.test_harness"\n[full]\nvalues = [2]\n[small]\n[tiny]')
+    assert main(["run", own, "--out", good]) == 0
+    assert main(["run", own, "--out", bad, "--set", "values=[4, 0]"]) == 1
+    assert main(["run", "nothing"]) == 2
+    assert main(["list"]) == main(["report", bad, "--to", str(tmp_path)]) == main(["compare", good, bad]) == 0
+    assert "FAULT: ZeroDivisionError" in (tmp_path / "figures.md").read_text()
+    said = capsys.readouterr().out
+    assert "the plans differ" in said
+    assert "0.5 → 0.25" in said
+
+
+def test_the_documents_show_the_results_that_are_kept(tmp_path: Path) -> None:
+    """Nobody typed a figure."""
+    (tmp_path / KEPT).parent.mkdir()
+    for path in (KEPT, Path("README.md")):
+        shutil.copy(ROOT / path, tmp_path / path)
+    assert publish({}, tmp_path) in (ROOT / "README.md").read_text(), "python -m bench report --publish"
+    for path in tmp_path.rglob("*.*"):
+        assert path.read_text() == (ROOT / path.relative_to(tmp_path)).read_text(), "python -m bench report --publish"
