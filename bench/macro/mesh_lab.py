@@ -18,9 +18,10 @@ from bench.macro.namespaces import Way, require_namespaces
 from formation.net.datagrams import OwnPort
 from formation.net.host_fabric import GATEWAY, HostFabric
 from formation.net.mesh import MTU, Change, SetPeers, SetPolicy
-from formation.net.namespace import within
+from formation.net.namespace import remove_namespace, within
 from formation.net.relay_kernel import KernelRelay
 from formation.net.wireguard import Endpoint, PeerChange
+from formation.node.mesh_choice import interface_of
 from formation.node.telemetry import set_up_logs
 from tests.e2e import lab_node, mesh_node
 from tests.e2e.lab_program import Program
@@ -52,6 +53,8 @@ class MeshLab:
             nodes.append(
                 lab_node.Node(self._program, self.hosts.public(seed), seed, self._folder, has_rules=has_rules, **config)
             )
+            # A node's end outlives it by design, and wireguard-go with it.
+            self._stack.callback(remove_namespace, interface_of(member(seed).node_id))
             self._stack.callback(nodes[-1].kill)
         lab_node.wait_for(lambda: all(None not in node("ping").values() for node in nodes), "tunnels")
         return nodes
