@@ -85,6 +85,9 @@ class Voter(Cluster):
                     self.store.commit(effect.records)
                 else:
                     self.store.checkpoint(effect.checkpoint.meta, {}, effect.records, staged=effect.checkpoint.height)
+                    # As a node does between its commits.
+                    while self.store.tidy():
+                        pass
                 self.handle(index, Stored(effect.number))
             else:
                 self._carry_out(index, effect)

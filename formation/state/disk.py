@@ -10,7 +10,7 @@ new generation of the journal, sync; write the rest of the buckets, meta and the
 transaction; remove the old generation, sync the folder. A crash before the transaction leaves the old state: opening removes
 the unfinished generation, and the next checkpoint what was staged; after it, opening finishes the removal.
 
-Why not SQLite alone, which would be simpler: `python -m bench.micro.store`, medians of 5 rounds on a virtual disk (ext4)
+Why not SQLite alone, which would be simpler: `python -m bench run store`, medians of 5 rounds on a virtual disk (ext4)
 whose bare fdatasync takes 0.08 ms. "raw" is one pwrite and one fdatasync; SQLite is WAL, FULL, one transaction a commit.
 
     commit of             raw p50 / p99      segment log p50 / p99    SQLite p50 / p99      commits/s: log, SQLite
