@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -121,7 +121,10 @@ class MeshService:
         """The one that the state has; and the next, until it has that."""
         self._is_rotating = False
         self._tell: Callable[[MeshEnd], Awaitable[None]] | None = None
-        self._accounts: Mapping[str, Collection[str]] = {}
+        self._owners: Mapping[str, str] = {}
+        """Of this node's VMs and devices, by address."""
+        self._accounts_near = cache(lambda owner: networks.accounts_near([owner]))
+        """Until the next look, and only of those who ask: each goes through all associations."""
         self.name_server = str(name_server_address(network_id))
         self._fabric: Fabric | None = None
         self._lock = trio.Lock()
@@ -218,7 +221,7 @@ class MeshService:
 
     def accounts_of(self, address: str) -> Collection[str]:
         """The owner of the VM or device of this node that has an address, and the accounts that are joined with it."""
-        return self._accounts.get(address, ())
+        return self._accounts_near(self._owners[address]) if address in self._owners else ()
 
     async def peers(self) -> list[tuple[NodeRecord, Peer | None]]:
         """All other nodes that take part, each with its tunnel as it is.
@@ -350,8 +353,8 @@ class MeshService:
         is_needed = bool(self._attached or devices)
         vms = (*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else ()
         here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
-        near = {owner: self._networks.accounts_near([owner]) for owner in {vm.owner for vm in here}}
-        self._accounts = {self.vm_address(vm.vm_id): near[vm.owner] for vm in here}
+        self._owners = {self.vm_address(vm.vm_id): vm.owner for vm in here}
+        self._accounts_near.cache_clear()
         wanted = derive(
             own_id=self._node_id,
             network_id=self._network_id,

@@ -132,12 +132,11 @@ async def serve_in(namespace: Path, serve: Callable[..., Awaitable[None]]) -> No
     Args:
       serve: as `nursery.start` wants it; it opens its sockets before it has started.
     """
-    is_kept = namespace.is_socket()
+    if not namespace.is_socket():
+        await serve(task_status=trio.TASK_STATUS_IGNORED)
+        return
     while True:
         async with trio.open_nursery() as nursery:
-            if not is_kept:
-                await nursery.start(serve)
-                return
             with contextlib.suppress(OSError), connect(namespace) as line:
                 await nursery.start(serve)
                 await trio.lowlevel.wait_readable(line.fileno())
