@@ -99,6 +99,10 @@ async def end_transfer(qmp: QmpConnection) -> None:
         qmp.expect_status(MIGRATION)
         await qmp.execute("migrate_cancel")
         if (await qmp.execute("query-migrate")).get("status", "completed") not in _ENDED:
+            with suppress(HostError):
+                # Cancelled in the very moment in which it pauses before the switchover, QEMU waits for this for ever, and the
+                # guest with it (migration_maybe_pause in its migration.c). Refused: it has ended.
+                await qmp.execute("migrate-continue", {"state": "cancelling"})
             await qmp.wait_status(MIGRATION, *_ENDED)
         for job in await qmp.execute("query-jobs"):
             if job["id"].startswith(_COPY_PREFIX):
