@@ -106,5 +106,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     is_delegable: ClassVar[bool] = False
     """Whether a node may write it in an account's name under a delegation."""
     phase: ClassVar[VmPhase | None] = None
+    since: ClassVar[str] = ""
+    """The version that it came with; empty: the first. See state/versions.py."""
     record_key: ClassVar[str] = ""
     """The record's name as a plain string: an enum's hash is computed in Python, and this one is asked for each operation."""

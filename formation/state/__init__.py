@@ -19,7 +19,7 @@ consensus); Chan & Pass, "Simplex Consensus" (TCC 2023: the spine); Kleppmann, "
 | `replica`, `effects` | the machine that joins all of these: `handle(event, now_ns) -> effects` |
 | `view`, `feed`, `positions` | typed records; numbered, resumable changes; where operations stand in the order |
 | `evidence` | bundles that prove an operation, or a whole state, to somebody without a node |
-| `limits` | token buckets per peer |
+| `limits`, `versions` | token buckets per peer; which events all members know |
 | `store`, `disk` (`segments`, `segment_frames`, `lane_index`, `disk_files`, `sqlite`) | port with its twin; durable adapter |
 | `service`, `syncer`, `gossip` | the shell that drives it all |
 

@@ -34,8 +34,8 @@ from formation.core.errors import (
     UnavailableError,
     UsageError,
 )
-from formation.core.event import Event, Topic, VmDeleted, VmRequested, event_fields, parse_event
-from formation.core.ids import NodeId, node_id_of
+from formation.core.event import EVENT_BY_VERB, Event, Topic, VmDeleted, VmRequested, event_fields, parse_event
+from formation.core.ids import NodeId, node_id_of, public_key_of_node
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.keys import KeyPair
 from formation.core.manifest import Manifest
@@ -82,6 +82,7 @@ from formation.state.replica import Replica, ReplicaConfig
 from formation.state.status import StateStatus, VoterStatus
 from formation.state.store import DiskFullError, Store
 from formation.state.syncer import Syncer
+from formation.state.versions import check_known_to_all
 from formation.state.view import View
 from formation.state.writes import Done, Token, Write, WriteRequest, Writes
 
@@ -346,6 +347,9 @@ class StateService:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
         if not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
+        if (event := EVENT_BY_VERB[op[1]]).since:
+            may_write = self.replica.state.may_write
+            check_known_to_all(event, (node for node in self.view.nodes() if may_write(public_key_of_node(node.node_id))))
         write = self._writes.put(kind, op, level, done)
         self._commit_wanted.set()
         return write
