@@ -31,6 +31,8 @@ FAILOVER_S_MIN = 15
 FAILOVER_S_MAX = 86_400
 # Longer than a node's restart, upgrade or reboot takes, so that those move nothing.
 FAILOVER_S_DEFAULT = 300
+# Of VMs that wait for their node: it restarts or is upgraded within five minutes, and its VMs go on.
+PLACEMENT_TTL_MS = 300_000
 # What a node says of itself, and what a VM asks of one: a few words each, in every node's memory.
 LABEL_COUNT_MAX = 32
 LABEL_VALUE_LENGTH_MAX = 63

@@ -56,6 +56,7 @@ from formation.core.event import (
 from formation.core.ids import NetworkId, node_id_of, public_key_of_account, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
+from formation.core.spec import PLACEMENT_TTL_MS
 from formation.core.state_event import AccountEvent, CellEvent, ClaimEvent
 from formation.state.accounts import OTHER_OBJECTS, Accounts, Actor, Intents
 from formation.state.cells import Cell, author_of
@@ -488,6 +489,10 @@ class State:
             return "no such vm"
         if cell.is_deleted:
             return "the vm is deleted"
+        own = cell.fields.get("")
+        if event.ttl_ms > PLACEMENT_TTL_MS and (own is None or event.ttl_ms > read_spec(own).failover_s * 1000):
+            # Else a node that lies keeps a VM for a month after it was sent away.
+            return "a longer lease than the vm's owner wants"
         void = self.claims.claim(
             PLACEMENT, op.object_id, op.node_id, ttl_ms=event.ttl_ms, note=event.why, fence=fence, now_ms=self.time_ms
         )

@@ -27,15 +27,13 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, QuorumError
 from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, VmClaimed
 from formation.core.ids import NodeId
-from formation.core.spec import Placement, VmRecord, VmSpec
+from formation.core.spec import PLACEMENT_TTL_MS, Placement, VmRecord, VmSpec
 from formation.state.feed import Level
 from formation.vmm.needs import State
 
 log = structlog.get_logger(__name__)
 
 SPACE = "placement"
-# Of VMs that wait for their node: it restarts or is upgraded within five minutes, and its VMs go on.
-PLACEMENT_TTL_MS = 300_000
 # Four renewals may fail before the fifth would come too late.
 RENEWAL_COUNT = 5
 RENEW_INTERVAL_S = PLACEMENT_TTL_MS / 1000 / RENEWAL_COUNT

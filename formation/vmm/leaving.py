@@ -7,7 +7,7 @@ lives on one node alone binds a VM to it: `bond`.
 
 from __future__ import annotations
 
-from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
+from formation.core.spec import Desired, Restart, VmPhase, VmRecord, VmSpec
 
 # Of the present generation: it is as it shall be until its owner wishes anew.
 _RESTING = (VmPhase.STOPPED, VmPhase.FAILED)
@@ -22,6 +22,19 @@ def shall_run(record: VmRecord) -> bool:
 def may_begin_elsewhere(record: VmRecord) -> bool:
     """Whether a VM is to run, and its owner lets it begin on another node, with a new disk."""
     return bool(record.spec.failover_s) and shall_run(record)
+
+
+def outlives_holder(record: VmRecord) -> bool:
+    """Whether a VM begins on another node when its own is lost.
+
+    That it has failed is the lost node's word alone, and may be that node's fault, or its lie. So its end counts as any end of
+    a guest does: its owner's `restart` says whether it is tried again.
+    """
+    spec = record.spec
+    is_retried = spec.restart is Restart.ALWAYS or (
+        spec.restart is Restart.ON_FAILURE and record.status.phase is VmPhase.FAILED
+    )
+    return bool(spec.failover_s) and spec.desired is Desired.RUNNING and (shall_run(record) or is_retried)
 
 
 def bond(spec: VmSpec) -> tuple[str, str]:

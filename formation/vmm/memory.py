@@ -39,7 +39,6 @@ class Memory:
     gathered: str = ""
     """The recipe (`request.recipe_of`) for which `image` and ports are here."""
     is_stopping: bool = False
-    is_gone_said: bool = False
     failure: str = ""
     failure_generation: int = -1
     said: Said = Said.NOTHING

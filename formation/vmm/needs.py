@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from formation.core.event import Event
 from formation.core.ids import Digest, NodeId
-from formation.core.spec import ImageRecord, NodeRecord, VmRecord
+from formation.core.spec import ImageRecord, NodeRecord, Placement, VmRecord
 from formation.p2p.requests import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
 from formation.pack.manifest import ImageManifest
@@ -28,6 +28,10 @@ class StateView(Protocol):
 
     def vm_is_deleted(self, vm_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether its owner asked for its end."""
+        ...
+
+    def claim(self, vm_id: str) -> Placement | None:
+        """Who holds a VM or held it last, also of a deleted one."""
         ...
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:

@@ -70,6 +70,8 @@ class Outlook:
         self._arrivals = arrivals
         self._places = places
         self._is_spare = is_spare
+        self._said_gone: set[str] = set()
+        """Deleted VMs of which that is not final yet."""
 
     def memory(self, vm_id: str) -> Memory:
         """The VM's memory."""
@@ -132,6 +134,16 @@ class Outlook:
         """Whether anything of the VM may be on this node."""
         return vm_id in self._ledger or self._net.lease(vm_id) is not None or vm_id in self._hypervisor.inventory()
 
+    def note_gone(self, vm_id: str) -> None:
+        """This node has said that nothing is left of it."""
+        self._said_gone = {vm_id, *filter(self._state.view.vm_is_deleted, self._said_gone)}
+
+    def _owes_last_word(self, vm_id: str) -> bool:
+        """Its owner waits for its holder's, also where it was deleted between the claim and anything else."""
+        view = self._state.view
+        placement = view.claim(vm_id) if view.vm_is_deleted(vm_id) and vm_id not in self._said_gone else None
+        return placement is not None and placement.node_id == self._node_id
+
     def observe(self, vm_id: str) -> Observed:
         """What is here of the VM."""
         memory = self.memory(vm_id)
@@ -142,7 +154,7 @@ class Outlook:
         placement = record.placement if record is not None else None
         is_gathered = record is None or memory.gathered == recipe_of(record.spec)
         return Observed(
-            is_held=self.is_held(vm_id),
+            is_held=self.is_held(vm_id) or self._owes_last_word(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
             has_image=memory.image is not None and is_gathered,
             has_nic=self._net.lease(vm_id) is not None,
@@ -158,7 +170,7 @@ class Outlook:
             is_fitted=record is None or self.fitted_revision(vm_id) == record.spec.revision,
             failure=memory.failure if memory.failure_generation == generation else "",
             said=self.said(vm_id, generation),
-            is_gone_said=memory.is_gone_said,
+            is_gone_said=vm_id in self._said_gone,
             is_lapse_said=memory.is_lapse_said,
         )
 

@@ -38,7 +38,7 @@ from formation.vmm.allocator import (
 from formation.vmm.arrivals import Arrivals
 from formation.vmm.files import write_durably
 from formation.vmm.hypervisor import Hypervisor
-from formation.vmm.leaving import may_begin_elsewhere, shall_run
+from formation.vmm.leaving import outlives_holder, shall_run
 from formation.vmm.memory import Memory
 from formation.vmm.needs import State
 
@@ -177,10 +177,10 @@ class Places:
     def is_lost(self, record: VmRecord) -> bool:
         """Whether another node may start a VM: its lease is over, its node gone, and its owner does not want to wait for it."""
         placement = record.placement
-        if placement is None or not may_begin_elsewhere(record):
+        if placement is None or not outlives_holder(record):
             return False
         holder = self._state.view.node(placement.node_id)
-        if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING:
+        if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING and shall_run(record):
             # Its holder let go of it, and is well.
             return True
         # The claim decides, by the spine's time, which may stand still while nobody writes; this is when to try.

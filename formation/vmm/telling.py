@@ -159,7 +159,7 @@ class Teller:
         """Nothing is left of it here."""
         held = self._ledger.get(vm_id) or Held(name="", trace_id="")
         await self.say(VmGone(trace_id=held.trace_id, name=held.name), vm_id)
-        self._outlook.memory(vm_id).is_gone_said = True
+        self._outlook.note_gone(vm_id)
 
 
 def about(record: VmRecord) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from formation.core.clock import hlc_at
 from formation.core.event import ClaimReleased, ClaimTransferred, Topic, ValuePut, VmClaimed, VmDeleted
+from formation.core.event_kind import TTL_MS_MAX
 from formation.core.ids import NodeId, public_key_of_account
 from formation.state.ack import Ack, parse_ack, sign_ack
 from formation.state.effects import Effect, Send, SendTo
@@ -126,7 +127,8 @@ class Liar(StateService):
 
     def _thefts(self) -> Iterable[tuple[Topic, PlainOp]]:
         for vm in self.view.vms():
-            yield Topic.VM, event_op(VmClaimed(why="theft", ttl_ms=15_000), vm.vm_id)
+            for ttl_ms in (TTL_MS_MAX, 15_000):
+                yield Topic.VM, event_op(VmClaimed(why="theft", ttl_ms=ttl_ms), vm.vm_id)
             yield Topic.VM, delegated_op(VmDeleted(), vm.vm_id, account=public_key_of_account(vm.owner))
         for key in list(self.replica.state.claims.ids())[-8:]:
             yield Topic.CLAIM, event_op(ClaimTransferred(to=self._node_id), key)

@@ -183,8 +183,8 @@ class VmUser:
         if not vms:
             self._create(at)
         for vm in vms:
-            # One whose boot met a fault, or that a liar got, has failed and waits for its owner.
-            if vm["status"]["phase"] == "failed":
+            # One whose boot met a fault has failed, and waits for its owner. What a liar got must come back by itself.
+            if vm["status"]["phase"] == "failed" and vm["node"] in (machine.name for machine in self._desk.lab.correct):
                 self._delete(at, vm)
         return bool(vms) and all(map(self._is_heard, vms))
 

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from formation.core.event import VmClaimed, VmDesired
-from formation.core.spec import Desired
+from formation.core.spec import PLACEMENT_TTL_MS, Desired
 from formation.node.reads import UNKNOWN_AFTER_S
 from formation.state.service import Level
-from formation.vmm.leases import LAPSED_REASON, PLACEMENT_TTL_MS
+from formation.vmm.leases import LAPSED_REASON
 from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested, running
 
 Clock = trio.abc.Clock

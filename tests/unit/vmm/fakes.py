@@ -109,6 +109,9 @@ class FakeView:
                     fence=lease.fence,
                     expires_ms=lease.expires_ms,
                 )
+                if vm.status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and vm.placement is not None:
+                    # That was another node's word.
+                    vm = msgspec.structs.replace(vm, status=VmStatus(phase=VmPhase.PLACING))
             else:
                 assert vm.placement is not None
                 placement = msgspec.structs.replace(vm.placement, expires_ms=lease.expires_ms if lease else 0)
@@ -124,6 +127,12 @@ class FakeView:
 
     def vm_is_deleted(self, vm_id: str, level: Level = Level.CERTIFIED) -> bool:
         return vm_id in self.deleted
+
+    def claim(self, vm_id: str) -> Placement | None:
+        lease = self.claims.holder("placement", vm_id, self.time_ms)
+        if lease is None:
+            return None
+        return Placement(node_id=lease.owner, why=lease.note, hlc=0, fence=lease.fence, expires_ms=lease.expires_ms)
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         return tuple(self.node_records[n] for n in sorted(self.node_records))

@@ -14,7 +14,7 @@ import trio.testing
 
 from formation.core.ids import NodeId
 from formation.core.share import ShareSpec
-from formation.core.spec import FAILOVER_S_DEFAULT, Cordon, Desired, ImageRecord, VmPhase
+from formation.core.spec import FAILOVER_S_DEFAULT, Cordon, Desired, ImageRecord, Restart, VmPhase
 from formation.vmm.allocator import weight
 from formation.vmm.places import LAPSE_MARGIN_MS
 from formation.vmm.service import SWEEP_S_MAX
@@ -124,6 +124,33 @@ async def test_a_vm_that_shall_not_move_waits_for_its_node(tmp_path: Path, autoj
         nodes.find(first)
         assert await nodes.run_alone() == first
         assert "vm.failed" not in nodes.rigs[first].state.verbs()
+
+
+@pytest.mark.parametrize(
+    ("said", "restart", "begins"),
+    [
+        (VmPhase.FAILED, Restart.ON_FAILURE, True),
+        (VmPhase.FAILED, Restart.NEVER, False),
+        (VmPhase.STOPPED, Restart.ALWAYS, True),
+        (VmPhase.STOPPED, Restart.ON_FAILURE, False),
+    ],
+)
+async def test_a_lost_nodes_last_word_keeps_no_vm_down(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, said: VmPhase, restart: Restart, begins: bool
+) -> None:
+    """But for one that shall not run again after such an end."""
+    async with hall(tmp_path) as nodes:
+        liar = await nodes.run_alone()
+        nodes.lose(liar)
+        with trio.fail_after(AFTER_S):
+            # Until it has said the truth, that its lease is over.
+            while nodes.phase is VmPhase.RUNNING:  # noqa: ASYNC110 - mocked time
+                await trio.sleep(0.1)
+        records, changed = nodes.rigs[liar].view.vm_records, msgspec.structs.replace
+        vm = records[VM]
+        records[VM] = changed(vm, spec=changed(vm.spec, restart=restart), status=changed(vm.status, phase=said))
+        await trio.sleep(2 * MOVED_S_MAX)
+        assert (nodes.phase, len(nodes.run_by())) == ((VmPhase.RUNNING, 1) if begins else (said, 0))
 
 
 async def test_a_stopped_vm_moves_when_it_is_started(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:

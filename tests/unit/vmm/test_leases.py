@@ -14,9 +14,9 @@ import trio
 import trio.testing
 
 from formation.core.errors import UnavailableError
-from formation.core.spec import Desired, VmPhase
+from formation.core.spec import PLACEMENT_TTL_MS, Desired, VmPhase
 from formation.vmm.hypervisor import BootRequest
-from formation.vmm.leases import CLAIM_DEADLINE_S, LAPSED_REASON, PLACEMENT_TTL_MS, RENEW_INTERVAL_S, Leases
+from formation.vmm.leases import CLAIM_DEADLINE_S, LAPSED_REASON, RENEW_INTERVAL_S, Leases
 from formation.vmm.ledger import Held
 from formation.vmm.twin import TwinHypervisor, TwinVm, TwinWorld
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record
