@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from formation.cli import vm
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.completion import complete_vms
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
@@ -23,8 +23,8 @@ from formation.core.units import format_duration, format_size, parse_duration_s
 if TYPE_CHECKING:
     from formation.core.event import Event
 
-group = new_group("Accounts: keys, recovery, delegations, handles.")
-grant_group = new_group("Roles: who else may do what with a VM.")
+group = root_group("account")
+grant_group = root_group("grant")
 
 _MS_PER_S = 1000
 # The node that was asked may follow the voters' word a moment late.

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.core.errors import UsageError
 
@@ -18,6 +19,7 @@ EXAMPLES = (
 )
 
 
+@command(root, "api", examples=EXAMPLES, output=False)
 def call_api(
     cli: Cli,
     method: Annotated[Literal["GET", "POST"], typer.Argument(metavar="METHOD")],

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from formation.cli.account import wish
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row, to_json_line
 from formation.core.errors import EXIT_PENDING, NotFoundError, UnavailableError, UsageError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from formation.core.manifest import Manifest
     from formation.core.state_event import Seat
 
-group = new_group("Cells: other networks by name, and proven reads of their state.")
+group = root_group("cell")
 
 _MS_PER_S = 1000
 _ROOT = "@root"

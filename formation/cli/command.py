@@ -14,14 +14,13 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import typer
 
+from formation.cli.contents import CONTENTS, HELP_NAMES
 from formation.cli.context import Cli
-from formation.cli.output import Format
+from formation.cli.output import Format, ProgressForm
 from formation.cli.plain_values import PlainCommand, PlainGroup
 from formation.core.errors import UsageError
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-HELP_NAMES = {"help_option_names": ["-h", "--help"]}
 
 Host = Annotated[
     str | None,
@@ -39,6 +38,11 @@ Json = Annotated[bool, typer.Option("--json", help="Same as -o json.")]
 Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Only ids on stdout, no hints and no progress.")]
 NoHeaders = Annotated[bool, typer.Option("--no-headers", help="Leave the table's titles out.")]
 Columns = Annotated[str | None, typer.Option("--columns", metavar="A,B", help="Only these of a table or CSV.")]
+NoTrunc = Annotated[bool, typer.Option("--no-trunc", help="Cut no cell of a table.")]
+Progress = Annotated[ProgressForm, typer.Option("--progress", help="How steps are told on stderr.")]
+_VERBOSE_HELP = "Tell each request to the node on stderr."
+Verbose = Annotated[bool, typer.Option("--verbose", "-v", help=_VERBOSE_HELP)]
+LongVerbose = Annotated[bool, typer.Option("--verbose", help=_VERBOSE_HELP)]
 NoInput = Annotated[bool, typer.Option("--no-input", help="Ask nothing, as if there were no terminal.")]
 
 _COMMON: tuple[tuple[str, Any, Any], ...] = (
@@ -48,7 +52,7 @@ _COMMON: tuple[tuple[str, Any, Any], ...] = (
     ("no_input", NoInput, False),
     ("debug", Debug, False),
 )
-_CONTEXT: tuple[tuple[str, Any, Any], ...] = (("context", Context, None),)
+_CONTEXT: tuple[tuple[str, Any, Any], ...] = (("context", Context, None), ("verbose", Verbose, False))
 On = Annotated[
     str | None,
     typer.Option("--on", "--node", metavar="NODE", help="Ask this node, through the one that answers here; its operators may."),
@@ -60,6 +64,8 @@ _OUTPUT: tuple[tuple[str, Any, Any], ...] = (
     ("quiet", Quiet, False),
     ("columns", Columns, None),
     ("no_headers", NoHeaders, False),
+    ("no_trunc", NoTrunc, False),
+    ("progress", Progress, "auto"),
 )
 
 
@@ -72,6 +78,17 @@ def new_group(help_: str) -> typer.Typer:
         if context.invoked_subcommand is None:
             typer.echo(context.get_help())
 
+    return group
+
+
+root = typer.Typer()
+"""Where modules register what `contents` names."""
+
+
+def root_group(name: str) -> typer.Typer:
+    """An empty group below `formation` itself."""
+    group = new_group(CONTENTS[name].summary)
+    root.add_typer(group, name=name)
     return group
 
 
@@ -149,6 +166,9 @@ def _declare(function: Callable[..., Any], parameters: Sequence[inspect.Paramete
 def _with_options(function: Callable[..., Any], options: Sequence[tuple[str, Any, Any]]) -> Callable[..., Any]:
     parameters = list(inspect.signature(function, eval_str=True).parameters.values())[1:]
     own = [p.replace(kind=inspect.Parameter.KEYWORD_ONLY) for p in parameters]
+    # Where VMs are made, -v is a volume, as with docker.
+    if any("-v" in (info.param_decls or ()) for p in own for info in getattr(p.annotation, "__metadata__", ())):
+        options = [(name, LongVerbose if kind is Verbose else kind, default) for name, kind, default in options]
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
         for name, annotation, default in options
@@ -175,6 +195,9 @@ def _cli_of(given: dict[str, Any]) -> Cli:
         quiet=bool(given["quiet"]),
         headers=not given["no_headers"],
         columns=tuple(given["columns"].split(",")) if given["columns"] else (),
+        crops=not given["no_trunc"],
+        progress=given["progress"] or "auto",
+        is_verbose=bool(given["verbose"]),
         may_ask=not given["no_input"],
         color=given["color"] or "auto",
     )

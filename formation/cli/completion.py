@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.core.errors import UsageError
 
@@ -18,6 +19,7 @@ EXAMPLES = (
 )
 
 
+@command(root, "completion", examples=EXAMPLES, output=False, common=False)
 def print_completion(
     cli: Cli, shell: Annotated[Literal["bash", "zsh", "fish", "powershell"], typer.Argument(help="Which shell.")]
 ) -> None:

@@ -6,12 +6,12 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, to_json_line
 from formation.core.errors import NotFoundError
 
-group = new_group("Settings: what holds on this machine, and why.")
+group = root_group("config")
 
 
 @command(group, "show", examples=("formation config show --origin", "formation config show node.mesh -o wide"), common=False)

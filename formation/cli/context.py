@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.cli.output import Format, Printer
+from formation.cli.output import Format, Printer, ProgressForm
 
 if TYPE_CHECKING:
     from formation.client.keystore import Keystore, Signer
@@ -31,6 +31,9 @@ class Cli:
     quiet: bool = False
     headers: bool = True
     columns: tuple[str, ...] = ()
+    crops: bool = True
+    progress: ProgressForm = "auto"
+    is_verbose: bool = False
     may_ask: bool = True
     color: str = "auto"
     may_lack_config: bool = False
@@ -58,7 +61,15 @@ class Cli:
     @cached_property
     def out(self) -> Printer:
         """Where results and remarks go."""
-        return Printer(format_=self.format, quiet=self.quiet, headers=self.headers, columns=self.columns, color=self.color)
+        return Printer(
+            format_=self.format,
+            quiet=self.quiet,
+            headers=self.headers,
+            columns=self.columns,
+            crops=self.crops,
+            progress=self.progress,
+            color=self.color,
+        )
 
     @cached_property
     def client(self) -> Client:
@@ -100,7 +111,7 @@ class Cli:
         """The API of the node that answers."""
         from formation.client.node import Client
 
-        return Client(self.address, find_signer=self.signer)
+        return Client(self.address, find_signer=self.signer, trace=self.out.trace if self.is_verbose else None)
 
     @cached_property
     def address(self) -> str:

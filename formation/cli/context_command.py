@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column
 from formation.client.contexts import LOCAL, Contexts, address_of, load_contexts, save_contexts
 from formation.core.errors import UnavailableError, UsageError
 
-group = new_group("Nodes that you use, by name, also on other machines.")
+group = root_group("context")
 
 # A node far away, and a slow handshake.
 LOOK_TIMEOUT_S = 10.0

@@ -1,4 +1,4 @@
-"""`formation cordon|uncordon|drain`: whether the node on this machine takes VMs."""
+"""`formation cordon|uncordon|drain`: whether the node takes VMs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.core.errors import QuorumError
 from formation.core.units import format_duration, parse_duration_s
@@ -21,23 +22,26 @@ DRAIN_EXAMPLES = (
 _POLL_S = 1.0
 
 
+@command(root, "cordon", examples=CORDON_EXAMPLES, output=False)
 def cordon_node(cli: Cli) -> None:
-    """Have the node on this machine take no more VMs, also after a restart. Those that it has stay."""
+    """Have the node take no more VMs, also after a restart. Those that it has stay."""
     _set(cli, "cordoned")
     cli.out.remark("This node takes no more VMs.")
     cli.out.hint("Take it back: formation uncordon")
 
 
+@command(root, "uncordon", examples=UNCORDON_EXAMPLES, output=False)
 def uncordon_node(cli: Cli) -> None:
-    """Have the node on this machine take VMs again."""
+    """Have the node take VMs again."""
     _set(cli, "open")
     cli.out.remark("This node takes VMs.")
 
 
+@command(root, "drain", examples=DRAIN_EXAMPLES, output=False)
 def drain_node(
     cli: Cli, timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = "10m"
 ) -> None:
-    """Cordon the node on this machine and move its VMs elsewhere, while they run.
+    """Cordon the node and move its VMs elsewhere, while they run.
 
     Where no other node has the same hypervisor, or a move fails, a VM is stopped and starts elsewhere with a new disk; with
     `--failover off` it stays. One leaves only when another node has room for it. What stays is named, with why.

@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.output import Column
 from formation.core.errors import HostError
@@ -30,6 +31,7 @@ EXAMPLES = (
 )
 
 
+@command(root, "dashboard", examples=EXAMPLES)
 def open_dashboard(
     cli: Cli, opens: Annotated[bool, typer.Option("--open", help="Open it in this desktop's browser, too.")] = False
 ) -> None:

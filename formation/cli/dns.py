@@ -7,13 +7,13 @@ from typing import Annotated, Any
 import typer
 
 from formation.cli.account import own_id, wish
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import check_label
 
-group = new_group("Names: where VMs, services and nodes are found.")
+group = root_group("dns")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A name, with or without the network's ending.")]
 

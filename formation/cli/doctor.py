@@ -8,6 +8,7 @@ from typing import Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.output import paint, printable
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
@@ -21,6 +22,7 @@ EXAMPLES = (
 _STYLES = {"ok": "green", "warn": "yellow", "fail": "red"}
 
 
+@command(root, "doctor", examples=EXAMPLES, forwarded=True)
 def examine(cli: Cli) -> None:
     """Check the node and its machine, running or not. Ends with 1 if something fails."""
     rows = _rows(cli)

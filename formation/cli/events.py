@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.output import Format, key_column, paint, printable, to_json, to_json_line, to_yaml
 from formation.cli.watch import port_texts, short_id
@@ -35,6 +36,7 @@ EXAMPLES = (
 _DETAIL_KEYS = ("reason", "why", "name", "image_name", "hypervisor", "desired", "boot_ms", "pulled_bytes", "label")
 
 
+@command(root, "events", examples=EXAMPLES, aliases=("event",))
 def show_events(
     cli: Cli,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what happens; without --since, from now.")] = False,

@@ -7,7 +7,10 @@ from typing import Annotated
 
 import typer
 
+from formation import __version__
+from formation.cli.command import command, root
 from formation.cli.context import Cli
+from formation.cli.output import Column
 
 EXAMPLES = ("formation help topics", "formation help exit-codes", "formation help vm create")
 
@@ -40,7 +43,11 @@ Results go to standard output; progress, hints and errors to standard error.
 -o name, -q     ids alone
 --columns A,B   only these of a table or CSV, by their titles
 --no-headers    without the titles
+--no-trunc      no cell is cut
 --color WHEN    auto, always or never
+--progress HOW  tty: with a moving last line; plain: a line a step; auto: by the terminal;
+                json: lines of {"step", "ok", "elapsed_ms"} and {"remark"}
+-v, --verbose   each request to the node, with its status and time
 
 Scripts read JSON: its keys stay, while tables may change."""
 _OTHER_VARIABLES = {
@@ -69,6 +76,7 @@ _PAGES: dict[str, Callable[[], str]] = {
 }
 
 
+@command(root, "help", examples=EXAMPLES, output=False, common=False)
 def show_help(cli: Cli, words: Annotated[list[str] | None, typer.Argument(metavar="TOPIC|COMMAND")] = None) -> int:
     """Explain a command, or a topic: environment, exit-codes, formatting."""
     from formation.cli.main import run_command_line
@@ -90,3 +98,15 @@ def _command_of(words: list[str]) -> list[str]:
         if not hasattr(found, "commands"):
             return words[:count]
     return words
+
+
+@command(root, "version", examples=("formation version -o json",), common=False)
+def print_version(cli: Cli) -> None:
+    """Print the version."""
+    import platform
+
+    shown = {"version": __version__, "python": platform.python_version()}
+    if cli.out.is_for_people:
+        cli.out.line(f"formation {__version__}")
+    else:
+        cli.out.record(shown, (Column("Version", lambda row: str(row["version"])),), name="version")

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.completion import complete_images
 from formation.cli.context import Cli
 from formation.cli.image_find import find_image, own_account
@@ -18,7 +18,7 @@ from formation.cli.vm_create import describe_size
 from formation.core.gpu import gpus_text
 from formation.core.units import format_size
 
-group = new_group("Images: build, name, move, look at.")
+group = root_group("image")
 
 
 def _resources(image: Any) -> str:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.image import group, print_image
 from formation.cli.image_find import own_account
@@ -27,6 +27,7 @@ BUILD_EXAMPLES = (
 )
 
 
+@command(root, "pack", examples=BUILD_EXAMPLES, hidden=True)
 def build_image(
     cli: Cli,
     directory: Annotated[Path, typer.Argument(metavar="[DIRECTORY]", help="The build context; holds the Formfile.")] = Path(),

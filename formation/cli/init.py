@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.output import Column
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
@@ -41,6 +42,7 @@ _COLUMNS = (
 )
 
 
+@command(root, "init", examples=EXAMPLES, common=False)
 def init(
     cli: Cli,
     manifest: Annotated[

@@ -11,13 +11,13 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column
 from formation.client.keystore import Keystore, read_passphrase
 from formation.core.errors import FormationError, UsageError
 
-group = new_group("Account keys: make, look at, encrypt, back up.")
+group = root_group("key")
 
 ACCOUNT = "account"
 _SUFFIX = ".key"

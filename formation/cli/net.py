@@ -6,12 +6,12 @@ from typing import Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
 from formation.core.units import format_duration, format_size
 
-group = new_group("The network as this node sees it: who can reach it, and how.")
+group = root_group("net")
 
 # docs/exit-codes.md.
 EXIT_NOT_REACHED = 9

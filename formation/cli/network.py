@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
@@ -17,7 +17,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, Usag
 if TYPE_CHECKING:
     from formation.core.manifest import Founding, Voter
 
-group = new_group("Networks: found one with others, and look at it.")
+group = root_group("network")
 
 _MODE = 0o644
 _MS_PER_S = 1000

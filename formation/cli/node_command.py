@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from formation.cli.command import running_group
+from formation.cli.command import root, running_group
 from formation.cli.context import Cli
 
 EXAMPLES = (
@@ -76,3 +76,4 @@ def _text(path: Path | None) -> str | None:
 
 
 group = running_group(run_node, examples=EXAMPLES)
+root.add_typer(group, name="node")

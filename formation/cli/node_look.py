@@ -13,7 +13,7 @@ from formation.cli.completion import complete_nodes
 from formation.cli.context import Cli
 from formation.cli.node_command import group
 from formation.cli.output import Column, Row
-from formation.cli.vm import LOG_TAIL_DEFAULT, Follow, Lines
+from formation.cli.vm import Follow, Lines, Since, log_query
 
 
 def _condition(node: Row) -> str:
@@ -63,9 +63,9 @@ def show_node(
 
 
 @command(group, "logs", examples=("formation node logs -n 20", "formation node logs -f --context attic"), output=False)
-def show_log(cli: Cli, follow: Follow = False, lines: Lines = LOG_TAIL_DEFAULT) -> None:
+def show_log(cli: Cli, follow: Follow = False, lines: Lines = None, since: Since = None) -> None:
     """Show the last lines of the node's own log. It keeps 2,000, since its start."""
-    for data in cli.client.stream("/v1/log", {"tail": str(lines), "follow": str(int(follow))}, timeout_s=None):
+    for data in cli.client.stream("/v1/log", log_query(follow=follow, lines=lines, since=since), timeout_s=None):
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
 

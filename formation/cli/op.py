@@ -8,13 +8,13 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.events import clock_text
 from formation.cli.output import Column, Row
 from formation.core.errors import HostError
 
-group = new_group("Single operations: what became of them, and evidence of it.")
+group = root_group("op")
 
 Ref = Annotated[
     str,

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, TextIO
+from typing import Any, Literal, TextIO
 
 from formation.core.errors import UsageError
 
@@ -53,6 +53,7 @@ class Format(StrEnum):
 
 
 Row = Mapping[str, Any]
+ProgressForm = Literal["auto", "tty", "plain", "json"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,8 @@ class Printer:
         quiet: bool = False,
         headers: bool = True,
         columns: Sequence[str] = (),
+        crops: bool = True,
+        progress: ProgressForm = "auto",
         color: str = "auto",
         stdout: TextIO | None = None,
         stderr: TextIO | None = None,
@@ -87,7 +90,9 @@ class Printer:
         self.format = format_
         self.quiet = quiet
         self.headers = headers
+        self.progress = progress
         self._wanted = columns
+        self._crops = crops and format_ is not Format.WIDE
         self._stdout = stdout or sys.stdout
         self._stderr = stderr or sys.stderr
         self.color_out = wants_color(color, self._stdout, os.environ)
@@ -116,9 +121,7 @@ class Printer:
             self.remark(empty)
         else:
             shown = [c for c in self._chosen(columns) if self.format is Format.WIDE or not c.wide]
-            for line in table_lines(
-                rows, shown, headers=self.headers, color=self.color_out, crop=self.format is not Format.WIDE
-            ):
+            for line in table_lines(rows, shown, headers=self.headers, color=self.color_out, crop=self._crops):
                 self.line(line)
 
     def record(self, row: Row, columns: Sequence[Column], *, name: str) -> None:
@@ -165,8 +168,15 @@ class Printer:
     def remark(self, text: str) -> None:
         """A line beside the result, silenced by -q."""
         if text and not self.quiet:
-            self._stderr.write(text + "\n")
-            self._stderr.flush()
+            self._tell(text)
+
+    def trace(self, text: str) -> None:
+        """A line of --verbose."""
+        self._tell(f"* {printable(text)}")
+
+    def _tell(self, text: str) -> None:
+        self._stderr.write((to_json_line({"remark": text}) if self.progress == "json" else text) + "\n")
+        self._stderr.flush()
 
     def hint(self, text: str) -> None:
         """A next step, for people only."""

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.echo import Count, ask_in_turn
 from formation.cli.output import Column, Row
 from formation.core.units import format_duration
 
-group = new_group("Peers: who is connected, how they behave, and who is not let in.")
+group = root_group("peer")
 
 Peer = Annotated[str, typer.Argument(metavar="PEER", help="Its name, id or a prefix of that; whole ids of any node.")]
 

@@ -11,13 +11,13 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row, paint
 from formation.core.errors import HostError, UnavailableError
 from formation.core.units import format_duration, format_size
 
-group = new_group("The replicated state: how it is, and evidence of it.")
+group = root_group("state")
 
 # Checkpoints are a minute apart at least, and a file is sent in seconds: a third miss has another cause.
 EXPORT_TRY_COUNT = 3

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.context import Cli
 from formation.cli.output import PHASE_STYLES, Column, Format, Row, paint, printable
 from formation.core.errors import QuorumError, UnavailableError
@@ -24,6 +25,7 @@ EXAMPLES = (
 _POLL_S = 0.2
 
 
+@command(root, "status", examples=EXAMPLES, forwarded=True)
 def show_status(
     cli: Cli,
     wait: Annotated[

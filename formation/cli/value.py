@@ -10,14 +10,14 @@ from typing import Annotated, Any, Literal
 import typer
 
 from formation.cli.account import find_account, own_id, wish
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import format_duration
 
-group = new_group("Values: small facts that the account's services share.")
-claim_group = new_group("Claims: who holds what only one may hold.")
+group = root_group("value")
+claim_group = root_group("claim")
 
 # What one value may hold (core.state_event.ValuePut).
 VALUE_SIZE_MAX_BYTES = 32 * 1024

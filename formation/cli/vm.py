@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root, root_group
 from formation.cli.completion import complete_vms
 from formation.cli.context import Cli
 from formation.cli.image_find import own_account
@@ -19,7 +19,7 @@ from formation.cli.vm_create import create_vm, print_placement
 from formation.core.errors import EXIT_PENDING, ConflictError, NotFoundError, UsageError
 from formation.core.units import parse_duration_s
 
-group = new_group("Virtual machines: make, look at, start, stop, pause, delete.")
+group = root_group("vm")
 
 LOG_TAIL_DEFAULT = 200
 _LOG_TAIL_MAX = 10_000
@@ -33,7 +33,11 @@ Names = Annotated[
 NoWait = Annotated[bool, typer.Option("--no-wait/--wait", help="Return when the network has accepted it (exit 8).")]
 Timeout = Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")]
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes.")]
-Lines = Annotated[int, typer.Option("--lines", "-n", "--tail", metavar="COUNT", help="How many last lines.")]
+Lines = Annotated[
+    int | None,
+    typer.Option("--lines", "-n", "--tail", metavar="COUNT", help=f"How many last lines; without --since {LOG_TAIL_DEFAULT}."),
+]
+Since = Annotated[str | None, typer.Option("--since", metavar="TIME", help="Nothing older: 10m, or 2026-01-31T12:00:00Z.")]
 
 LIST_EXAMPLES = (
     "formation ps                       name, phase, node, ports",
@@ -43,12 +47,14 @@ LIST_EXAMPLES = (
 LOGS_EXAMPLES = (
     "formation logs web                 the last 200 lines of the guest's console",
     "formation logs -f -n 20 web        the last 20, then what comes",
+    "formation logs -t --since 10m web  each behind its time",
 )
 
 command(group, "create", examples=CREATE_EXAMPLES, aliases=("launch", "run"))(create_vm)
 
 
 @command(group, "list", examples=LIST_EXAMPLES, aliases=("ls", "ps"))
+@command(root, "ps", examples=LIST_EXAMPLES)
 def list_vms(
     cli: Cli,
     all_: Annotated[
@@ -172,19 +178,38 @@ def delete_vm(
 
 
 @command(group, "logs", examples=LOGS_EXAMPLES, output=False)
-def show_logs(cli: Cli, vm: Name, follow: Follow = False, lines: Lines = LOG_TAIL_DEFAULT) -> None:
+@command(root, "logs", examples=LOGS_EXAMPLES, output=False)
+def show_logs(
+    cli: Cli,
+    vm: Name,
+    follow: Follow = False,
+    lines: Lines = None,
+    since: Since = None,
+    timestamps: Annotated[bool, typer.Option("--timestamps", "-t", help="Show when each line began, in UTC.")] = False,
+) -> None:
     """Show what the guest wrote on its console."""
     from formation.cli.wish import make_permit
 
-    if lines not in range(_LOG_TAIL_MAX + 1):
-        raise UsageError(f"--lines: {lines} is not within 0 and {_LOG_TAIL_MAX}", hint="formation logs -n 200 VM")
+    query = log_query(follow=follow, lines=lines, since=since) | ({"timestamps": "1"} if timestamps else {})
     vm_id = str(find_vm(cli, vm)["vm_id"])
-    query = {"tail": str(lines)} | ({"follow": "1"} if follow else {})
     # A quiet guest writes nothing for hours; only the connection's end ends a log that is followed.
     timeout_s = None if follow else _LOG_TIMEOUT_S
     for data in cli.client.stream(f"/v1/vms/{vm_id}/logs", query, permit=make_permit(cli, vm_id), timeout_s=timeout_s):
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
+
+
+def log_query(*, follow: bool, lines: int | None, since: str | None) -> dict[str, str]:
+    """What the flags ask of a log.
+
+    Raises:
+      UsageError: too many lines.
+    """
+    if lines is None:
+        lines = _LOG_TAIL_MAX if since else LOG_TAIL_DEFAULT
+    if lines not in range(_LOG_TAIL_MAX + 1):
+        raise UsageError(f"--lines: {lines} is not within 0 and {_LOG_TAIL_MAX}", hint="formation logs -n 200 VM")
+    return {"tail": str(lines)} | ({"follow": "1"} if follow else {}) | ({"since": since} if since else {})
 
 
 @command(group, "console", examples=("formation vm console web           Ctrl-] leaves it",), output=False)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.cli.command import command, root
 from formation.cli.completion import complete_images
 from formation.cli.context import Cli
 from formation.cli.image_find import find_image
@@ -54,6 +55,7 @@ EXAMPLES = (
 )
 
 
+@command(root, "create", examples=EXAMPLES, aliases=("launch", "run"))
 def create_vm(
     cli: Cli,
     image: Annotated[

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.command import command
+from formation.cli.command import command, root
 from formation.cli.completion import complete_vms
 from formation.cli.context import Cli
 from formation.cli.vm import Name, find_guest, find_vm, group
@@ -114,6 +114,7 @@ def copy_files(
 
 
 @command(group, "ssh", examples=SSH_EXAMPLES, output=False, passes_on=True)
+@command(root, "ssh", examples=SSH_EXAMPLES, output=False, passes_on=True)
 def log_in(
     cli: Cli,
     vm: Annotated[str, typer.Argument(metavar="[USER@]VM", help="Whose guest; as root, if nobody is named.")],

@@ -1,4 +1,4 @@
-"""`formation voter …`: who votes, who may write, and how that changes. For operators of voters, on their own machines."""
+"""`formation voter …`: who votes, who may write, and how that changes. For operators of voters."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.command import command, new_group
+from formation.cli.command import command, root_group
 from formation.cli.context import Cli
 from formation.cli.output import Column, Row
 from formation.core.errors import EXIT_PENDING, UsageError
 from formation.core.units import format_count, format_duration
 
-group = new_group("Voters: who keeps the network's word, and how that changes.")
+group = root_group("voter")
 
 _CHANGE_EXAMPLES = (
     "formation voter add e=12D3KooW…@/ip4/192.0.2.5/tcp/4700 f=… g=…     4 voters become 7",

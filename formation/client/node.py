@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -55,7 +56,12 @@ class Client:
     """The API of one node; every failure comes as a FormationError."""
 
     def __init__(
-        self, host: str, *, find_signer: Callable[[], Signer] | None = None, timeout_s: float = ANSWER_TIMEOUT_S
+        self,
+        host: str,
+        *,
+        find_signer: Callable[[], Signer] | None = None,
+        timeout_s: float = ANSWER_TIMEOUT_S,
+        trace: Callable[[str], None] | None = None,
     ) -> None:
         """Aim at a node; nothing is sent yet.
 
@@ -63,6 +69,7 @@ class Client:
           host: path of a unix socket (also as `unix://…`), or `https://HOST:PORT#NODE_ID`.
           find_signer: whose key signs requests; the unix socket wants none.
           timeout_s: patience for plain requests.
+          trace: hears of each request and its answer in a line each, without headers and bodies.
 
         Raises:
           UsageError: host is neither.
@@ -70,6 +77,7 @@ class Client:
         self.host = host
         self._find_signer = find_signer
         self._timeout_s = timeout_s
+        self._trace = trace or (lambda _: None)
         self._address = parse_address(host)
         if self._address.host and not self._address.node_id:
             raise UsageError(f"host: {host} does not say which node it is", hint=f"formation context add NAME {host}")
@@ -83,7 +91,7 @@ class Client:
           node_id: the other one's.
           make_permit: signs the leave that it wants to see; for the id.
         """
-        other = Client(self.host, find_signer=self._find_signer, timeout_s=FORWARDED_TIMEOUT_S)
+        other = Client(self.host, find_signer=self._find_signer, timeout_s=FORWARDED_TIMEOUT_S, trace=self._trace)
         other._prefix = f"/v1/nodes/{segment(node_id)}/api"
         other._permit = make_permit(node_id)
         return other
@@ -247,7 +255,8 @@ class Client:
         target = self._prefix + url
         if self._address.host:
             sent |= self._signature(method, target, None if "Transfer-Encoding" in sent else body or b"")
-        connection = Connection(self._address, timeout_s)
+        connection, began_s = Connection(self._address, timeout_s), time.monotonic()
+        self._trace(f"{method} {target} at {self.host}")
         try:
             with _mapped_errors(self.host):
                 connection.connect()
@@ -261,6 +270,7 @@ class Client:
                     # A node that refuses a long body answers before it has read it: its answer is worth reading.
                     pass
                 response = connection.getresponse()
+            self._trace(f"{method} {target}: {response.status} after {(time.monotonic() - began_s) * 1000:.0f}ms")
             if response.status >= 400:
                 raise self._error(response)
             with _mapped_errors(self.host):
@@ -275,7 +285,6 @@ class Client:
           NotFoundError, UsageError: no usable key.
         """
         import secrets
-        import time
 
         from formation.core.http_signature import sign_request
 

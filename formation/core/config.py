@@ -54,6 +54,11 @@ SETTINGS: dict[str, Setting] = {
     "node.operators": Setting(
         list, "accounts that may run this node from elsewhere: through other nodes, and on api_tcp", may_be_empty=True
     ),
+    "node.admins": Setting(
+        list,
+        "operators that may also, on api_tcp, cordon and drain it, ban peers, and speak for it as a voter",
+        may_be_empty=True,
+    ),
     "node.users": Setting(list, "accounts that may use this node's API on api_tcp, besides the operators", may_be_empty=True),
     "node.kademlia": Setting(
         str,
@@ -193,6 +198,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.network_key": "",
         "node.security": "noise",
         "node.operators": [],
+        "node.admins": [],
         "node.users": [],
         "node.kademlia": "auto",
         "node.mdns": "off",

@@ -207,6 +207,7 @@ def _framework_route(route: StateRoute) -> Route:
             query=request.query_params,
             body=await _body(request, REQUEST_SIZE_MAX_BYTES) if has_body else b"",
             is_local=asker.is_local,
+            is_admin=asker.is_admin,
             account_id=asker.account_id,
             chunks=stream.pieces,
             permit=_permit(request),

@@ -30,12 +30,14 @@ class Asker:
     account_id: str = ""
     """Who signed it; empty: nobody, and the door has let it in for another reason."""
     is_operator: bool = False
-    """One of those who may do with this node whatever can be done from elsewhere."""
+    """One of those who may do with this node what changes nothing for the network."""
+    is_admin: bool = False
+    """One who decides in its name, too: which VMs and peers it takes, and who shall vote."""
     is_token: bool = False
     """A program with the node's token, such as a monitor: what guests write is none of its business."""
 
 
-LOCAL = Asker(is_local=True, is_operator=True)
+LOCAL = Asker(is_local=True, is_operator=True, is_admin=True)
 
 
 def marked(scope: Mapping[str, Any], asker: Asker) -> Scope:

@@ -8,7 +8,8 @@ guest. What it does with a permit until that expires is no more than the permit'
 
 On the wire: the asker sends one frame (`AttachRequest`), then what is typed; the holder answers one status frame (empty:
 go on; else an error's array [code, message, hint]), then the guest's bytes until either side ends. For programs both
-directions are frames (`programs`).
+directions are frames (`programs`). Version 2 has a `TimedRequest` instead, and is spoken only where times are wanted: all
+else works with older nodes.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import msgspec
 import structlog
 import trio
 
+from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode
 from formation.core.errors import (
     ConflictError,
@@ -42,10 +44,12 @@ from formation.p2p.framing import receive_frame, send_frame
 from formation.p2p.service import P2pService
 from formation.p2p.slots import Slots
 from formation.p2p.transport import ByteStream
+from formation.vmm.log_times import lines_since, timed_chunk
 
 log = structlog.get_logger(__name__)
 
 PROTOCOL = "/formation/attach/1"
+TIMED_PROTOCOL = "/formation/attach/2"
 PERMIT_VERB = "vm.attach"
 EXEC_VERB = "vm.exec"
 # The permit and a few numbers; an answer's texts are cut to fit as well.
@@ -53,6 +57,8 @@ REQUEST_SIZE_MAX_BYTES = 4 * 1024
 TEXT_LENGTH_MAX = 400
 # A holder answers from memory, over a link that stands.
 ANSWER_TIMEOUT_S = 10.0
+# More than people read, and what gets its times within some 30 ms.
+LOG_TAIL_LINES_MAX = 10_000
 CHUNK_SIZE_BYTES = 16 * 1024
 # Each follows a console or log for as long as a person looks at it.
 SESSION_COUNT_MAX = 64
@@ -92,6 +98,18 @@ class AttachRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
     """The owner's signed intent."""
 
 
+class TimedRequest(AttachRequest, frozen=True):
+    """The same, and what is wanted of a log's times; array of six."""
+
+    since_ms: int
+    """Lines that began before it are left out; since the Unix epoch."""
+    is_timed: bool
+    """Each line stands behind its time."""
+
+
+_Form = type[AttachRequest]
+
+
 class Attach:
     """Serves this node's VMs to other nodes, and asks other nodes for theirs."""
 
@@ -101,7 +119,8 @@ class Attach:
         self._slots = Slots(count_max=SESSION_COUNT_MAX, per_peer_max=SESSION_PER_PEER_MAX)
         self._typing: dict[str, list[ByteStream]] = {}
         """Consoles on other nodes that are open through this one, by VM; several people may look at one."""
-        p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        p2p.serve_stream(PROTOCOL, partial(self._serve, AttachRequest), is_bulk=True)
+        p2p.serve_stream(TIMED_PROTOCOL, partial(self._serve, TimedRequest), is_bulk=True)
 
     @asynccontextmanager
     async def open(self, vm: VmRecord, request: AttachRequest) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -199,7 +218,7 @@ class Attach:
     async def _open_here(self, vm_id: str, request: AttachRequest) -> AsyncIterator[AsyncIterator[bytes]]:
         vmm = self._reads.vmm
         if request.kind == "logs":
-            yield _log(await vmm.read_log(vm_id, request.tail_lines), vmm.follow_log(vm_id) if request.follow else None)
+            yield self._log(vm_id, request, await self._tail(vm_id, request))
             return
         console = await vmm.open_console(vm_id)
         try:
@@ -208,14 +227,32 @@ class Attach:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                 await console.aclose()
 
+    async def _tail(self, vm_id: str, request: AttachRequest) -> bytes:
+        line_count = min(request.tail_lines, LOG_TAIL_LINES_MAX)
+        if not isinstance(request, TimedRequest):
+            return await self._reads.vmm.read_log(vm_id, line_count)
+        timed = await self._reads.vmm.read_log(vm_id, line_count, is_timed=True)
+        return lines_since(timed, request.since_ms, is_timed=request.is_timed)
+
+    async def _log(self, vm_id: str, request: AttachRequest, tail: bytes) -> AsyncIterator[bytes]:
+        yield tail
+        if not request.follow:
+            return
+        is_timed, before = isinstance(request, TimedRequest) and request.is_timed, tail
+        async for chunk in self._reads.vmm.follow_log(vm_id):
+            yield timed_chunk(chunk, self._reads.clock.now_ns() // NS_PER_MS, before=before) if is_timed else chunk
+            before = chunk
+
     async def _ask(self, holder: NodeId, request: AttachRequest) -> ByteStream:
+        has_times = isinstance(request, TimedRequest)
         try:
-            stream = await self._p2p.open_stream(holder, PROTOCOL)
+            stream = await self._p2p.open_stream(holder, TIMED_PROTOCOL if has_times else PROTOCOL)
         except UnavailableError as exc:
             # By its name, and without the dialler's own words: people ask for a VM, not for an address.
             log.info("attach.holder_unreachable", holder=holder, reason=exc.message)
             name = self._reads.node_name(holder)
-            raise UnavailableError(f"node {name}, which holds it, cannot be reached", hint="formation status") from exc
+            hint = "formation node list; an older version keeps no times of logs" if has_times else "formation status"
+            raise UnavailableError(f"node {name}, which holds it, cannot be reached", hint=hint) from exc
         try:
             with trio.fail_after(ANSWER_TIMEOUT_S):
                 await send_frame(stream, encode(request))
@@ -237,19 +274,19 @@ class Attach:
             raise
         return stream
 
-    async def _serve(self, asker: NodeId, stream: ByteStream) -> None:
+    async def _serve(self, form: _Form, asker: NodeId, stream: ByteStream) -> None:
         try:
             with self._slots.take(asker):
-                await self._serve_session(stream)
+                await self._serve_session(form, stream)
         except FormationError as exc:
             log.info("attach.refused", asker=asker, reason=exc.message)
             await _refuse(stream, exc)
         except trio.TooSlowError:
             log.info("attach.refused", asker=asker, reason="no request in time")
 
-    async def _serve_session(self, stream: ByteStream) -> None:
+    async def _serve_session(self, form: _Form, stream: ByteStream) -> None:
         with trio.fail_after(ANSWER_TIMEOUT_S):
-            request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), AttachRequest)
+            request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), form)
         vm = self._permitted(request)
         if request.kind in ("exec", "use"):
             serve = self._program_here(vm.vm_id, request)
@@ -297,13 +334,6 @@ class Attach:
         # The asker broke off, or the VM ended under its hands. A refusal now would be read as the guest's words.
         except* FormationError as ended:
             log.debug("attach.ended", vm_id=vm_id, reason=str(ended.exceptions[0]))
-
-
-async def _log(tail: bytes, follow: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:
-    yield tail
-    if follow is not None:
-        async for chunk in follow:
-            yield chunk
 
 
 async def _chunks(stream: Readable) -> AsyncIterator[bytes]:

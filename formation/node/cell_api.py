@@ -2,7 +2,7 @@
 
 What another network says is proven to this node (`state/remote_cell.py`); the answers say of which height, how old, and who
 signed, so that nobody takes them for the state of this moment. Recording a cell is an account's wish like any other
-(`POST /v1/intents`); naming the root is the voters', on their own machines.
+(`POST /v1/intents`); naming the root is the voters'.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from formation.core.manifest import Manifest, parse_manifest
 from formation.core.state_event import Seat
 from formation.node.door import Door
 from formation.node.reads import Reads
-from formation.node.state_api import ROWS, Answer, Ask, StateRoute, check_local, json_object
+from formation.node.state_api import ROWS, Answer, Ask, StateRoute, check_admin, json_object
 from formation.node.state_reads import parse_seat, seat_text
 from formation.node.stream import json_fields
 from formation.state.cell_reader import (
@@ -248,12 +248,12 @@ class CellApi:
         Body: JSON `{"manifest_base64": …, "servers": […], "links_base64": […]}`.
 
         Raises:
-          DeniedError: not by the unix socket, or this node does not vote.
+          DeniedError: not by an admin, or this node does not vote.
           UsageError: malformed.
           ConflictError: it has no effect; says why.
           QuorumError: written, and not final in time.
         """
-        check_local(ask, "the root is named on the voter's own machine", hint="run the command there")
+        check_admin(ask, "the root is named")
         if not self._reads.state.status().is_voter:
             raise DeniedError("this node does not vote, so it has no word in this", hint="formation voter list")
         wish = json_object(ask.body)

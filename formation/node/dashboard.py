@@ -31,7 +31,7 @@ from formation.core.errors import DeniedError, FormationError, HostError, NotFou
 from formation.core.program import Frame, Kind
 from formation.node.asker import Application, Asker, Receive, Scope, Send, marked
 from formation.node.problem import MEDIA_TYPE, problem_json
-from formation.node.state_api import Answer, Ask, StateRoute, check_local, json_object
+from formation.node.state_api import Answer, Ask, StateRoute, json_object
 
 log = structlog.get_logger(__name__)
 
@@ -125,7 +125,10 @@ class Dashboard:
           UsageError: permits that are none.
           HostError: nothing can listen on this machine's loopback address.
         """
-        check_local(ask, "the dashboard is opened on the node's own machine")
+        if not ask.is_local:
+            raise DeniedError(
+                "the dashboard is opened on the node's own machine", hint="ssh -L 4790:127.0.0.1:4790 HOST formation dashboard"
+            )
         permits = _parse_permits(ask.body)
         address = await self._open()
         ticket = _add(self._tickets, _Pass(trio.current_time() + TICKET_LIFETIME_S, permits))

@@ -8,6 +8,7 @@ from formation.core.units import format_duration
 from formation.net.dns import place_text
 from formation.net.host_dns import HostFiles
 from formation.node.doctor import Finding, Mark, examine_host, ok, shown
+from formation.node.mesh_api import NAT_TEXTS, PORT_FIX
 from formation.node.net_api import advice
 from formation.node.reads import CLOCK_AHEAD_WARNING_MS, MESH_LACK_TEXT, Reads
 from formation.node.state_api import ROWS, Answer, Ask, StateRoute
@@ -36,8 +37,10 @@ def node_checks(reads: Reads) -> dict[str, Finding]:
     return {
         "node": ok(f"{reads.settings.name} runs (version {__version__}, up {up})"),
         "quorum": _quorum(reads),
+        "bootstrap": _bootstrap(reads),
         "reach": _reach(reads),
         "mesh": _mesh(reads),
+        "udp": _udp(reads),
         "peers' clocks": _clocks(reads),
         "names": _names(reads),
         "names here": _names_here(reads),
@@ -53,6 +56,34 @@ def _quorum(reads: Reads) -> Finding:
         return Finding(mark=Mark.FAIL, text=f"{text}: requests wait", fix=f"start again: {', '.join(silent)}")
     if silent:
         return Finding(mark=Mark.WARN, text=f"{text}; silent: {', '.join(silent)}", fix="formation node runs one")
+    return ok(text)
+
+
+def _bootstrap(reads: Reads) -> Finding:
+    """Those of the manifest are all that a new node, or one with a new disk, knows to dial."""
+    named = [voter for voter in reads.manifest.voters if voter.node_id != reads.node_id]
+    if not named:
+        return ok("the manifest names no other node")
+    connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
+    if count := sum(voter.node_id in connected for voter in named):
+        return ok(f"connected to {count} of the {len(named)} other nodes that the manifest names")
+    first = named[0]
+    text = f"none that the manifest names is connected, such as {first.name} at {', '.join(first.addresses) or 'no address'}"
+    return Finding(mark=Mark.WARN if connected else Mark.FAIL, text=text, fix=f"formation peer ping {first.node_id} says why")
+
+
+def _udp(reads: Reads) -> Finding:
+    paths, end = reads.mesh.paths, reads.mesh.end
+    if paths is None or end is None:
+        return ok("not needed without the mesh")
+    return udp_finding(paths.nat().value, port=end.port, name=reads.settings.name)
+
+
+def udp_finding(nat: str, *, port: int, name: str) -> Finding:
+    """What other nodes' answers to probes say of WireGuard's port; `nat` is a key of `NAT_TEXTS`."""
+    text = f"port {port}: {NAT_TEXTS[nat]}"
+    if nat in ("no-answer", "address-dependent"):
+        return Finding(mark=Mark.WARN, text=text, fix=PORT_FIX.format(port=port, name=name))
     return ok(text)
 
 

@@ -116,7 +116,7 @@ def _parse_since(text: str, *, now_ms: int) -> tuple[Cursor | None, int | None]:
     cursor = parse_cursor(text)
     if cursor is not None:
         return cursor, None
-    at_ms = _time_ms(text, now_ms=now_ms)
+    at_ms = parse_time_ms(text, now_ms=now_ms)
     if at_ms is None:
         raise UsageError(
             f"since: {text[:40]!r} is neither a position nor a time",
@@ -125,7 +125,8 @@ def _parse_since(text: str, *, now_ms: int) -> tuple[Cursor | None, int | None]:
     return None, at_ms
 
 
-def _time_ms(text: str, *, now_ms: int) -> int | None:
+def parse_time_ms(text: str, *, now_ms: int) -> int | None:
+    """Milliseconds since the Unix epoch of `10m` (ago) or an RFC 3339 time; None: it is neither."""
     try:
         return max(0, now_ms - int(parse_duration_s(text, what="since") * _MS_PER_S))
     except (UsageError, OverflowError):

@@ -8,13 +8,14 @@ from typing import Literal
 
 import trio
 
+from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import UsageError
 from formation.core.spec import VmRecord
-from formation.node.attach import Attach, AttachKind, AttachRequest
+from formation.node.attach import LOG_TAIL_LINES_MAX, Attach, AttachKind, AttachRequest, TimedRequest
+from formation.node.event_query import parse_time_ms
 from formation.node.reads import Reads
 from formation.node.state_api import Answer, Ask, Live, SendBytes, StateRoute
 
-LOG_TAIL_LINES_MAX = 10_000
 # Positions are SQLite's integers, below 2**63.
 COUNT_DIGITS_MAX = 18
 _BYTES = "application/octet-stream"
@@ -31,7 +32,14 @@ class GuestApi:
         """All of them."""
         run = "/v1/vms/{ref}"
         return (
-            StateRoute("GET", f"{run}/logs", self.get_logs, query=("tail", "follow"), answer="text/plain", into_guest=True),
+            StateRoute(
+                "GET",
+                f"{run}/logs",
+                self.get_logs,
+                query=("tail", "follow", "since", "timestamps"),
+                answer="text/plain",
+                into_guest=True,
+            ),
             StateRoute("GET", f"{run}/console", self.get_console, answer=_BYTES, into_guest=True),
             StateRoute("POST", f"{run}/console/input", self.post_console_input, body=_BYTES, status=204),
             StateRoute("POST", f"{run}/exec", self.post_exec, takes_stream=True, answer=_BYTES),
@@ -47,7 +55,11 @@ class GuestApi:
           UnavailableError: the node that holds it does not answer.
         """
         tail, follow = parse_tail(ask), ask.has_flag("follow")
-        return await self._attached(ask, AttachRequest("logs", tail, follow, ask.permit), "text/plain; charset=utf-8")
+        since_ms, is_timed = parse_since_ms(ask, self._reads.clock), ask.has_flag("timestamps")
+        wanted = AttachRequest("logs", tail, follow, ask.permit)
+        if since_ms or is_timed:
+            wanted = TimedRequest("logs", tail, follow, ask.permit, since_ms, is_timed)
+        return await self._attached(ask, wanted, "text/plain; charset=utf-8")
 
     async def get_console(self, ask: Ask) -> Answer:
         """A guest's console, from now on.
@@ -155,6 +167,19 @@ def parse_tail(ask: Ask) -> int:
     if tail is None or tail > LOG_TAIL_LINES_MAX:
         raise UsageError(f"tail: {text[:20]!r} is not a count of lines up to {LOG_TAIL_LINES_MAX}", hint="such as -n 200")
     return tail
+
+
+def parse_since_ms(ask: Ask, clock: Clock) -> int:
+    """From when on a log is wanted, since the Unix epoch.
+
+    Raises:
+      UsageError: it is no time.
+    """
+    text = ask.query.get("since", "")
+    since_ms = parse_time_ms(text, now_ms=clock.now_ns() // NS_PER_MS) if text else 0
+    if since_ms is None:
+        raise UsageError(f"since: {text[:40]!r} is not a time", hint="write 10m, or 2026-01-31T12:00:00Z")
+    return since_ms
 
 
 def parse_count(text: str) -> int | None:

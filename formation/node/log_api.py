@@ -8,8 +8,9 @@ import msgspec
 import structlog
 import trio
 
+from formation.core.clock import SystemClock
 from formation.core.errors import UsageError
-from formation.node.guest_api import parse_tail
+from formation.node.guest_api import parse_since_ms, parse_tail
 from formation.node.state_api import Answer, Ask, Live, SendBytes, StateRoute
 from formation.node.telemetry import PROCESS_LOG, LogLevel
 
@@ -30,7 +31,7 @@ def log_routes() -> tuple[StateRoute, ...]:
     route = partial(StateRoute, for_operators=True)
     return (
         # Why a VM failed is told with its guest's last words.
-        route("GET", "/v1/log", get_log, query=("tail", "follow"), answer="text/plain", into_guest=True),
+        route("GET", "/v1/log", get_log, query=("tail", "follow", "since"), answer="text/plain", into_guest=True),
         route("GET", "/v1/log/level", get_level, answer=LogSetting),
         route("POST", "/v1/log/level", post_level, body=LogSetting, answer=LogSetting),
     )
@@ -40,14 +41,15 @@ async def get_log(ask: Ask) -> Answer:
     """The last lines that this node has logged since its start.
 
     Raises:
-      UsageError: `tail` is no count.
+      UsageError: `tail` is no count, or `since` no time.
     """
     first_index = PROCESS_LOG.line_count - parse_tail(ask)
+    since_ms = parse_since_ms(ask, SystemClock())
 
     async def run(send: SendBytes) -> None:
         index = first_index
         while True:
-            lines, index = PROCESS_LOG.lines_from(index)
+            lines, index = PROCESS_LOG.lines_from(index, since_ms=since_ms)
             if lines:
                 await send("".join(f"{line}\n" for line in lines).encode(errors="replace"))
             if not ask.has_flag("follow"):

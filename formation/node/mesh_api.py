@@ -26,7 +26,7 @@ from formation.net.wireguard import Peer
 from formation.node.doctor import Finding, Mark, ok, shown
 from formation.node.own_record import tell_change
 from formation.node.reads import Reads
-from formation.node.state_api import Answer, Ask, StateRoute, check_local
+from formation.node.state_api import Answer, Ask, StateRoute, check_admin
 from formation.node.state_reads import StateReads
 
 # A handshake that was lost is tried again after 5 s.
@@ -118,7 +118,7 @@ class MeshApi:
           ConflictError: it is not on the mesh, or devices would lose their tunnels.
           QuorumError: its peers cannot be told.
         """
-        check_local(ask, "a node's keys are changed on its own machine", hint="ask by its unix socket")
+        check_admin(ask, "a node's keys are changed")
         try:
             wish = msgspec.json.decode(ask.body, type=KeyWish)
         except (msgspec.MsgspecError, UnicodeDecodeError) as exc:

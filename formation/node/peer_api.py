@@ -1,6 +1,6 @@
 """The API's routes about peers: who is there, how they stand, bans, ping.
 
-Who is let in is the operator's to decide: bans are taken on the unix socket only, whatever token comes over TCP.
+Who is let in is the operator's to decide: bans are taken on the unix socket and from `node.admins` only.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import trio
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId, check_label, pick_by_name_or_prefix, public_key_of_node
 from formation.node.reads import Reads
-from formation.node.state_api import ROWS, Answer, Ask, StateRoute, check_local
+from formation.node.state_api import ROWS, Answer, Ask, StateRoute, check_admin
 from formation.p2p.kad_wire import role_key
 from formation.p2p.service import PeerState
 
@@ -68,7 +68,7 @@ class PeerApi:
         """Have nothing to do with a peer from now on, also after a restart.
 
         Raises:
-          DeniedError: not by the unix socket.
+          DeniedError: not by an admin.
           UsageError: it is this node itself, or too many are banned.
         """
         _check_operator(ask)
@@ -80,7 +80,7 @@ class PeerApi:
         """Forgive a peer: no ban, and its score is 0.
 
         Raises:
-          DeniedError: not by the unix socket.
+          DeniedError: not by an admin.
         """
         _check_operator(ask)
         node_id = self._find(ask.path["ref"])
@@ -148,4 +148,4 @@ class PeerApi:
 
 
 def _check_operator(ask: Ask) -> None:
-    check_local(ask, "who is let in is decided on the node's own machine")
+    check_admin(ask, "who is let in is decided")

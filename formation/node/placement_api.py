@@ -13,7 +13,7 @@ from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, VmSpec, check_vm_spec
 from formation.node.own_record import tell_change
 from formation.node.reads import Reads
-from formation.node.state_api import Answer, Ask, StateRoute, check_local
+from formation.node.state_api import Answer, Ask, StateRoute, check_admin
 
 
 class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -72,12 +72,12 @@ class PlacementApi:
         """Take VMs from now on or no more: `{"cordon": "open" | "cordoned" | "draining"}`, and tell the network so.
 
         Raises:
-          DeniedError: not by the unix socket.
+          DeniedError: not by an admin.
           UsageError: none of these.
           HostError: it cannot be written down.
           QuorumError: done here, and the network not told yet.
         """
-        check_local(ask, "which VMs a node takes is decided on its own machine", hint="ask by its unix socket")
+        check_admin(ask, "which VMs a node takes is decided")
         try:
             cordon = msgspec.json.decode(ask.body, type=CordonWish).cordon
         except (msgspec.MsgspecError, UnicodeDecodeError) as exc:

@@ -101,6 +101,7 @@ class RemoteDoor:
         users: frozenset[AccountId],
         key_of: Callable[[str], bytes],
         now_s: Callable[[], int],
+        admins: frozenset[AccountId] = frozenset(),
         is_invited: Callable[[str], bool] = lambda _: False,
     ) -> None:
         """Stand before an application.
@@ -110,12 +111,14 @@ class RemoteDoor:
           operators, users: accounts that may ask.
           key_of: the 32-byte key that speaks for an account now.
           now_s: seconds since the Unix epoch.
+          admins: those of the operators that decide in the node's name.
           is_invited: whether an account is the key of a device's invitation.
         """
         self._app = app
         self._node_id = node_id
         self._expected = f"Bearer {token}".encode()
         self._operators = operators
+        self._admins = admins
         self._nonces = {account_id: RecentNonces() for account_id in operators | users}
         self._invited: dict[AccountId, RecentNonces] = {}
         self._is_invited = is_invited
@@ -176,7 +179,7 @@ class RemoteDoor:
         if request.created_s < self._started_s:
             raise DeniedError("the request was signed before this node started", hint="try again; or is your clock behind?")
         nonces.take(request.nonce, expires_s=request.expires_s, now_s=now_s)
-        return Asker(account_id=account_id, is_operator=account_id in self._operators)
+        return Asker(account_id=account_id, is_operator=account_id in self._operators, is_admin=account_id in self._admins)
 
     def _nonces_of_invited(self, account_id: AccountId) -> RecentNonces:
         if account_id not in self._invited:

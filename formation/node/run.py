@@ -215,6 +215,7 @@ async def start_remote_api(rooms: trio.Nursery, node: Node, app: Application) ->
         node_id=node.key.node_id,
         token=api_token(settings.data_dir),
         operators=settings.operators,
+        admins=settings.admins,
         users=settings.users,
         key_of=lambda account_id: node.state.replica.state.accounts.key_in_force(account_id),
         now_s=lambda: node.reads.clock.now_ns() // NS_PER_S,

@@ -58,6 +58,8 @@ class NodeSettings:
     network_key: Path | None
     security: Literal["noise", "tls", "both"]
     operators: frozenset[AccountId]
+    """The admins among them."""
+    admins: frozenset[AccountId]
     users: frozenset[AccountId] = frozenset()
     """May use the API on TCP, besides the operators."""
     kademlia: KadMode
@@ -135,7 +137,8 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         deny_peers=_node_ids(value("deny_peers"), "node.deny_peers"),
         network_key=_absolute(value("network_key")) if value("network_key") else None,
         security=_security(value("security")),
-        operators=_account_ids(value("operators"), "node.operators"),
+        operators=_account_ids(value("operators"), "node.operators") | _account_ids(value("admins"), "node.admins"),
+        admins=_account_ids(value("admins"), "node.admins"),
         users=_account_ids(value("users"), "node.users"),
         kademlia=_kad_mode(value("kademlia")),
         mdns=value("mdns") == "on",

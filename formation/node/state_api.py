@@ -2,7 +2,7 @@
 
 Handlers take an `Ask` and give plain values, so that `api` alone knows the web framework; what a route says of itself is what
 `openapi` tells of it. Who votes is the operator's to
-decide: `POST /v1/voters` is answered on the unix socket only, whatever token comes over TCP. What accounts do comes through
+decide: `POST /v1/voters` is answered on the unix socket and to `node.admins` only. What accounts do comes through
 `POST /v1/intents` like any wish.
 """
 
@@ -72,6 +72,8 @@ class Ask:
     body: bytes
     is_local: bool
     """It came by the unix socket: this node's operator asks."""
+    is_admin: bool = False
+    """That, or one of `node.admins` signed it."""
     account_id: str = ""
     """Who signed it, if somebody did."""
     chunks: AsyncIterator[bytes]
@@ -90,14 +92,16 @@ class Ask:
         return self.query.get(name) in ("1", "true")
 
 
-def check_local(ask: Ask, refusal: str, *, hint: str = "run the command there; --host takes its socket") -> None:
-    """Go on only for this node's operator.
+def check_admin(ask: Ask, what: str) -> None:
+    """Go on only for who decides in this node's name.
 
     Raises:
-      DeniedError: it did not come by the unix socket; `refusal` says what is not given.
+      DeniedError: somebody else asks; `what` is such as "who votes is decided".
     """
-    if not ask.is_local:
-        raise DeniedError(refusal, hint=hint)
+    if not ask.is_admin:
+        raise DeniedError(
+            f"{what} on the node's own machine, or by its admins", hint="its configuration names them: node.admins"
+        )
 
 
 def check_operator(asker: Asker) -> None:
@@ -304,11 +308,11 @@ class StateApi:
         """Make a checkpoint now; answers when this node has stored it.
 
         Raises:
-          DeniedError: not by the unix socket, or this node does not vote.
+          DeniedError: not by an admin, or this node does not vote.
           ConflictError: the last one is too young.
           QuorumError: not agreed on in time.
         """
-        self._check_operator(ask, "checkpoints are asked for on a voter's own machine")
+        self._check_operator(ask, "checkpoints are asked for")
         await self._say(CheckpointWanted(), "checkpoint")
         height = self._state.replica.due_checkpoint_height
         with trio.move_on_after(FINAL_TIMEOUT_S):
@@ -335,12 +339,12 @@ class StateApi:
         `{"action": "withdraw"}`, or `{"action": "admit" | "dismiss", "node": "NODE"}`.
 
         Raises:
-          DeniedError: not by the unix socket, or this node does not vote.
+          DeniedError: not by an admin, or this node does not vote.
           UsageError: malformed, or no committee.
           ConflictError: it has no effect; or voters-to-be do not run yet.
           QuorumError: written, and not final in time.
         """
-        self._check_operator(ask, "who votes is decided on the voter's own machine")
+        self._check_operator(ask, "who votes is decided")
         wish = json_object(ask.body)
         action = wish.get("action")
         committee = self._state.replica.state.committee
@@ -365,8 +369,8 @@ class StateApi:
                 raise UsageError(f"no action {str(action)[:40]!r}", hint="propose, withdraw, admit or dismiss")
         return self._shown.voters()
 
-    def _check_operator(self, ask: Ask, refusal: str) -> None:
-        check_local(ask, refusal)
+    def _check_operator(self, ask: Ask, what: str) -> None:
+        check_admin(ask, what)
         if not self._state.status().is_voter:
             raise DeniedError(
                 "this node does not vote, so it has no word in this", hint="run it on a voter: formation voter list"

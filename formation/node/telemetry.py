@@ -5,10 +5,13 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+import time
 from collections import deque
 from typing import Any, Literal, TextIO
 
 import structlog
+
+from formation.core.clock import NS_PER_MS
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 
@@ -27,7 +30,7 @@ class ProcessLog:
     def __init__(self) -> None:
         self.level = "info"
         self.line_count = 0
-        self._lines: deque[str] = deque(maxlen=KEPT_LINE_COUNT_MAX)
+        self._lines: deque[tuple[int, str]] = deque(maxlen=KEPT_LINE_COUNT_MAX)
         self._lock = threading.RLock()
 
     def set_level(self, level: str) -> None:
@@ -35,11 +38,12 @@ class ProcessLog:
         self.level = level
         logging.getLogger().setLevel(max(_NUMBERS[level], logging.WARNING))
 
-    def lines_from(self, index: int) -> tuple[list[str], int]:
-        """Those that are still kept, and the index of the next one."""
+    def lines_from(self, index: int, *, since_ms: int = 0) -> tuple[list[str], int]:
+        """Those that are still kept and not older, and the index of the next one."""
         with self._lock:
             first_index = self.line_count - len(self._lines)
-            return list(self._lines)[max(0, index - first_index) :], self.line_count
+            kept = list(self._lines)[max(0, index - first_index) :]
+            return [line for at_ms, line in kept if at_ms >= since_ms], self.line_count
 
     def drop_lesser(self, _: object, method: str, event: structlog.types.EventDict) -> structlog.types.EventDict:
         """A processor of structlog."""
@@ -50,7 +54,7 @@ class ProcessLog:
     def keep(self, _: object, __: str, line: Any) -> Any:
         """A processor for behind the renderer."""
         with self._lock:
-            self._lines.append(line[:KEPT_LINE_LENGTH_MAX])
+            self._lines.append((time.time_ns() // NS_PER_MS, line[:KEPT_LINE_LENGTH_MAX]))
             self.line_count += 1
         return line
 

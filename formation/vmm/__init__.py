@@ -12,7 +12,7 @@
 | | `qemu_transfer` (memory and disks of a running guest) for `qemu_snapshot`, `qemu_move` and `qemu_arrival` |
 | | `cloud_hypervisor`, `cloud_hypervisor_vm` (over `cloud_hypervisor_api` and `_wire`), `probe` (is KVM of any use?) |
 | | `cloud_hypervisor_move` (over `file_sync`), `move` (what all that move say), `uplink` (its guests' way to the world) |
-| | `console` (serial log and live streams), `words` (what guests say, as sentences), `pvh` (tiny guests) |
+| | `console`, `log_times` (serial log, live streams), `words` (what guests say, as sentences), `pvh` (tiny guests) |
 | | `jail` and `limits` (what confines a VM's process); in it `guard`, `confine`, `cgroup`, `share_server` |
 | | `egress` and `line` (what it may do in the network), over `bpf` |
 | | `agent` (programs in guests), `agent_wire`, `agent_twin`, `readiness` (what a guest says of itself) |

@@ -2,11 +2,14 @@
 
 Rules: (1) this process is the console's only client, people share it; (2) a guest may print without end: the log is two
 segments that take turns, a slow reader loses what it did not take and is told, and reading is paced, which QEMU passes
-on to the guest as a slow serial line; (3) bytes are the guest's and are never interpreted here.
+on to the guest as a slow serial line; (3) bytes are the guest's and are never interpreted here; (4) when they came is kept
+beside them, so that the log itself stays what the guest printed.
 """
 
 from __future__ import annotations
 
+import struct
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Protocol
@@ -14,8 +17,10 @@ from typing import Protocol
 import structlog
 import trio
 
+from formation.core.clock import NS_PER_MS, Clock, SystemClock
 from formation.core.errors import UnavailableError
 from formation.core.units import KIB, MIB
+from formation.vmm.log_times import timed_lines
 
 _logger = structlog.get_logger(__name__)
 
@@ -27,13 +32,15 @@ CHUNK_PAUSE_S = 0.02
 # 64 chunks of 16 KiB: 1 MiB a reader, more than a second's worth.
 FOLLOWER_QUEUE_COUNT_MAX = 64
 FOLLOWER_COUNT_MAX = 32
+_MARK = struct.Struct("<Iq")
+"""Where in its segment a chunk begins, and when it came: milliseconds since the Unix epoch."""
 
 
 class SerialLog(Protocol):
     """Where a console's output is kept. Its methods block; they are called in a thread."""
 
-    def append(self, data: bytes) -> None:
-        """Add bytes, dropping the oldest beyond the limit."""
+    def append(self, data: bytes, at_ms: int) -> None:
+        """Add bytes that came at this time since the Unix epoch, dropping the oldest beyond the limit."""
         ...
 
     def read_tail(self, line_count: int) -> bytes:
@@ -42,32 +49,50 @@ class SerialLog(Protocol):
 
 
 class FileLog:
-    """Two files in a VM's folder, `serial.log` and the older `serial.log.1`."""
+    """Two segments in a VM's folder, `serial.log` and the older `serial.log.1`, each with its `serial.times`."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / "serial.log"
-        self._older = folder / "serial.log.1"
+        self._newer = (folder / "serial.log", folder / "serial.times")
+        self._older = (folder / "serial.log.1", folder / "serial.times.1")
 
-    def append(self, data: bytes) -> None:
+    def append(self, data: bytes, at_ms: int) -> None:
         """Add bytes; begins a new segment when this one is full."""
-        try:
-            size_bytes = self._path.stat().st_size
-        except FileNotFoundError:
-            size_bytes = 0
-        if size_bytes + len(data) > LOG_SEGMENT_SIZE_MAX_BYTES:
-            self._path.replace(self._older)
-        with self._path.open("ab") as file:
+        text, times = self._newer
+        if _size_bytes(text) + _size_bytes(times) + len(data) + _MARK.size > LOG_SEGMENT_SIZE_MAX_BYTES:
+            times.touch()
+            times.replace(self._older[1])
+            text.replace(self._older[0])
+        with text.open("ab") as file, times.open("ab") as marks:
+            # A full disk may have left a part of one.
+            marks.truncate(marks.tell() // _MARK.size * _MARK.size)
+            marks.write(_MARK.pack(file.tell(), at_ms))
             file.write(data)
 
-    def read_tail(self, line_count: int) -> bytes:
-        """The last lines of both segments."""
+    def read_tail(self, line_count: int, *, is_timed: bool = False) -> bytes:
+        """The last lines of both segments, as `log_times` has them if wanted."""
         data = b""
-        for path in (self._older, self._path):
-            try:
-                data += path.read_bytes()
-            except FileNotFoundError:
-                continue
-        return last_lines(data, line_count)
+        marks: list[tuple[int, int]] = []
+        for text, times in (self._older, self._newer):
+            segment, raw = _read(text), _read(times) if is_timed else b""
+            whole = _MARK.iter_unpack(raw[: len(raw) // _MARK.size * _MARK.size])
+            marks += [(len(data) + offset, at_ms) for offset, at_ms in whole]
+            data += segment
+        tail = last_lines(data, line_count)
+        return timed_lines(tail, marks, offset=len(data) - len(tail)) if is_timed else tail
+
+
+def _size_bytes(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
 
 
 class MemoryLog:
@@ -75,14 +100,19 @@ class MemoryLog:
 
     def __init__(self) -> None:
         self._data = b""
+        self._size_bytes = 0
+        self._marks: deque[tuple[int, int]] = deque(maxlen=LOG_SEGMENT_SIZE_MAX_BYTES // _MARK.size)
 
-    def append(self, data: bytes) -> None:
+    def append(self, data: bytes, at_ms: int) -> None:
         """Add bytes."""
+        self._marks.append((self._size_bytes, at_ms))
+        self._size_bytes += len(data)
         self._data = (self._data + data)[-2 * LOG_SEGMENT_SIZE_MAX_BYTES :]
 
-    def read_tail(self, line_count: int) -> bytes:
+    def read_tail(self, line_count: int, *, is_timed: bool = False) -> bytes:
         """The last lines."""
-        return last_lines(self._data, line_count)
+        tail = last_lines(self._data, line_count)
+        return timed_lines(tail, self._marks, offset=self._size_bytes - len(tail)) if is_timed else tail
 
 
 def last_lines(data: bytes, line_count: int) -> bytes:
@@ -164,7 +194,8 @@ class Console:
       send: writes input to the guest.
     """
 
-    def __init__(self, log: SerialLog, send: Callable[[bytes], Awaitable[None]]) -> None:
+    def __init__(self, log: SerialLog, send: Callable[[bytes], Awaitable[None]], clock: Clock | None = None) -> None:
+        self._clock = clock or SystemClock()
         self._log = log
         self._send = send
         self._followers: list[ConsoleStream] = []
@@ -183,7 +214,7 @@ class Console:
     async def _keep(self, data: bytes) -> None:
         notice = b"\r\n[%d bytes of console output were not kept]\r\n" % self._unkept_bytes if self._unkept_bytes else b""
         try:
-            await trio.to_thread.run_sync(self._log.append, notice + data)
+            await trio.to_thread.run_sync(self._log.append, notice + data, self._clock.now_ns() // NS_PER_MS)
             self._unkept_bytes = 0
         except OSError as exc:
             if not self._unkept_bytes:

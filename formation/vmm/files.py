@@ -6,7 +6,7 @@
 | `state.json` | as long as the process | its identity and what the guest said; written by fsync and rename |
 | `disk.raw` | as long as the VM | ext4 in a sparse file |
 | `volume-NAME.raw` | until the volume is removed, or the VM | the same |
-| `serial.log`, `serial.log.1` | as long as the VM | what it printed |
+| `serial.log`, `serial.log.1` | as long as the VM | what it printed; when, in `serial.times` and `serial.times.1` |
 | `run/` | as long as the process | its own: the sockets `qmp.sock`, `serial.sock`, `agent.sock`, and what brings a guest |
 | `to-NAME.sock` | while a guest leaves | where its process sends a disk, or its memory |
 | `paused` | until it is resumed | empty; it stands still because somebody asked for that, not for want of disk space |

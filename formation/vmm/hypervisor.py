@@ -416,8 +416,8 @@ class Hypervisor(Protocol):
         """The ids of all VMs of which anything is here."""
         ...
 
-    async def read_log(self, vm_id: str, *, tail_lines: int) -> bytes:
-        """The last lines of its console, running or not; b"" if it never printed.
+    async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
+        """The last lines of its console, running or not; b"" if it never printed. `is_timed`: see `log_times`.
 
         Raises:
           NotFoundError: nothing of that VM is here.
@@ -498,7 +498,7 @@ class MissingHypervisor:
         """Nothing."""
         return ()
 
-    async def read_log(self, vm_id: str, *, tail_lines: int) -> bytes:
+    async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
         """Refuse.
 
         Raises:

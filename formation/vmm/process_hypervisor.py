@@ -227,12 +227,12 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         return vm_ids_in(self._root)
 
-    async def read_log(self, vm_id: str, *, tail_lines: int) -> bytes:
+    async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
         """See `Hypervisor`."""
         folder = VmFolder(self._root, vm_id)
         if not await trio.to_thread.run_sync(folder.path.is_dir):
             raise NotFoundError(f"nothing of {vm_id} is on this node", hint="formation vm list --all shows where it is")
-        return await trio.to_thread.run_sync(FileLog(folder.path).read_tail, tail_lines)
+        return await trio.to_thread.run_sync(lambda: FileLog(folder.path).read_tail(tail_lines, is_timed=is_timed))
 
     def _room(self, folder: VmFolder, request: BootRequest) -> Room | None:
         """What a VM's process may see and do."""

@@ -39,7 +39,7 @@ from formation.vmm.hardware import Feature
 from formation.vmm.host_devices import HostDevices
 from formation.vmm.hypervisor import BootedVm, Capabilities, Hypervisor, need_feature
 from formation.vmm.leases import LAPSED_REASON, Leases
-from formation.vmm.leaving import bond, shall_run
+from formation.vmm.leaving import bond, outlives_holder, shall_run
 from formation.vmm.ledger import Ledger
 from formation.vmm.memory import Memory
 from formation.vmm.migration import Migration
@@ -369,7 +369,7 @@ class VmmService:
         record = self._state.view.vm(vm_id)
         if record is None or record.placement is None or record.spec.desired is not Desired.RUNNING:
             return ""
-        if not record.spec.failover_s:
+        if not outlives_holder(record):
             return "it waits for that node"
         left_ms = record.placement.expires_ms + LAPSE_MARGIN_MS - self._clock.now_ns() // NS_PER_MS
         if left_ms > 0:
@@ -388,13 +388,13 @@ class VmmService:
         )
         return LAPSED_REASON if is_down else ""
 
-    async def read_log(self, vm_id: str, tail_lines: int) -> bytes:
-        """The last lines of a VM's console.
+    async def read_log(self, vm_id: str, tail_lines: int, *, is_timed: bool = False) -> bytes:
+        """The last lines of a VM's console, each behind its time if wanted.
 
         Raises:
           NotFoundError: nothing of it is on this node.
         """
-        return await self._hypervisor.read_log(vm_id, tail_lines=tail_lines)
+        return await self._hypervisor.read_log(vm_id, tail_lines=tail_lines, is_timed=is_timed)
 
     async def follow_log(self, vm_id: str, *, tail_lines: int = 0) -> AsyncIterator[bytes]:
         """What the console prints from now on, until the VM's process ends; first the last lines, if asked for.

@@ -90,7 +90,7 @@ class TwinVm:
         self.memory = ""
         """What the guest holds in its memory: gone with a reset, kept by a snapshot."""
         self._can = can
-        self.console = Console(world.logs.setdefault(request.vm_id, MemoryLog()), self._type)
+        self.console = Console(world.logs.setdefault(request.vm_id, MemoryLog()), self._type, clock)
         self.guest = TwinGuest()
         """What runs programs in it."""
         self.agent = GuestAgent(request.vm_id, self._take_word)
@@ -460,12 +460,12 @@ class TwinHypervisor:
         """See `Hypervisor`."""
         return tuple(sorted({*self.world.processes, *self.world.disks, *self.world.logs}))
 
-    async def read_log(self, vm_id: str, *, tail_lines: int) -> bytes:
+    async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
         """See `Hypervisor`."""
         await trio.lowlevel.checkpoint()
         if vm_id not in self.world.logs:
             raise NotFoundError(f"nothing of {vm_id} is on this node", hint="formation vm list --all shows where it is")
-        return self.world.logs[vm_id].read_tail(tail_lines)
+        return self.world.logs[vm_id].read_tail(tail_lines, is_timed=is_timed)
 
     def _fault(self, call: str) -> None:
         if self.faults.get(call):

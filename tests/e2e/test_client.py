@@ -21,7 +21,7 @@ import trio
 
 import formation.client
 import formation.client.trio
-from formation.cli.local_network import LocalNetwork
+from formation.cli.local_network import LocalNetwork, LocalNode
 from formation.client.line import Connection, parse_address
 from formation.core.errors import DeniedError, NotFoundError
 from formation.core.http_signature import LIFETIME_S, sign_request
@@ -44,6 +44,17 @@ class Remote:
     formation: Commands
 
 
+def told_address(node: LocalNode) -> str:
+    addresses: list[str] = []
+
+    def is_told() -> bool:
+        addresses.extend(re.findall(r"https://127\.0\.0\.1:\d+#\w+", (node.folder / "node.log").read_text()))
+        return bool(addresses)
+
+    wait_for(is_told, what="the log names the API's address")
+    return addresses[0]
+
+
 @pytest.fixture
 def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remote]:
     """A network of one node that serves its API on TCP; this process knows of it by nothing but the address."""
@@ -58,14 +69,7 @@ def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remote]:
             config.write(f'api_tcp = "127.0.0.1:0"\noperators = ["{key.account_id}"]\n')
         network.start(node)
         network.wait_until_meshed()
-        addresses: list[str] = []
-
-        def is_told() -> bool:
-            addresses.extend(re.findall(r"https://127\.0\.0\.1:\d+#\w+", (node.folder / "node.log").read_text()))
-            return bool(addresses)
-
-        wait_for(is_told, what="the log names the API's address")
-        yield Remote(addresses[0], key_file, key, Commands(network))
+        yield Remote(told_address(node), key_file, key, Commands(network))
     finally:
         network.close()
 

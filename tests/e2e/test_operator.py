@@ -14,7 +14,7 @@ import pytest
 
 from formation.core.keys import KeyPair, write_key_file
 from tests.e2e.conftest import ROOT, wait_for
-from tests.e2e.test_client import Remote, remote
+from tests.e2e.test_client import Remote, remote, told_address
 from tests.e2e.test_mistakes import check_told
 from tests.unit.cli.conftest import Run, home, run
 
@@ -31,6 +31,7 @@ DAY = (
     ("node log-level debug", "debug"),
     ("api GET /v1/log/level", '"debug"'),
     ("node logs -n 2000", "log.level_changed"),
+    ("node logs --since 1h", "log.level_changed"),
     ("state status", "n1, votes\n"),
     ("voter list", "n1"),
     ("network show", "n1"),
@@ -58,6 +59,16 @@ DAY = (
     ("vm why web", "n1"),
     ("vm port web", "127.0.0.1"),
     ("logs web", "formation"),
+    ("logs web -t --since 1h", "Z formation"),
+    ("net status", "n1"),
+    ("net create back", "back"),
+    ("net attach web back", "back"),
+    ("net show back", "web"),
+    ("net detach web back", "back"),
+    ("net delete back", "back"),
+    ("dns set shop 192.0.2.7", "shop"),
+    ("dns list", "192.0.2.7"),
+    ("dns remove shop", "shop"),
     ("vm cp note web:/www", "Copied"),
     ("vm exec web -- cat /www/note", "from afar"),
     ("vm top web --no-stream", "httpd"),
@@ -99,6 +110,24 @@ def test_commands_work_over_tls(afar: Run) -> None:
     for line in ("cordon", "drain", "dashboard", "state checkpoint", "voter withdraw"):
         result = afar(*line.split())
         check_told(result.err, result.status, wanted_status=4, names="own machine")
+
+
+def test_an_admin_decides_from_afar(afar: Run, remote: Remote) -> None:
+    """What is refused to an operator."""
+    network, peer = remote.formation.network, KeyPair.generate().node_id
+    (node,) = network.nodes
+    config = node.folder / "config.toml"
+    network.stop()
+    config.write_text(config.read_text().replace("operators =", "admins ="))
+    (node.folder / "node.log").unlink()
+    network.start(node)
+    network.wait_until_meshed()
+    address = told_address(node)
+    for line in ("cordon", "drain", "uncordon", f"peer ban {peer}", f"peer unban {peer}", f"voter admit {peer}"):
+        result = afar(*line.split(), "--host", address)
+        assert result.status == 0, result
+    assert afar("node", "logs", "--since", "2999-01-01T00:00:00Z", "--host", address).out == ""
+    assert afar("dashboard", "--host", address).status == 4
 
 
 def test_what_the_world_refuses_is_told(afar: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> None:

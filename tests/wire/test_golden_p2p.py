@@ -12,7 +12,7 @@ from formation.core.errors import ConflictError
 from formation.core.secret import Secret, Secrets, encode_secrets
 from formation.net.ingress_stream import GuestPort
 from formation.net.path_messages import Known, Letter, Met, PairAsk, PairGrant, Place, StreamAsk, Told
-from formation.node.attach import AttachRequest
+from formation.node.attach import AttachRequest, TimedRequest
 from formation.node.door import Accepted
 from formation.node.forward import ApiAnswer, ApiRequest
 from formation.node.image_relay import WorkRequest
@@ -31,6 +31,10 @@ GOLDEN = {
         "84" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "70" + b"0123456789abcdef".hex() + "7854" + (b"ab" * 42).hex() + "07",
     ),
     "attach_request": (encode(ATTACH), "84" + "67" + b"console".hex() + "00" + "f5" + "46" + b"permit".hex()),
+    "timed_request": (
+        encode(TimedRequest("logs", 9, False, b"", 1000, True)),
+        "86" + "64" + b"logs".hex() + "09f440" + "1903e8f5",
+    ),
     "guest_port": (encode(GuestPort("vm-" + "a" * 16, 80)), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "1850"),
     "api_request": (
         encode(ApiRequest("GET", "/v1/status", "", b"permit")),

@@ -80,7 +80,7 @@ def _carry_out(cli: Cli, order: Order) -> None:
     before = signal.signal(signal.SIGINT, lambda *_: None)
     try:
         status = subprocess.call(
-            [sys.executable, "-P", "-m", "formation", "vm", order.verb, *where, *_OPTIONS[order.verb], order.vm_id]
+            [sys.executable, "-P", "-m", "formation", "vm", order.verb, *where, *_OPTIONS[order.verb], *order.vm_ids]
         )
     finally:
         signal.signal(signal.SIGINT, before)
@@ -122,7 +122,7 @@ class _Top:
             if action is Action.REFRESH:
                 self._feed.look_now(self._model.pane)
             elif action is Action.OPEN_LOGS:
-                self._feed.open_log(self._model.log_vm)
+                self._feed.open_log(self._model.log_vm, is_timed=self._model.is_timed)
             elif self._model.view is View.LISTS:
                 self._feed.close_log()
         return Action.NONE
@@ -136,9 +136,8 @@ class _Top:
                 self._model = replace(self._model, error=reason)
             case Happened(event=event):
                 self._model = with_event(self._model, event)
-            case Logged(vm_id=vm_id, text=text, note=note):
-                if vm_id == self._model.log_vm:
-                    self._model = replace(with_log(self._model, text), log_note=note)
+            case Logged(number=number, text=text, note=note) if number == self._feed.log_number:
+                self._model = replace(with_log(self._model, text), log_note=note)
 
     def _show(self, paint: Any) -> None:
         if self._seen_s is not None:

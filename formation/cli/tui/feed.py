@@ -52,7 +52,7 @@ class Happened:
 class Logged:
     """A piece of the log of a VM, or why there is no more of it."""
 
-    vm_id: str
+    number: int
     text: str
     note: str = ""
 
@@ -90,7 +90,8 @@ class Feed:
         self._news: queue.Queue[News] = queue.Queue(_QUEUE_SIZE_MAX)
         self._stopped = threading.Event()
         self._look_now = threading.Event()
-        self._log_vm = ""
+        self.log_number = 0
+        """Another one each time that a log is opened or closed: the same VM's may still be followed from before."""
 
     def start(self) -> None:
         """Start looking and listening."""
@@ -107,14 +108,14 @@ class Feed:
         self._pane = pane
         self._look_now.set()
 
-    def open_log(self, vm_id: str) -> None:
+    def open_log(self, vm_id: str, *, is_timed: bool) -> None:
         """Follow this VM's log from now on, and no other."""
-        self._log_vm = vm_id
-        threading.Thread(target=self._follow_log, args=(vm_id,), daemon=True).start()
+        self.log_number += 1
+        threading.Thread(target=self._follow_log, args=(self.log_number, vm_id, is_timed), daemon=True).start()
 
     def close_log(self) -> None:
         """No log is shown any more."""
-        self._log_vm = ""
+        self.log_number += 1
 
     def news(self) -> list[News]:
         """What came since the last call."""
@@ -144,17 +145,17 @@ class Feed:
             if item is not None and not isinstance(item, FormationError) and item.kind not in ("", "gap"):
                 self._put(Happened(item.data))
 
-    def _follow_log(self, vm_id: str) -> None:
-        query = {"tail": str(_LOG_TAIL_LINES), "follow": "1"}
+    def _follow_log(self, number: int, vm_id: str, is_timed: bool) -> None:
+        query = {"tail": str(_LOG_TAIL_LINES), "follow": "1"} | ({"timestamps": "1"} if is_timed else {})
         try:
             permit = self._permit_for(vm_id)
             for data in self._client.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=None):
-                if self._stopped.is_set() or self._log_vm != vm_id:
+                if self._stopped.is_set() or self.log_number != number:
                     return
-                self._put(Logged(vm_id, data.decode("utf-8", "replace")))
-            self._put(Logged(vm_id, "", "the guest's log has ended"))
+                self._put(Logged(number, data.decode("utf-8", "replace")))
+            self._put(Logged(number, "", "the guest's log has ended"))
         except FormationError as error:
-            self._put(Logged(vm_id, "", error.message))
+            self._put(Logged(number, "", error.message))
 
     def _put(self, news: News) -> None:
         while not self._stopped.is_set():

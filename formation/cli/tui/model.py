@@ -74,11 +74,12 @@ class Listing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
-    """A verb of `formation vm`, for the VM that was under the cursor when its key was pressed: lists move."""
+    """A verb of `formation vm`, for the VMs that were marked, or under the cursor, when its key was pressed: lists move."""
 
     verb: str
-    vm_id: str
+    vm_ids: tuple[str, ...]
     name: str
+    """Of several: `3 VMs`."""
 
     @property
     def consent(self) -> str:
@@ -107,6 +108,8 @@ class Model:
     """Of nodes and VMs, by id."""
     sort_key: str = "N"
     is_read_only: bool = False
+    marked: frozenset[str] = frozenset()
+    """Ids of VMs."""
     order: Order | None = None
     answer: str | None = None
     """What is being typed: the consent to the order, or without one the name of a pane."""
@@ -123,6 +126,10 @@ class Model:
     log_name: str = ""
     log_lines: tuple[str, ...] = ()
     log_note: str = ""
+    is_timed: bool = False
+    """Logs show when each line began."""
+    is_wrapped: bool = False
+    """Long lines of logs and details go on in the next."""
 
 
 def press(model: Model, key: str) -> tuple[Model, Action]:
@@ -145,6 +152,8 @@ def press(model: Model, key: str) -> tuple[Model, Action]:
         if model.view is View.HELP:
             return replace(model, view=model.before_help), Action.NONE
         return replace(model, view=View.HELP, before_help=model.view), Action.NONE
+    if key == "t" and model.view is View.LOGS:
+        return replace(model, is_timed=not model.is_timed, scroll=0, log_lines=(), log_note="opening"), Action.OPEN_LOGS
     if model.view is not View.LISTS:
         return _pressed_in_view(model, key), Action.NONE
     return _pressed_in_lists(model, key)
@@ -288,12 +297,14 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
     if key == "/":
         return replace(model, is_typing=True), Action.NONE
     if key == "escape":
-        return _clamped(replace(model, filter="")), Action.NONE
+        return _clamped(replace(model, filter="", marked=frozenset())), Action.NONE
     if key in ("enter", "d", "y") and selected(model) is not None:
         return replace(model, view=View.DETAILS, scroll=0), Action.NONE
     vm = selected_vm(model)
+    if key == " " and vm is not None and model.pane is Pane.VMS:
+        return _moved(replace(model, marked=model.marked ^ {str(vm["vm_id"])}), Pane.VMS, 1), Action.NONE
     if key in _VERBS and vm is not None and not model.is_read_only:
-        order = Order(verb=_VERBS[key], vm_id=str(vm["vm_id"]), name=_name(vm))
+        order = _order(model, _VERBS[key], vm)
         return (
             (replace(model, order=order, answer=""), Action.NONE)
             if order.consent
@@ -313,7 +324,18 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
     return model, Action.NONE
 
 
+def _order(model: Model, verb: str, selected_vm: Record) -> Order:
+    """What a filter hides is not meant, and one terminal enters one VM."""
+    vms = [vm for vm in rows_of(model, Pane.VMS) if vm["vm_id"] in model.marked]
+    if not vms or verb in ("exec", "console"):
+        vms = [selected_vm]
+    name = _name(vms[0]) if len(vms) == 1 else f"{len(vms)} VMs"
+    return Order(verb=verb, vm_ids=tuple(str(vm["vm_id"]) for vm in vms), name=name)
+
+
 def _pressed_in_view(model: Model, key: str) -> Model:
+    if key == "w":
+        return replace(model, is_wrapped=not model.is_wrapped)
     if key in ("escape", "left", "h") or (key == "enter" and model.view is View.DETAILS):
         return replace(model, view=model.before_help if model.view is View.HELP else View.LISTS, scroll=0)
     if key not in _MOVES or model.view is View.HELP:
@@ -367,7 +389,7 @@ def _answered(model: Model, answer: str, key: str) -> tuple[Model, Action]:
     if key == "escape" or not answer:
         return model, Action.NONE
     if model.order is not None:
-        return model, Action.RUN if answer == model.order.consent else Action.NONE
+        return (replace(model, marked=frozenset()), Action.RUN) if answer == model.order.consent else (model, Action.NONE)
     return _turned(model, next((pane for pane in Pane if pane.name.startswith(answer.upper())), model.pane))
 
 

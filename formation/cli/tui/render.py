@@ -28,6 +28,8 @@ WIDTH_MIN = 40
 HEIGHT_MIN = 10
 # A look that is older than this many seconds is marked, error or not.
 STALE_S = 10.0
+# A screen full; a guest may print a line without end.
+WRAPPED_LENGTH_MAX = 4096
 _GAP = "  "
 
 
@@ -78,8 +80,10 @@ _HELP = (
     ("j k, arrows", "move; PgUp PgDn by ten, g G to the ends"),
     ("Enter d y", "show the selected thing in full"),
     ("l", "show the log of the selected VM"),
+    ("w t", "there: wrap long lines; show their times"),
     ("s c", "open a shell in it; its console"),
     ("S r Ctrl-D", "stop, restart, delete it; each asks first"),
+    ("Space", "mark it: those three are then for all that are marked"),
     ("N P O", "sort VMs by name, phase, node"),
     ("/", "filter: /text, or /!text for all others; Esc ends it"),
     ("Ctrl-R", "look again now"),
@@ -99,9 +103,9 @@ def render(model: Model, width: int, height: int) -> list[Line]:
     if model.view is View.HELP:
         body: list[Line] = [(Span("Keys", "bold"),), *[(Span(f"  {keys:<14}", "bold"), Span(text)) for keys, text in _HELP]]
     elif model.view is View.DETAILS:
-        body = _details(model, room)
+        body = _details(model, width, room)
     elif model.view is View.LOGS:
-        body = _logs(model, room)
+        body = _logs(model, width, room)
     else:
         body = (_lists if model.pane in OVERVIEW else _listing)(model, width, room)
     return [*_exactly([*head], width, len(head)), *_exactly(body, width, room), *_exactly([_footer(model)], width, 1)]
@@ -211,7 +215,9 @@ def _pane(
     lines.append((Span("  " + _row([columns[index].title for index in visible], widths), "dim"),))
     for offset, (row, line) in enumerate(zip(shown, cells, strict=True)):
         is_selected = is_active and first + offset == cursor
-        lines.append(_row_line(line, widths, style_of(row), is_selected=is_selected))
+        lines.append(
+            _row_line(line, widths, style_of(row), is_selected=is_selected, is_marked=row.get("vm_id") in model.marked)
+        )
     if not rows:
         lines.append((Span("  nothing here" + (" matches" if model.filter else " yet"), "dim"),))
     return lines[:room] + [()] * (room - len(lines))
@@ -221,11 +227,12 @@ def _row(cells: Sequence[str], widths: Sequence[int]) -> str:
     return _GAP.join(f"{_crop(cell, width):<{width}}" for cell, width in zip(cells, widths, strict=True))
 
 
-def _row_line(cells: Sequence[str], widths: Sequence[int], style: str, *, is_selected: bool) -> Line:
-    """A row whose second cell (state, phase, verb) carries the colour; the selected one is marked and reversed."""
+def _row_line(cells: Sequence[str], widths: Sequence[int], style: str, *, is_selected: bool, is_marked: bool) -> Line:
+    """A row whose second cell (state, phase, verb) carries the colour; the selected one is pointed at and reversed."""
+    mark = "*" if is_marked else " "
     if is_selected:
-        return (Span("> " + _row(cells, widths), "reverse"),)
-    before = "  " + _row(cells[:1], widths[:1]) + _GAP
+        return (Span(">" + mark + _row(cells, widths), "reverse"),)
+    before = " " + mark + _row(cells[:1], widths[:1]) + _GAP
     return (
         Span(before),
         Span(_row(cells[1:2], widths[1:2]), style),
@@ -233,14 +240,14 @@ def _row_line(cells: Sequence[str], widths: Sequence[int], style: str, *, is_sel
     )
 
 
-def _details(model: Model, room: int) -> list[Line]:
+def _details(model: Model, width: int, room: int) -> list[Line]:
     lines = detail_lines(model)
     shown = lines[model.scroll : model.scroll + room - 1]
     head = f"Details (lines {model.scroll + 1}-{model.scroll + len(shown)} of {len(lines)})"
-    return [(Span(head, "bold"),), *[(Span(printable(line)),) for line in shown]]
+    return [(Span(head, "bold"),), *_text_lines(model, shown, width)]
 
 
-def _logs(model: Model, room: int) -> list[Line]:
+def _logs(model: Model, width: int, room: int) -> list[Line]:
     lines = model.log_lines[:-1] if model.log_lines and not model.log_lines[-1] else model.log_lines
     end = max(0, len(lines) - model.scroll)
     shown = lines[max(0, end - room + 1) : end]
@@ -248,25 +255,42 @@ def _logs(model: Model, room: int) -> list[Line]:
     note = f", {printable(model.log_note)}" if model.log_note else ""
     return [
         (Span(f"Log of {printable(model.log_name)} ({place}{note})", "bold"),),
-        *[(Span(printable(line)),) for line in shown],
+        *_text_lines(model, shown, width)[1 - room :],
     ]
+
+
+def _text_lines(model: Model, lines: Sequence[str], width: int) -> list[Line]:
+    shown: list[Line] = []
+    for line in lines:
+        rest = printable(line[:WRAPPED_LENGTH_MAX])
+        while model.is_wrapped and len(part := _cut_cells(rest[:width], width)) < len(rest):
+            shown.append((Span(part),))
+            rest = rest[len(part) :]
+        shown.append((Span(rest),))
+    return shown
 
 
 def _footer(model: Model) -> Line:
     if model.answer is not None:
         order = model.order
-        question = (
-            f"{order.verb} {order.name}? Type {'y' if order.consent == 'y' else 'its name'}, then Enter" if order else "go to"
-        )
+        question = f"{order.verb} {order.name}? Type {order.consent}, then Enter" if order else "go to"
         return (Span(f"{printable(question)}: ", "bold"), Span(printable(model.answer) + "▏"), Span("   Esc drops it", "dim"))
     if model.is_typing:
         return (Span("filter: ", "bold"), Span(printable(model.filter) + "▏"), Span("   Enter keeps it  Esc drops it", "dim"))
     if model.view is View.HELP:
         keys = [("?", "back"), ("q", "quit")]
     elif model.view is View.DETAILS:
-        keys = [("Esc", "back"), ("j/k", "scroll"), ("?", "help"), ("q", "quit")]
+        keys = [("Esc", "back"), ("j/k", "scroll"), ("w", "wrap"), ("?", "help"), ("q", "quit")]
     elif model.view is View.LOGS:
-        keys = [("Esc", "back"), ("j/k", "scroll"), ("G", "follow"), ("?", "help"), ("q", "quit")]
+        keys = [
+            ("Esc", "back"),
+            ("j/k", "scroll"),
+            ("G", "follow"),
+            ("w", "wrap"),
+            ("t", "times"),
+            ("?", "help"),
+            ("q", "quit"),
+        ]
     else:
         keys = [("q", "quit"), ("?", "help"), ("1-7", "panes"), ("j/k", "move"), ("/", "filter")]
         keys += [("Esc", "no filter")] if model.filter else []

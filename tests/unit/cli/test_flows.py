@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
@@ -12,6 +13,8 @@ from typing import Protocol
 
 import pytest
 
+from formation.cli.output import Printer, ProgressForm
+from formation.cli.progress import Progress
 from formation.client.node import Client
 from formation.core.errors import UnavailableError
 from formation.core.event import VmRequested, parse_event
@@ -346,3 +349,33 @@ def test_log_comes_with_the_owners_permit(run: _Run, node: FakeNode, home: Path)
     (home / "config" / "formation" / "account.key").unlink()
     assert run("logs", "web").status == 0
     assert node.permits[1] == ""
+
+
+def test_progress_has_the_form_that_is_asked_for(run: _Run, node: FakeNode) -> None:
+    """As JSON all of stderr is, hints and requests too."""
+    told = [json.loads(line) for line in run("create", "hello", "web", "--progress", "json", "--verbose").err.splitlines()]
+    assert [(each["step"], each["ok"]) for each in told if "step" in each][-1] == ("guest is ready", True)
+    assert any("POST /v1/intents" in each.get("remark", "") for each in told)
+    forms: tuple[ProgressForm, ...] = ("tty", "plain", "auto")
+    for form in forms:
+        stream = io.StringIO()
+        Progress(Printer(progress=form), stream=stream).tick("it", 0.0)
+        assert ("waiting for it" in stream.getvalue()) == (form == "tty")
+
+
+def test_verbose_tells_requests_and_leaves_volumes_their_letter(run: _Run, node: FakeNode) -> None:
+    """Beside the result, which stays what it is."""
+    assert "GET" not in run("create", "hello", "web", "-v", "data=1GiB").err
+    assert _requested(node).volumes[0].name == "data"
+    told = run("ps", "-v", "-q")
+    assert "* GET /v1/vms: 200 after" in told.err
+    assert told.out == run("ps", "-q").out
+
+
+def test_no_trunc_cuts_nothing(run: _Run, node: FakeNode) -> None:
+    """And shows no more columns."""
+    name = "w" * 60
+    assert run("create", "hello", name).status == 0
+    cut, whole = run("ps").out, run("ps", "--no-trunc").out
+    assert (name in cut, name in whole) == (False, True)
+    assert cut.splitlines()[0].split() == whole.splitlines()[0].split()

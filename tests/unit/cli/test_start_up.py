@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import pkgutil
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 
+import formation.cli
 from formation.cli.app import make_command
+from formation.cli.command import root
+from formation.cli.contents import CONTENTS
 
 _HEAVY = {"trio", "httpx", "pydantic", "msgspec", "nacl", "cbor2", "rich", "libp2p", "starlette", "hypercorn", "ssl", "asyncio"}
 _SHOW = (
@@ -29,8 +34,7 @@ def test_only_what_is_called_is_prepared() -> None:
     called = make_command(["vm", "create", "hello"])
     assert [*called.commands] == ["vm"]
     assert [*called.commands["vm"].commands] == ["create"]
-    assert make_command(["--help"]).commands["vm"].commands == {}
-    assert [*make_command(["--help"]).commands] == [*make_command().commands]
+    assert [*make_command(["--help"]).commands] == [name for name, each in make_command().commands.items() if not each.hidden]
     for arguments in ([], ["virtual"], ["vm", "made"], ["vm"]):
         whole = make_command(arguments)
         assert {"create", "list"} < {*whole.commands["vm"].commands}, arguments
@@ -45,3 +49,26 @@ def test_asking_a_node_imports_no_cryptography() -> None:
     loaded = {name.partition(".")[0] for name in ran.stdout.splitlines()[-1].split()}
     assert loaded & (_HEAVY - {"ssl"}) == set()
     assert "no node is running" in ran.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "unneeded"), [("--help", "command"), ("ps -h", "account"), ("vm show -h", "vm_guest")])
+def test_other_commands_are_not_imported(line: str, unneeded: str) -> None:
+    """Together they take as long as typer."""
+    loaded = subprocess.check_output([sys.executable, "-c", _SHOW.format(line.split())], text=True).splitlines()[-1].split()
+    assert "formation.cli.app" in loaded
+    assert f"formation.cli.{unneeded}" not in loaded
+
+
+def test_contents_name_the_module_of_each_command() -> None:
+    """Here all are imported by some test; where people call one, only those that are named."""
+    for module in pkgutil.iter_modules(formation.cli.__path__, "formation.cli."):
+        import_module(module.name)
+    found = [(info.name, info) for info in root.registered_commands if not info.hidden]
+    groups = [(info.name, info.typer_instance) for info in root.registered_groups]
+    for name, group in groups:
+        assert group is not None
+        found += [(name, info) for info in group.registered_commands]
+        groups += [(name, info.typer_instance) for info in group.registered_groups]
+    for name, info in found:
+        assert info.callback.__module__.removeprefix("formation.cli.") in CONTENTS[str(name)].modules, info.name

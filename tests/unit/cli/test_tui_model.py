@@ -95,9 +95,32 @@ def test_an_order_wants_consent_and_keeps_its_vm() -> None:
         assert press(_pressed(asked, *wrong), "enter")[1] is Action.NONE
     assert press(_pressed(asked, *"db"), "escape")[1] is Action.NONE
     model, action = press(_pressed(asked, *"db"), "enter")
-    assert (action, model.order) == (Action.RUN, Order(verb="delete", vm_id="vm-" + "b" * 16, name="db"))
+    assert (action, model.order) == (Action.RUN, Order(verb="delete", vm_ids=("vm-" + "b" * 16,), name="db"))
     reading = replace(_model(), is_read_only=True)
     assert all(press(reading, key) == (reading, Action.NONE) for key in ("s", "c", "S", "r", "ctrl-d"))
+
+
+def test_an_order_is_for_all_that_are_marked_and_shown() -> None:
+    """But a shell is for the one under the cursor; marks end with the order, or by Esc."""
+    marked = _pressed(_model(), " ", " ")
+    model, action = press(_pressed(marked, "ctrl-d", *"2 VMs"), "enter")
+    both = Order(verb="delete", vm_ids=("vm-" + "c" * 16, "vm-" + "b" * 16), name="2 VMs")
+    assert (action, model.order, model.marked) == (Action.RUN, both, frozenset())
+    for keys, name in (
+        (("/", *"cache", "enter", "S"), "cache"),
+        (("s",), "web"),
+        (("escape", "S"), "web"),
+        (("k", " ", "S"), "cache"),
+    ):
+        order = _pressed(marked, *keys).order
+        assert order is not None
+        assert order.name == name
+
+
+def test_times_open_the_log_anew() -> None:
+    """Its node has them."""
+    model, action = press(with_log(_pressed(_model(), "l"), "one\n"), "t")
+    assert (action, model.is_timed, model.log_lines) == (Action.OPEN_LOGS, True, ())
 
 
 def test_log_of_the_selected_vm() -> None:

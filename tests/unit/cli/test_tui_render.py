@@ -53,6 +53,8 @@ def _variants(model: Model) -> dict[str, tuple[Model, int, int]]:
         "lists_80x24": (model, 80, 24),
         "lists_140x40": (model, 140, 40),
         "lists_40x10": (model, 40, 10),
+        "marked_80x24": (press(press(press(model, " ")[0], " ")[0], "ctrl-d")[0], 80, 24),
+        "wrapped_40x10": (press(with_log(log, "a long line, " * 5 + "漢字" * 12 + " the end\n"), "w")[0], 40, 10),
         "many_80x24": (_many(model), 80, 24),
         "events_80x24": (replace(model, pane=Pane.EVENTS), 80, 24),
         "filter_80x24": (replace(model, filter="web", is_typing=True), 80, 24),

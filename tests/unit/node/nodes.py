@@ -308,6 +308,7 @@ def _settings(name: str, folder: Path, *, api_tcp: str = "") -> NodeSettings:
         deny_peers=frozenset(),
         network_key=None,
         security="noise",
+        admins=frozenset(),
         operators=frozenset({USER.account_id}),
         kademlia="auto",
         mdns=False,

@@ -34,8 +34,8 @@ from formation.core.keys import KeyPair
 from formation.core.spec import Desired, PortMap
 from formation.node import door
 from formation.node.api import ApiParts, make_api
+from formation.node.attach import LOG_TAIL_LINES_MAX
 from formation.node.door import EFFECT_TIMEOUT_S, INTENT_SIZE_MAX_BYTES
-from formation.node.guest_api import LOG_TAIL_LINES_MAX
 from formation.node.problem import error_json, only_formation_error
 from formation.node.state_api import REQUEST_SIZE_MAX_BYTES
 from formation.node.stream import FOLLOWER_COUNT_MAX, KEEP_ALIVE_S

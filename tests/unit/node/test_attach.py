@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -54,6 +55,23 @@ async def test_the_log_of_a_vm_elsewhere(tmp_path: Path, jumping_clock: Clock) -
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         answer = await logs(nodes, nodes.permit(vm_id), "tail=1")
         assert (answer.status, answer.body, answer.is_whole) == (200, b"two\n", True)
+
+
+async def test_a_log_elsewhere_by_its_times(tmp_path: Path, jumping_clock: Clock) -> None:
+    """What is older is left out; a line that goes on while it is followed has one time."""
+    async with two_nodes(tmp_path) as (nodes, vm_id, guest):
+        await trio.sleep(120)
+        await guest.console.feed(b"thr")
+        permit = nodes.permit(vm_id)
+        assert (await logs(nodes, permit, "since=1m")).body == b"thr"
+        assert (await logs(nodes, permit, "since=9999-12-31T23:59:59-12:00")).body == b""
+        assert (await logs(nodes, permit, "since=monday")).error() == (400, "usage")
+        query, headers = "follow=1&since=1m&timestamps=1", {"formation_permit": permit}
+        async with nodes.client(ASKER).open("GET", "/v1/vms/web/logs", query, headers=headers) as call:
+            await eventually(lambda: bool(guest.console._followers))
+            await guest.console.feed(b"ee\nfour\n")
+            await call.until(b"four\n")
+        assert re.fullmatch(rb"20\S{21}Z three\n20\S{21}Z four\n", call.answer.body)
 
 
 async def test_a_log_elsewhere_is_followed(tmp_path: Path, jumping_clock: Clock) -> None:

@@ -15,8 +15,10 @@ import trio
 
 from formation.core.config import load_settings
 from formation.core.keys import KeyPair, write_key_file
+from formation.net.nat import Nat
 from formation.node import doctor
 from formation.node.doctor import CHECKS, Finding, Host, Mark, examine_host
+from formation.node.doctor_api import udp_finding
 from formation.node.settings import node_settings
 from formation.vmm import host_devices
 from formation.vmm.gpu import parse_named
@@ -179,3 +181,14 @@ async def test_a_node_says_what_it_alone_knows(tmp_path: Path, jumping_clock: tr
         await eventually(lambda: not nodes[0].state.status().has_quorum)
         lost = (await look())["quorum"]
         assert (lost["mark"], lost["fix"]) == ("fail", "start again: n2, n3")
+        assert found["bootstrap"]["text"].startswith("connected to 3 of the 3")
+        await nodes.stop(1)
+        await eventually(lambda: not any(peer.connected for peer in nodes[0].p2p.peers()))
+        assert (await look())["bootstrap"]["mark"] == "fail"
+
+
+def test_udp() -> None:
+    """Where tunnels will need a relay, the port to open is named."""
+    found = {nat.value: udp_finding(nat.value, port=51820, name="attic") for nat in Nat}
+    assert {nat for nat, finding in found.items() if finding.mark is Mark.WARN} == {"no-answer", "address-dependent"}
+    assert "UDP port 51820 of attic" in found["no-answer"].fix

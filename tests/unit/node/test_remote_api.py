@@ -128,6 +128,17 @@ async def test_an_account_sees_into_its_own_guests_alone(tmp_path: Path) -> None
             await trio.to_thread.run_sync(lambda: operator.post_json("/v1/cordon", {"cordon": "open"}))
 
 
+@pytest.mark.parametrize("path", ["/v1/cordon", "/v1/voters", "/v1/net/mesh/key"])
+async def test_only_admins_decide_in_a_nodes_name(tmp_path: Path, path: str) -> None:
+    """An admin gets as far as the body, which is none; an operator does not."""
+    accounts = {"operators": frozenset({USER.account_id, OTHER.account_id}), "admins": frozenset({USER.account_id})}
+    async with served(tmp_path / "node", on_mesh=False, **accounts) as (_, address):
+        for key, error in ((USER, UsageError), (OTHER, DeniedError)):
+            client = Client(address, find_signer=partial(Signer, key.account_id, key))
+            with pytest.raises(error):
+                await trio.to_thread.run_sync(client.post_json, path, {"no": "thing"})
+
+
 async def test_another_nodes_certificate_is_refused(tmp_path: Path) -> None:
     """Before anything is sent; its own is no authority's."""
     async with served(tmp_path / "node") as (nodes, address):

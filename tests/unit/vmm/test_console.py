@@ -26,8 +26,8 @@ def test_log_is_bounded_and_keeps_the_last(tmp_path: Path) -> None:
     """A guest that prints without end fills two segments, no more, and the last words stay."""
     log = FileLog(tmp_path)
     for index in range(80):
-        log.append(b"%d" % (index % 10) * 65536)
-    log.append(b"\nlast\n")
+        log.append(b"%d" % (index % 10) * 65536, 0)
+    log.append(b"\nlast\n", 0)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2 * LOG_SEGMENT_SIZE_MAX_BYTES
     assert log.read_tail(1) == b"last\n"
 
@@ -77,11 +77,11 @@ class FullLog(MemoryLog):
 
     is_full = True
 
-    def append(self, data: bytes) -> None:
+    def append(self, data: bytes, at_ms: int) -> None:
         """Refuse while the disk is full."""
         if self.is_full:
             raise OSError(errno.ENOSPC, "No space left on device")
-        super().append(data)
+        super().append(data, at_ms)
 
 
 async def test_a_full_disk_costs_the_log_and_not_the_console() -> None:
@@ -97,3 +97,28 @@ async def test_a_full_disk_costs_the_log_and_not_the_console() -> None:
     await console.feed(b"kept\n")
     assert await stream.receive_some() == b"kept\n"
     assert log.read_tail(10) == b"\r\n[9 bytes of console output were not kept]\r\nkept\n"
+
+
+def at(second: int, text: bytes) -> bytes:
+    return b"1970-01-01T00:00:%02d.000Z %b" % (second, text)
+
+
+def test_a_line_has_the_time_at_which_it_began(tmp_path: Path) -> None:
+    """Also across segments."""
+    for log in (FileLog(tmp_path), MemoryLog()):
+        for second, data in enumerate(
+            (b"x" * (LOG_SEGMENT_SIZE_MAX_BYTES - 40) + b"\n", b"one\ntw", b"o\r\nthree\n", b"four"), 1
+        ):
+            log.append(data, second * 1000)
+        assert log.read_tail(4, is_timed=True) == at(2, b"one\n") + at(2, b"two\r\n") + at(3, b"three\n") + at(4, b"four")
+    assert (tmp_path / "serial.log").read_bytes() == b"o\r\nthree\nfour"
+
+
+def test_lost_times_cost_no_line(tmp_path: Path) -> None:
+    """An older version kept none, and a full disk tears one."""
+    (tmp_path / "serial.log").write_bytes(b"old\n")
+    (tmp_path / "serial.times").write_bytes(b"torn")
+    log = FileLog(tmp_path)
+    assert log.read_tail(9, is_timed=True) == at(0, b"old\n")
+    log.append(b"new\n", 1000)
+    assert log.read_tail(9, is_timed=True) == at(0, b"old\n") + at(1, b"new\n")
