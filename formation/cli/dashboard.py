@@ -27,16 +27,22 @@ _OPENER = "xdg-open"
 EXAMPLES = (
     "formation dashboard                        print the address",
     "formation dashboard --open                 and open it in a browser",
+    "formation dashboard --console web          with a line to type into that VM",
     "ssh -L 4790:127.0.0.1:4790 HOST formation dashboard    of another machine, while this goes on",
 )
 
 
 @command(root, "dashboard", examples=EXAMPLES)
 def open_dashboard(
-    cli: Cli, opens: Annotated[bool, typer.Option("--open", help="Open it in this desktop's browser, too.")] = False
+    cli: Cli,
+    opens: Annotated[bool, typer.Option("--open", help="Open it in this desktop's browser, too.")] = False,
+    console: Annotated[
+        str | None, typer.Option("--console", metavar="VM", help="Let it type into this VM's console, for ten minutes.")
+    ] = None,
 ) -> None:
-    """Print an address at which a browser shows nodes, VMs and events live. It reads; what changes something stays here."""
-    found = cli.client.post_json("/v1/dashboard", {"permits": _permits(cli)})
+    """Print an address at which a browser shows nodes, VMs and events live. It only reads, but for --console."""
+    consoles = {} if console is None else _console_permit(cli, console)
+    found = cli.client.post_json("/v1/dashboard", {"permits": _permits(cli), "consoles": consoles})
     if opens:
         _open(str(found["url"]))
     cli.out.record(found, (Column("Open", lambda row: str(row["url"])),), name="url")
@@ -56,6 +62,16 @@ def _permits(cli: Cli) -> dict[str, str]:
     own = [str(vm["vm_id"]) for vm in cli.client.rows("/v1/vms", "vms") if _is_own(vm, account_id)]
     permits = {vm_id: make_permit(cli, vm_id) for vm_id in own[:PERMIT_COUNT_MAX]}
     return {vm_id: urlsafe_b64encode(permit).decode() for vm_id, permit in permits.items() if permit}
+
+
+def _console_permit(cli: Cli, wanted: str) -> dict[str, str]:
+    from formation.cli.vm import find_guest
+    from formation.cli.wish import make_exec_permit
+
+    # Says why, where there is no usable key.
+    cli.signer()
+    vm_id = find_guest(cli, wanted)
+    return {vm_id: urlsafe_b64encode(make_exec_permit(cli, vm_id)).decode()}
 
 
 def _is_own(vm: Mapping[str, Any], account_id: str) -> bool:

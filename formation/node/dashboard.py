@@ -1,4 +1,4 @@
-"""The dashboard: a page for browsers, served on this machine's loopback address, that reads the API and changes nothing.
+"""The dashboard: a page for browsers, served on this machine's loopback address, that reads the API.
 
 Who may: `formation dashboard` asks by the unix socket, which is the operator's alone, and gets a *ticket*. It stands behind
 the `#` of the address, where no browser sends it to anybody; the page hands it in once and gets a *session*, which it sends
@@ -10,7 +10,8 @@ Rules: (1) without a session only the files of `web/` are given, which hold noth
 first ticket.
 
 Logs and figures of VMs on other nodes want their owner's signature. Whoever asks for a ticket sends those permits along, and
-they are added here, so that the page never holds one; they expire like any, and the page says what to do then.
+they are added here, so that the page never holds one; they expire like any, and the page says what to do then. A permit for a
+console lets the session type into that one VM, for as long as a permit lasts.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import json
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ import structlog
 import trio
 
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
+from formation.core.intent import LIFETIME_MS
 from formation.core.program import Frame, Kind
 from formation.node.asker import Application, Asker, Receive, Scope, Send, marked
 from formation.node.problem import MEDIA_TYPE, problem_json
@@ -58,6 +60,7 @@ ROUTES = tuple(
     )
 )
 """What a session may GET; each matches a whole path."""
+_CONSOLE = re.compile(rf"/v1/vms/(?P<vm>{_REF})/console(/input)?")
 
 _FOLDER = Path(__file__).parent / "web"
 _MEDIA_TYPES = {
@@ -92,6 +95,9 @@ class _Pass:
     """By trio's clock."""
     permits: Mapping[str, str]
     """VmId -> its owner's leave, as the API's header has it."""
+    consoles: Mapping[str, str]
+    """The same, to type into them."""
+    consoles_expire_s: float
 
 
 @dataclass(slots=True)
@@ -129,9 +135,10 @@ class Dashboard:
             raise DeniedError(
                 "the dashboard is opened on the node's own machine", hint="ssh -L 4790:127.0.0.1:4790 HOST formation dashboard"
             )
-        permits = _parse_permits(ask.body)
+        permits, consoles = _parse_permits(ask.body, "permits"), _parse_permits(ask.body, "consoles")
         address = await self._open()
-        ticket = _add(self._tickets, _Pass(trio.current_time() + TICKET_LIFETIME_S, permits))
+        now_s = trio.current_time()
+        ticket = _add(self._tickets, _Pass(now_s + TICKET_LIFETIME_S, permits, consoles, now_s + LIFETIME_MS / 1000))
         return {"address": address, "url": f"{address}/#sign-in={ticket}", "expires_in_s": TICKET_LIFETIME_S}
 
     async def _open(self) -> str:
@@ -157,7 +164,7 @@ class Dashboard:
         method, path = str(scope["method"]), str(scope["path"])
         try:
             if path == "/sign-in" and method == "POST":
-                answer = json.dumps({"session": self._sign_in(await _read_body(receive))})
+                answer = json.dumps(self._sign_in(await _read_body(receive)))
                 await _send(send, 200, b"application/json", answer.encode())
             elif path.startswith("/v1/"):
                 await self._pass_on(scope, receive, send)
@@ -167,18 +174,16 @@ class Dashboard:
             problem = problem_json(exc, status=401 if isinstance(exc, _SignedOutError) else None)
             await _send(send, problem["status"], MEDIA_TYPE.encode(), json.dumps(problem).encode())
 
-    def _sign_in(self, body: bytes) -> str:
+    def _sign_in(self, body: bytes) -> dict[str, object]:
         given = _take(self._tickets, body.decode("ascii", "replace"))
-        return _add(self._sessions, _Pass(trio.current_time() + SESSION_LIFETIME_S, given.permits))
+        session = _add(self._sessions, replace(given, expires_s=trio.current_time() + SESSION_LIFETIME_S))
+        return {"session": session, "consoles": list(given.consoles)}
 
     async def _pass_on(self, scope: Scope, receive: Receive, send: Send) -> None:
         session = _find(self._sessions, _bearer(scope))
         path = str(scope["path"])
-        match = next((found for route in ROUTES if (found := route.fullmatch(path))), None)
-        if match is None or scope["method"] != "GET":
-            raise DeniedError("the dashboard reads, and only what it shows", hint="formation --help has a command for all else")
+        permit = _permit_for(session, str(scope["method"]), path)
         assert self._api is not None
-        permit = session.permits.get(match.groupdict().get("vm") or "", "")
         headers = [(name, value) for name, value in scope["headers"] if name == b"accept"]
         if permit:
             headers.append((b"formation-permit", permit.encode()))
@@ -212,16 +217,35 @@ class _Questions:
         return {"type": "http.request", "body": Frame(Kind.DATA, b"\n").encode(), "more_body": True}
 
 
-def _parse_permits(body: bytes) -> dict[str, str]:
+def _permit_for(session: _Pass, method: str, path: str) -> str:
+    """What goes along with a request; empty: nothing.
+
+    Raises:
+      DeniedError: the session may not ask that.
+    """
+    if console := _CONSOLE.fullmatch(path):
+        permit = session.consoles.get(console["vm"], "")
+        if not permit or session.consoles_expire_s <= trio.current_time():
+            raise DeniedError(
+                "this window has no leave to type there now", hint=f"formation dashboard --console {console['vm']}"
+            )
+        return permit
+    match = next((found for route in ROUTES if (found := route.fullmatch(path))), None)
+    if match is None or method != "GET":
+        raise DeniedError("the dashboard reads, and only what it shows", hint="formation --help has a command for all else")
+    return session.permits.get(match.groupdict().get("vm") or "", "")
+
+
+def _parse_permits(body: bytes, name: str) -> dict[str, str]:
     try:
-        permits = json_object(body)["permits"] if body else {}
+        permits = json_object(body).get(name, {}) if body else {}
         if len(permits) <= PERMIT_COUNT_MAX and all(
             isinstance(t, str) and t.isascii() and t.isprintable() for t in permits.values()
         ):
             return dict(permits)
-    except (KeyError, TypeError, AttributeError):
+    except (TypeError, AttributeError):
         pass
-    raise UsageError(f"permits: not up to {PERMIT_COUNT_MAX} texts by VM", hint="is the client older or newer than this node?")
+    raise UsageError(f"{name}: not up to {PERMIT_COUNT_MAX} texts by VM", hint="is the client older or newer than this node?")
 
 
 def _add(passes: dict[str, _Pass], new: _Pass) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -12,12 +13,13 @@ import pytest
 import trio
 
 from formation.core.event import VmDescribed
-from formation.node.attach import USE_PROGRAM
+from formation.node.attach import EXEC_VERB, USE_PROGRAM
 from formation.node.dashboard import Dashboard
 from formation.node.run import listen_for_browsers
 from formation.vmm.agent_twin import TwinRun
+from formation.vmm.twin import TwinVm
 from tests.unit.node.asgi import Client
-from tests.unit.node.nodes import Nodes, advertised, running
+from tests.unit.node.nodes import Nodes, advertised, eventually, running
 from tests.web.browser import DRIVER, Browser, browser
 
 HOSTILE = "<img src=x onerror=\"document.title='broken'\"><script>document.title='broken'</script>"
@@ -53,10 +55,13 @@ def test_the_pure_parts() -> None:
 async def test_the_page_shows_the_network_and_runs_no_strangers_text(tmp_path: Path) -> None:
     """What nodes, guests and owners wrote is shown as they wrote it; signed out, the page says how to sign in."""
     async with running(tmp_path, voters=4, hosts=frozenset({0})) as nodes, trio.open_nursery() as nursery:
-        vm_id = await make_scene(nodes)
+        vm_id, guest = await make_scene(nodes)
         dashboard = Dashboard()
         dashboard.listen_with(partial(listen_for_browsers, nursery))
         client = Client(nodes.api(0, dashboard))
+        leave = json.dumps({"consoles": {vm_id: nodes.permit(vm_id, verb=EXEC_VERB)}}).encode()
+        typing_url = (await client.post("/v1/dashboard", leave)).json()["url"]
+        await trio.to_thread.run_sync(type_in_page, typing_url, vm_id, guest)
         url = (await client.post("/v1/dashboard")).json()["url"]
         await trio.to_thread.run_sync(look_at_page, url, vm_id)
         nursery.cancel_scope.cancel()
@@ -76,6 +81,7 @@ def look_at_page(url: str, vm_id: str) -> None:
         window.wait("document.querySelector('.log')?.textContent.includes(arguments[0])", HOSTILE)
         window.wait("[...document.querySelectorAll('td')].some((cell) => cell.textContent.startsWith('<img'))")
         assert window.run("return location.hash") == f"#/vm/{vm_id}"
+        assert window.run("return document.querySelector('input.console')") is None
         look_from_all_sides(window, "vm")
         window.press(ESCAPE)
         window.wait("document.querySelector('.nodes a')")
@@ -91,6 +97,20 @@ def look_at_page(url: str, vm_id: str) -> None:
         window.open(url.partition("#")[0].replace("127.0.0.1", "localhost"))
         window.wait("document.querySelector('.notice pre')?.textContent === 'formation dashboard'")
         look_from_all_sides(window, "signed-out")
+
+
+def type_in_page(url: str, vm_id: str, guest: TwinVm) -> None:
+    """With a slash, which elsewhere goes to the filter."""
+    with browser() as window:
+        window.open(url)
+        window.wait("document.querySelector('.vms')")
+        window.run("location.hash = arguments[0]", f"#/vm/{vm_id}")
+        window.wait("document.querySelector('input.console')")
+        window.run("document.querySelector('input.console').focus()")
+        window.press(*"ls /", ENTER)
+        trio.from_thread.run(eventually, lambda: guest.typed == b"ls /\n")
+        look_from_all_sides(window, "console")
+        assert window.complaints() == []
 
 
 def go_by_keys(window: Browser) -> None:
@@ -124,7 +144,7 @@ def keep(window: Browser, folder: str, name: str) -> None:
         (Path(folder) / f"{name}.png").write_bytes(window.screenshot())
 
 
-async def make_scene(nodes: Nodes) -> str:
+async def make_scene(nodes: Nodes) -> tuple[str, TwinVm]:
     """A VM whose guest, owner and node write markup wherever they may."""
 
     async def use(run: TwinRun) -> int:
@@ -141,4 +161,4 @@ async def make_scene(nodes: Nodes) -> str:
     guest.guest.programs[USE_PROGRAM.arguments[0]] = use
     described = nodes.wish(VmDescribed(text=HOSTILE, seen=()), vm_id)
     assert (await nodes.client().post("/v1/intents", described.signed.raw)).status == 202
-    return vm_id
+    return vm_id, guest

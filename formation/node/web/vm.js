@@ -16,7 +16,7 @@ export function vmPage(model, vm, { log, use }, act) {
       h("span", null, [vm.node && `on ${vm.node}`, vm.reason].filter(Boolean).join(": ")),
     ]),
     h("div.columns", { key: "columns" }, [
-      h("div.column", { key: "things" }, [logPanel(log, act), processPanel(use)]),
+      h("div.column", { key: "things" }, [logPanel(vm, log, act), processPanel(use)]),
       h("div.column.side", { key: "side" }, [
         usePanel(use),
         factPanel(vm),
@@ -27,16 +27,24 @@ export function vmPage(model, vm, { log, use }, act) {
   ];
 }
 
-function logPanel(log, act) {
+function logPanel(vm, log, act) {
   const { first, lines } = log.text;
   return panel(
-    "Log",
+    log.isConsole ? "Console" : "Log",
     log.note || (log.isFollowing ? "following" : h("button", { onclick: act.follow }, "go to the end")),
     h(
       "div.log",
       { ready: act.openLog, onscroll: act.scroll, tabindex: "0", role: "log", "aria-label": "what the guest prints" },
       (lines.at(-1) ? lines : lines.slice(0, -1)).map((line, index) => h("p", { key: first + index }, clean(withoutEscapes(line)) || " ")),
     ),
+    log.isConsole &&
+      h("input.console", {
+        onkeydown: (event) => act.type(vm.vm_id, event),
+        placeholder: "Enter opens a shell, then sends each line",
+        "aria-label": "a line for the guest's console",
+        autocomplete: "off",
+        spellcheck: "false",
+      }),
   );
 }
 
@@ -97,7 +105,7 @@ function factPanel(vm) {
   );
 }
 
-/** This page changes nothing: wishes are signed with the account's key, which stays out of browsers. */
+/** This page makes no wishes: they are signed with the account's key, which stays out of browsers. */
 function commandPanel(vm) {
   // What is pasted into a shell is a name as the API takes it, or the id.
   const name = /^[a-z0-9-]{1,63}$/u.test(vm.spec.name) ? vm.spec.name : vm.vm_id;

@@ -2,7 +2,7 @@
 
 import { withLog } from "./model.js";
 import { SampleReader, useBetween } from "./use.js";
-import { pieces } from "./wire.js";
+import { dropConsoles, hasConsole, pieces, post } from "./wire.js";
 
 const TAIL_LINES = 500;
 const RETRY_MS = 4000;
@@ -10,6 +10,10 @@ const PERCENT_COUNT_MAX = 60;
 const RUNS = new Set(["running", "paused", "booting", "stopping"]);
 // This near to the end counts as the end.
 const END_PX = 24;
+
+function noteOf(error) {
+  return [error.message, error.hint].filter(Boolean).join(" → ");
+}
 
 export class VmFeed {
   #id = "";
@@ -24,7 +28,7 @@ export class VmFeed {
   }
 
   #reset() {
-    this.log = { text: { first: 0, lines: [] }, note: "opening", isFollowing: true };
+    this.log = { text: { first: 0, lines: [] }, note: "opening", isFollowing: true, isConsole: false };
     this.use = { now: null, percents: [], note: "" };
   }
 
@@ -39,7 +43,7 @@ export class VmFeed {
     this.#reset();
     if (!vm) return;
     const { signal } = this.#stop;
-    this.#keep("log", signal, () => this.#readLog(vm.vm_id, signal));
+    this.#keep("log", signal, () => this.#readLog(vm, signal));
     if (RUNS.has(vm.phase)) this.#keep("use", signal, () => this.#readUse(vm.vm_id, signal));
     else this.use.note = "It does not run.";
   }
@@ -52,18 +56,22 @@ export class VmFeed {
         if (!signal.aborted) this[what].note = "ended";
       } catch (error) {
         if (signal.aborted) return;
-        this[what].note = [error.message, error.hint].filter(Boolean).join(" → ");
+        this[what].note = noteOf(error);
         if (error.status === 401) return;
+        // Its leave to type has expired: the log is read instead.
+        if (error.status === 403 && this[what].isConsole) dropConsoles();
       }
       this.#paint();
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
   }
 
-  async #readLog(id, signal) {
+  async #readLog({ vm_id: id, phase }, signal) {
+    this.log.isConsole = hasConsole(id) && RUNS.has(phase);
+    const source = this.log.isConsole ? "console" : `logs?tail=${TAIL_LINES}&follow=1`;
     const decoder = new TextDecoder();
     let text = { first: 0, lines: [] };
-    for await (const bytes of pieces(`v1/vms/${id}/logs?tail=${TAIL_LINES}&follow=1`, signal)) {
+    for await (const bytes of pieces(`v1/vms/${id}/${source}`, signal)) {
       text = withLog(text, decoder.decode(bytes, { stream: true }));
       Object.assign(this.log, { text, note: "" });
       this.#paint();
@@ -106,6 +114,23 @@ export class VmFeed {
     if (isFollowing === this.log.isFollowing) return;
     this.log.isFollowing = isFollowing;
     this.#paint();
+  };
+
+  /** A line goes with Enter; Ctrl-C on an empty one interrupts. */
+  type = async (id, event) => {
+    // The page's own keys are the guest's here.
+    event.stopPropagation();
+    const line = event.target.value;
+    const isInterrupt = event.ctrlKey && event.key === "c" && !line;
+    if (event.isComposing || (event.key !== "Enter" && !isInterrupt)) return;
+    event.target.value = "";
+    try {
+      await post(`v1/vms/${id}/console/input`, isInterrupt ? "\x03" : `${line}\n`);
+    } catch (error) {
+      event.target.value ||= line;
+      this.log.note = noteOf(error);
+    }
+    this.follow();
   };
 
   follow = () => {

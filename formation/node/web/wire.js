@@ -4,6 +4,7 @@
 // read by `fetch` as well.
 
 const KEY = "formation-session";
+const CONSOLES_KEY = "formation-consoles";
 
 export class ApiError extends Error {
   constructor(status, { code = "failed", detail = "the node failed to answer", hint = "" } = {}) {
@@ -18,7 +19,11 @@ export async function signIn() {
   if (ticket) {
     history.replaceState(null, "", "#/");
     const answer = await fetch("sign-in", { method: "POST", body: ticket });
-    if (answer.ok) sessionStorage.setItem(KEY, (await answer.json()).session);
+    if (answer.ok) {
+      const { session, consoles } = await answer.json();
+      sessionStorage.setItem(KEY, session);
+      sessionStorage.setItem(CONSOLES_KEY, JSON.stringify(consoles));
+    }
   }
   return sessionStorage.getItem(KEY) !== null;
 }
@@ -27,10 +32,20 @@ export function signOut() {
   sessionStorage.removeItem(KEY);
 }
 
-async function ask(path, signal) {
+/** Whether this window was given leave to type into a VM. */
+export function hasConsole(id) {
+  return JSON.parse(sessionStorage.getItem(CONSOLES_KEY) ?? "[]").includes(id);
+}
+
+export function dropConsoles() {
+  sessionStorage.removeItem(CONSOLES_KEY);
+}
+
+async function ask(path, signal, more = {}) {
+  const headers = { authorization: `Bearer ${sessionStorage.getItem(KEY)}` };
   let answer;
   try {
-    answer = await fetch(path, { headers: { authorization: `Bearer ${sessionStorage.getItem(KEY)}` }, signal, cache: "no-store" });
+    answer = await fetch(path, { headers, signal, cache: "no-store", ...more });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new ApiError(0, { code: "unavailable", detail: "the node does not answer", hint: "is it running? formation status" });
@@ -41,6 +56,10 @@ async function ask(path, signal) {
 
 export async function get(path, signal) {
   return (await ask(path, signal)).json();
+}
+
+export async function post(path, body) {
+  await ask(path, undefined, { method: "POST", body });
 }
 
 /** The bytes of an endless answer; ends when the node ends it, and throws when it breaks off. */

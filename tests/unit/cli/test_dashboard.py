@@ -45,6 +45,15 @@ def test_the_address_comes_with_leave_for_ones_own_vms(run: _Run, asked: FakeNod
     assert (intent.verb, intent.object_id) == ("vm.attach", mine["vm_id"])
 
 
+def test_leave_to_type_is_given_when_asked_for(run: _Run, asked: FakeNode) -> None:
+    """For that VM alone."""
+    vm_id = asked.add_vm("web", letter="a", owner=KeyPair(b"\x01" * 32).account_id)["vm_id"]
+    assert (run("dashboard").status, run("dashboard", "--console", "web").status) == (0, 0)
+    without, given = (body["consoles"] for _, body in asked.posts)
+    assert (without, [*given]) == ({}, [vm_id])
+    assert parse_intent(urlsafe_b64decode(given[vm_id])).intent.verb == "vm.exec"
+
+
 def test_a_browser_gets_it_by_a_file(run: _Run, asked: FakeNode, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Arguments of a command are for all to see, so the address is not among them."""
     opener = home / "xdg-open"

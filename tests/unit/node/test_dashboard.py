@@ -13,7 +13,8 @@ import pytest
 import trio
 
 from formation.core.errors import HostError
-from formation.node.attach import USE_PROGRAM
+from formation.core.intent import LIFETIME_MS
+from formation.node.attach import EXEC_VERB, USE_PROGRAM
 from formation.node.dashboard import PORT, SESSION_LIFETIME_S, TICKET_LIFETIME_S, USE_INTERVAL_S, Dashboard, web_files
 from formation.vmm.agent_twin import TwinRun
 from tests.unit.node.asgi import Client, from_elsewhere
@@ -30,9 +31,9 @@ class Desk:
     elsewhere: Client
     browser: Client
 
-    async def sign_in(self, permits: Mapping[str, str] | None = None) -> dict[str, str]:
+    async def sign_in(self, permits: Mapping[str, str] | None = None, **more: Mapping[str, str]) -> dict[str, str]:
         """The header of a session."""
-        answer = await self.operator.post("/v1/dashboard", json.dumps({"permits": permits or {}}).encode())
+        answer = await self.operator.post("/v1/dashboard", json.dumps({"permits": permits or {}, **more}).encode())
         ticket = answer.json()["url"].partition("#sign-in=")[2]
         session = (await self.browser.post("/sign-in", ticket.encode())).json()["session"]
         return {"authorization": f"Bearer {session}"}
@@ -170,3 +171,25 @@ async def test_use_is_asked_for_again_and_again(tmp_path: Path, jumping_clock: C
             await call.until(b"end\n")
             assert asked_s[1] - asked_s[0] == pytest.approx(USE_INTERVAL_S, abs=0.2)
         await eventually(lambda: not vm.guest.running)
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["here", "elsewhere"])
+async def test_a_browser_types_only_where_and_while_it_has_leave(tmp_path: Path, jumping_clock: Clock, index: int) -> None:
+    """Not by leave to read, nor by that for another VM, also while somebody else has the console open."""
+    async with running(tmp_path, observers=1) as nodes:
+        vm_id, guest = await nodes.boot()
+        await nodes.phase(vm_id, "running", index)
+        at, path, permit = desk(nodes, index), f"/v1/vms/{vm_id}/console", nodes.permit(vm_id, verb=EXEC_VERB)
+        typist = await at.sign_in(consoles={vm_id: permit})
+        reader = await at.sign_in({vm_id: permit}, consoles={"vm-other": permit})
+
+        async def type_as(session: dict[str, str]) -> int:
+            return (await at.browser.request("POST", f"{path}/input", body=b"ls\n", headers=session)).status
+
+        async with at.browser.open("GET", path, headers=typist):
+            await eventually(lambda: bool(guest.console._followers))
+            await trio.sleep(1)
+            assert (await type_as(reader), await type_as(typist)) == (403, 204)
+            await trio.sleep(LIFETIME_MS / 1000)
+            assert await type_as(typist) == 403
+        assert guest.typed == b"ls\n"
