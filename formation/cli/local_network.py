@@ -6,7 +6,9 @@ command line names that directory; so `close` can leave nothing behind, whatever
 
 from __future__ import annotations
 
+import errno
 import os
+import random
 import shutil
 import signal
 import socket
@@ -29,6 +31,8 @@ from formation.core.manifest import Draft, Manifest, found_network
 START_TIMEOUT_S = 60.0
 # A node's own drain deadline is 8 s; after that it is killed.
 STOP_TIMEOUT_S = 12.0
+# Below those of VMs and those that the kernel hands out: nothing takes a node's port by chance while it is down.
+_LISTEN_PORTS = range(10_000, 20_000)
 _POLL_S = 0.1
 _LOG_TAIL_LINES = 12
 
@@ -258,5 +262,11 @@ def _with_free_port(address: str, stack: ExitStack) -> str:
     if not address.endswith("/tcp/0"):
         return address
     probe = stack.enter_context(socket.socket())
-    probe.bind((address.split("/")[2], 0))
-    return f"{address.removesuffix('0')}{probe.getsockname()[1]}"
+    for port in random.sample(_LISTEN_PORTS, len(_LISTEN_PORTS)):
+        try:
+            probe.bind((address.split("/")[2], port))
+            return f"{address.removesuffix('0')}{port}"
+        except OSError as exc:
+            if exc.errno != errno.EADDRINUSE:
+                raise
+    raise HostError(f"no port from {_LISTEN_PORTS[0]} to {_LISTEN_PORTS[-1]} is free", hint="ss -tlnp shows who has them")

@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock, SystemClock
-from formation.core.ids import NodeId, public_key_of_node
+from formation.core.ids import NodeId
 from formation.core.keys import KeyPair
 from formation.core.manifest import Manifest, read_manifest
 from formation.core.spec import Resources
@@ -182,7 +182,7 @@ def assemble(
 
     def may_host(node_id: NodeId) -> bool:
         """One that was dismissed may be there still, and could claim nothing."""
-        return liveness.is_live(node_id) and state.replica.state.may_write(public_key_of_node(node_id))
+        return liveness.is_live(node_id) and state.view.may_write(node_id)
 
     net = NetService(data_dir=settings.data_dir / "net", public_address=settings.public_address, rng=rng)
     networks = Networks()
@@ -205,7 +205,7 @@ def assemble(
         data_dir=settings.data_dir / "net",
         network_id=manifest.network_id,
         node_id=key.node_id,
-        nodes=lambda: [node for node in state.view.nodes() if state.replica.state.may_write(public_key_of_node(node.node_id))],
+        nodes=lambda: [node for node in state.view.nodes() if state.view.may_write(node.node_id)],
         vms=lambda: state.view.vms(),
         networks=networks,
         clock=clock,

@@ -35,7 +35,7 @@ from formation.core.errors import (
     UsageError,
 )
 from formation.core.event import EVENT_BY_VERB, Event, Topic, VmDeleted, VmRequested, event_fields, parse_event
-from formation.core.ids import NodeId, node_id_of, public_key_of_node
+from formation.core.ids import NodeId, node_id_of
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.keys import KeyPair
 from formation.core.manifest import Manifest
@@ -348,8 +348,7 @@ class StateService:
         if not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
         if (event := EVENT_BY_VERB[op[1]]).since:
-            may_write = self.replica.state.may_write
-            check_known_to_all(event, (node for node in self.view.nodes() if may_write(public_key_of_node(node.node_id))))
+            check_known_to_all(event, (node for node in self.view.nodes() if self.view.may_write(node.node_id)))
         write = self._writes.put(kind, op, level, done)
         self._commit_wanted.set()
         return write

@@ -15,7 +15,7 @@ import msgspec
 from formation.core.clock import hlc_ms
 from formation.core.event import RecordKind
 from formation.core.grants import Role
-from formation.core.ids import trace_id_of
+from formation.core.ids import public_key_of_node, trace_id_of
 from formation.core.image_tag import KEY_PREFIX, ImageTag, read_tag
 from formation.core.spec import (
     AccountRecord,
@@ -65,6 +65,8 @@ class View:
         """All certified ones."""
         self._listed_vms: tuple[VmRecord, ...] | None = None
         """The same by id; None: nobody has asked yet."""
+        self._last_holders: dict[str, str] = {}
+        """Of deleted VMs that are not gone yet."""
 
     def vms(self, level: Level = Level.CERTIFIED) -> tuple[VmRecord, ...]:
         """All VMs that are not deleted, by id; certified ones are the same tuple as long as none has changed."""
@@ -89,8 +91,11 @@ class View:
             return self._listed_vms
         for vm_id in changed:
             vm = self._one(RecordKind.VM, vm_id, Level.CERTIFIED, self._vm)
+            self._last_holders.pop(vm_id, None)
             if vm is None:
                 self._vms.pop(vm_id, None)
+                if (placement := self.claim(vm_id)) is not None:
+                    self._last_holders[vm_id] = placement.node_id
             else:
                 self._vms[vm_id] = vm
         self._listed_vms = tuple(self._vms[vm_id] for vm_id in sorted(self._vms))
@@ -104,6 +109,15 @@ class View:
         """Whether its end was asked for; stays true until its holder says that nothing is left of it."""
         cell = self._cell(RecordKind.VM, vm_id, level)
         return cell is not None and cell.is_deleted
+
+    def deleted_at(self, node_id: str) -> tuple[str, ...]:
+        """Deleted VMs of which this node, their last holder, has not said yet that they are gone."""
+        self._certified_vms()
+        return tuple(vm_id for vm_id, holder in self._last_holders.items() if holder == node_id)
+
+    def may_write(self, node_id: str) -> bool:
+        """Whether a node votes or is admitted, and is not banned."""
+        return self._state.may_write(public_key_of_node(node_id))
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         """All nodes that described themselves, by id."""

@@ -24,17 +24,19 @@ def may_begin_elsewhere(record: VmRecord) -> bool:
     return bool(record.spec.failover_s) and shall_run(record)
 
 
-def outlives_holder(record: VmRecord) -> bool:
+def outlives_holder(record: VmRecord, *, is_member: bool) -> bool:
     """Whether a VM begins on another node when its own is lost.
 
-    That it has failed is the lost node's word alone, and may be that node's fault, or its lie. So its end counts as any end of
-    a guest does: its owner's `restart` says whether it is tried again.
+    That it has come to rest is the lost node's word alone, and may be that node's fault, or its lie. So it is tried again as
+    its owner's `restart` says, unless it was ready there and that node may come back: then its disks are worth waiting for.
+
+    Args:
+      is_member: its holder was neither banned nor dismissed.
     """
-    spec = record.spec
-    is_retried = spec.restart is Restart.ALWAYS or (
-        spec.restart is Restart.ON_FAILURE and record.status.phase is VmPhase.FAILED
-    )
-    return bool(spec.failover_s) and spec.desired is Desired.RUNNING and (shall_run(record) or is_retried)
+    spec, status = record.spec, record.status
+    is_retried = spec.restart is Restart.ALWAYS or (spec.restart is Restart.ON_FAILURE and status.phase is VmPhase.FAILED)
+    has_data = is_member and status.boot_ms > 0
+    return bool(spec.failover_s) and spec.desired is Desired.RUNNING and (shall_run(record) or (is_retried and not has_data))
 
 
 def bond(spec: VmSpec) -> tuple[str, str]:

@@ -34,6 +34,14 @@ class StateView(Protocol):
         """Who holds a VM or held it last, also of a deleted one."""
         ...
 
+    def deleted_at(self, node_id: str) -> tuple[str, ...]:
+        """Deleted VMs of which this node, their last holder, has not said yet that they are gone."""
+        ...
+
+    def may_write(self, node_id: str) -> bool:
+        """Whether a node votes or is admitted, and is not banned."""
+        ...
+
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         """All nodes that described themselves."""
         ...

@@ -174,10 +174,16 @@ class Places:
         is_free = shall_run(record) and not record.spec.snapshots
         return self._cordon is Cordon.DRAINING and is_free and self.decide(record).node_id is not None
 
+    def may_fail_over(self, record: VmRecord) -> bool:
+        """Whether a placed VM begins elsewhere should its node be lost."""
+        assert record.placement is not None
+        # Asked of each VM at each look, and most run: their holder's id need not be decoded.
+        return outlives_holder(record, is_member=shall_run(record) or self._state.view.may_write(record.placement.node_id))
+
     def is_lost(self, record: VmRecord) -> bool:
         """Whether another node may start a VM: its lease is over, its node gone, and its owner does not want to wait for it."""
         placement = record.placement
-        if placement is None or not outlives_holder(record):
+        if placement is None or not self.may_fail_over(record):
             return False
         holder = self._state.view.node(placement.node_id)
         if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING and shall_run(record):

@@ -6,7 +6,8 @@ service claims what is needed, the reconciler lets go of what is not.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import structlog
 import trio
@@ -19,7 +20,7 @@ from formation.vmm.hypervisor import BootedVm
 from formation.vmm.memory import Memory
 from formation.vmm.meter import MEASURE_INTERVAL_S, Meter
 from formation.vmm.needs import State
-from formation.vmm.replicas import Count, count_replicas, is_let_go, policy_of, read_replica
+from formation.vmm.replicas import Count, Replica, count_replicas, is_let_go, policy_of, read_replica
 
 log = structlog.get_logger(__name__)
 
@@ -32,9 +33,13 @@ class Scaler:
 
     Args:
       memories: of the VMs that this node may hold; their processes are measured.
+      is_lost: whether another node than its own may start a VM.
     """
 
-    def __init__(self, *, state: State, clock: Clock, memories: Mapping[str, Memory]) -> None:
+    def __init__(
+        self, *, state: State, clock: Clock, memories: Mapping[str, Memory], is_lost: Callable[[VmRecord], bool]
+    ) -> None:
+        self._is_lost = is_lost
         self._state = state
         self._clock = clock
         self._memories = memories
@@ -115,4 +120,9 @@ class Scaler:
             if vm.spec.scaling is not None:
                 services.setdefault((vm.owner, vm.spec.scaling.service), []).append(vm)
         now_ms = self._clock.now_ns() // NS_PER_MS
-        return {key: count_replicas(policy_of(vms), map(read_replica, vms), now_ms=now_ms) for key, vms in services.items()}
+        return {key: count_replicas(policy_of(vms), map(self._read, vms), now_ms=now_ms) for key, vms in services.items()}
+
+    def _read(self, vm: VmRecord) -> Replica:
+        """One that has failed and may begin elsewhere is as good as one that stands by."""
+        replica = read_replica(vm)
+        return replace(replica, is_able=True, node_id="") if not replica.is_able and self._is_lost(vm) else replica

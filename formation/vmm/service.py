@@ -39,7 +39,7 @@ from formation.vmm.hardware import Feature
 from formation.vmm.host_devices import HostDevices
 from formation.vmm.hypervisor import BootedVm, Capabilities, Hypervisor, need_feature
 from formation.vmm.leases import LAPSED_REASON, Leases
-from formation.vmm.leaving import bond, outlives_holder, shall_run
+from formation.vmm.leaving import bond, shall_run
 from formation.vmm.ledger import Ledger
 from formation.vmm.memory import Memory
 from formation.vmm.migration import Migration
@@ -117,7 +117,7 @@ class VmmService:
         self._host_devices = host_devices
         self._turn = 0
         """Where the next sweep begins among VMs that wait for a place."""
-        self._scaler = Scaler(state=state, clock=clock, memories=self._memories)
+        self._scaler = Scaler(is_lost=self._may_move, state=state, clock=clock, memories=self._memories)
         self._places = Places(
             node_id=node_id,
             state=state,
@@ -369,7 +369,7 @@ class VmmService:
         record = self._state.view.vm(vm_id)
         if record is None or record.placement is None or record.spec.desired is not Desired.RUNNING:
             return ""
-        if not outlives_holder(record):
+        if not self._places.may_fail_over(record):
             return "it waits for that node"
         left_ms = record.placement.expires_ms + LAPSE_MARGIN_MS - self._clock.now_ns() // NS_PER_MS
         if left_ms > 0:
@@ -487,6 +487,7 @@ class VmmService:
         held = {*self._ledger.vm_ids(), *self._hypervisor.inventory(), *(lease.vm_id for lease in self._net.leases())}
         if self._host_devices is not None:
             held.update(self._host_devices.vm_ids())
+        ours.update(self._state.view.deleted_at(self._node_id))
         for vm_id in sorted(ours | held) + [vm.vm_id for vm in self._whose_turn(unplaced)]:
             self._workers.look(vm_id)
         if self._workers.is_open and self.hypervisor_name:

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from formation.cli.local_network import LocalNode
 from tests.e2e.conftest import CREATE_TIMEOUT_S, Commands, wait_for
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
@@ -21,6 +22,14 @@ ENDED = {"running", "failed", "unknown", "pending"}
 def all_list_the_same(formation: Commands) -> bool:
     lists = [sorted(vm["vm_id"] for vm in formation.json("vm", "list", node=node)) for node in formation.network.nodes]
     return all(entry == lists[0] for entry in lists)
+
+
+def final_height(node: LocalNode) -> int:
+    return int(node.client.get("/v1/state")["spine"]["height"])
+
+
+def has_reached(node: LocalNode, height: int) -> bool:
+    return final_height(node) >= height
 
 
 def test_kill_any_node_at_any_moment_of_a_create(formation: Commands) -> None:
@@ -50,8 +59,11 @@ def test_kill_any_node_at_any_moment_of_a_create(formation: Commands) -> None:
         formation("vm", "create", "hello", f"after{number}", "--timeout", "120s", node=alive[0])
         formation("vm", "delete", f"after{number}", "--yes", node=alive[0])
 
+        height = final_height(alive[0])
         network.start(victim)
         network.wait_until_meshed()
+        # Before that its list may be the others' by chance, and then show for a moment what was deleted meanwhile.
+        wait_for(partial(has_reached, victim, height), what=f"{victim.name} has caught up")
         wait_for(partial(all_list_the_same, formation), what="all nodes list the same VMs")
         for vm in formation.json("vm", "list"):
             assert vm["phase"] in ENDED | {"booting", "fetching", "attaching", "placing"}, vm

@@ -15,6 +15,7 @@ from typing import Any
 from formation.cli.follow import read_events
 from formation.cli.tui.listings import fetch_listing
 from formation.cli.tui.model import Listing, Pane
+from formation.client.held import HELD, Held
 from formation.client.node import Client
 from formation.core.errors import FormationError
 
@@ -90,6 +91,7 @@ class Feed:
         self._news: queue.Queue[News] = queue.Queue(_QUEUE_SIZE_MAX)
         self._stopped = threading.Event()
         self._look_now = threading.Event()
+        self._log_line = Held()
         self.log_number = 0
         """Another one each time that a log is opened or closed: the same VM's may still be followed from before."""
 
@@ -110,12 +112,15 @@ class Feed:
 
     def open_log(self, vm_id: str, *, is_timed: bool) -> None:
         """Follow this VM's log from now on, and no other."""
-        self.log_number += 1
-        threading.Thread(target=self._follow_log, args=(self.log_number, vm_id, is_timed), daemon=True).start()
+        self.close_log()
+        threading.Thread(target=self._follow_log, args=(self.log_number, self._log_line, vm_id, is_timed), daemon=True).start()
 
     def close_log(self) -> None:
         """No log is shown any more."""
         self.log_number += 1
+        # A quiet guest's would stay open, and its node serves few at a time.
+        self._log_line.end()
+        self._log_line = Held()
 
     def news(self) -> list[News]:
         """What came since the last call."""
@@ -145,7 +150,8 @@ class Feed:
             if item is not None and not isinstance(item, FormationError) and item.kind not in ("", "gap"):
                 self._put(Happened(item.data))
 
-    def _follow_log(self, number: int, vm_id: str, is_timed: bool) -> None:
+    def _follow_log(self, number: int, line: Held, vm_id: str, is_timed: bool) -> None:
+        HELD.set(line)
         query = {"tail": str(_LOG_TAIL_LINES), "follow": "1"} | ({"timestamps": "1"} if is_timed else {})
         try:
             permit = self._permit_for(vm_id)

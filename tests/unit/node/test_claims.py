@@ -39,5 +39,6 @@ async def test_a_holder_that_had_nothing_yet_says_that_it_is_gone(tmp_path: Path
         vm_id, state = await unplaced(nodes), nodes[0].state
         state.mention_event(VmClaimed(why="it fits", ttl_ms=60_000), vm_id)
         await state.append_intent(nodes.wish(VmDeleted(), vm_id), level=Level.FINAL)
+        assert state.view.deleted_at(nodes[0].key.node_id) == (vm_id,)
         await eventually(lambda: state.view.owner(vm_id) is None)
-        assert state.view.claim(vm_id) is None
+        assert state.view.deleted_at(nodes[0].key.node_id) == ()

@@ -88,6 +88,7 @@ class FakeView:
         self.node_records: dict[str, NodeRecord] = {}
         self.image_records: dict[str, ImageRecord] = {}
         self.deleted: set[str] = set()
+        self.dismissed: set[str] = set()
         self.claims = Claims()
         self.height = 0
         self.on_order: Callable[[str], None] = lambda _: None
@@ -133,6 +134,12 @@ class FakeView:
         if lease is None:
             return None
         return Placement(node_id=lease.owner, why=lease.note, hlc=0, fence=lease.fence, expires_ms=lease.expires_ms)
+
+    def deleted_at(self, node_id: str) -> tuple[str, ...]:
+        return ()
+
+    def may_write(self, node_id: str) -> bool:
+        return node_id not in self.dismissed
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         return tuple(self.node_records[n] for n in sorted(self.node_records))

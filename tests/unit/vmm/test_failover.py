@@ -127,18 +127,20 @@ async def test_a_vm_that_shall_not_move_waits_for_its_node(tmp_path: Path, autoj
 
 
 @pytest.mark.parametrize(
-    ("said", "restart", "begins"),
+    ("said", "restart", "there", "begins"),
     [
-        (VmPhase.FAILED, Restart.ON_FAILURE, True),
-        (VmPhase.FAILED, Restart.NEVER, False),
-        (VmPhase.STOPPED, Restart.ALWAYS, True),
-        (VmPhase.STOPPED, Restart.ON_FAILURE, False),
+        (VmPhase.FAILED, Restart.ON_FAILURE, "never ready", True),
+        (VmPhase.FAILED, Restart.ON_FAILURE, "has data", False),
+        (VmPhase.FAILED, Restart.ON_FAILURE, "dismissed", True),
+        (VmPhase.FAILED, Restart.NEVER, "dismissed", False),
+        (VmPhase.STOPPED, Restart.ALWAYS, "dismissed", True),
+        (VmPhase.STOPPED, Restart.ON_FAILURE, "dismissed", False),
     ],
 )
 async def test_a_lost_nodes_last_word_keeps_no_vm_down(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock, said: VmPhase, restart: Restart, begins: bool
+    tmp_path: Path, autojump_clock: trio.testing.MockClock, said: VmPhase, restart: Restart, there: str, begins: bool
 ) -> None:
-    """But for one that shall not run again after such an end."""
+    """But for one that shall not run again after such an end, or whose data may come back."""
     async with hall(tmp_path) as nodes:
         liar = await nodes.run_alone()
         nodes.lose(liar)
@@ -148,7 +150,12 @@ async def test_a_lost_nodes_last_word_keeps_no_vm_down(
                 await trio.sleep(0.1)
         records, changed = nodes.rigs[liar].view.vm_records, msgspec.structs.replace
         vm = records[VM]
-        records[VM] = changed(vm, spec=changed(vm.spec, restart=restart), status=changed(vm.status, phase=said))
+        records[VM] = changed(
+            vm,
+            spec=changed(vm.spec, restart=restart),
+            status=changed(vm.status, phase=said, boot_ms=int(there != "never ready")),
+        )
+        nodes.rigs[liar].view.dismissed = {liar} if there == "dismissed" else set()
         await trio.sleep(2 * MOVED_S_MAX)
         assert (nodes.phase, len(nodes.run_by())) == ((VmPhase.RUNNING, 1) if begins else (said, 0))
 

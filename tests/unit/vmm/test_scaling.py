@@ -14,7 +14,7 @@ import trio.testing
 
 from formation.core.errors import QuorumError
 from formation.core.scaling import Scaling
-from formation.core.spec import Desired, Resources, Restart, VmPhase
+from formation.core.spec import Desired, Placement, Resources, Restart, VmPhase, VmStatus
 from formation.vmm.hypervisor import Hypervisor
 from formation.vmm.twin import TwinHypervisor, TwinWorld
 from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record
@@ -44,7 +44,9 @@ class Hall:
         self.rigs: dict[str, Rig] = {}
         for name in NODES:
             twin: Hypervisor = TwinHypervisor(clock=FakeClock(), world=TwinWorld())
-            self.rigs[name] = make_rig(folder / name, twin, node_id=name, view=self.view, capacity=capacity)
+            self.rigs[name] = make_rig(
+                folder / name, twin, node_id=name, view=self.view, live=lambda node_id: node_id != "liar", capacity=capacity
+            )
 
     def running(self) -> dict[int, str]:
         """Number of each replica that runs -> its node."""
@@ -161,6 +163,20 @@ async def test_a_replica_that_fails_is_replaced(tmp_path: Path, autojump_clock: 
         assert sorted(rooms.running()) == [1, 2, 3]
         await trio.sleep(300)
         assert sorted(rooms.running()) == [1, 2]
+
+
+async def test_a_replica_that_a_lost_node_failed_runs_again(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+    """Where it is needed, and would as any VM."""
+    rooms = Hall(tmp_path, POLICY, BIG)
+    records, stolen = rooms.view.vm_records, Placement(node_id="liar", why="theft", hlc=0, fence=(0, 0), expires_ms=0)
+    for vm_id, vm in list(records.items()):
+        records[vm_id] = msgspec.structs.replace(vm, placement=stolen, status=VmStatus(phase=VmPhase.FAILED))
+    async with trio.open_nursery() as nursery:
+        for rig in rooms.rigs.values():
+            await nursery.start(rig.service.run)
+        await trio.sleep(120)
+        assert sorted(rooms.running()) == [1]
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_lost_node_takes_nobody_with_it(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
