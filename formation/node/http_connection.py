@@ -6,11 +6,13 @@ spoken: hypercorn takes HTTP/2 and WebSockets from whoever asks for them, whatev
 
 A client that takes nothing is let go: hypercorn shields its sends from being cancelled, so a job that writes to such a client
 can end only when the connection does. And a unix socket serves nobody but the user who runs the node, and root: its mode says
-so as well, but a mode is easily changed, and whoever comes in here is taken for this machine's operator.
+so as well, but a mode is easily changed, and whoever comes in here is taken for this machine's operator. Only a
+socket that was given to the group `formation`, as the package's unit does, serves that group's members too.
 """
 
 from __future__ import annotations
 
+import grp
 import os
 import socket
 from collections import Counter
@@ -35,6 +37,10 @@ PER_SOURCE_MAX = 128
 # A quarter of the 1024 files that a process has where nobody says more: disks, guests and peers need the others.
 CONNECTION_COUNT_MAX = 256
 _ERROR_LENGTH_MAX = 300
+OPERATORS_GROUP = "formation"
+# Of <asm-generic/socket.h>; Python has no name for it, and reads 1024 bytes of an option at most: 256 groups.
+_SO_PEERGROUPS = 59
+_GROUPS_SIZE_MAX_BYTES = 1024
 
 _sources: Counter[str] = Counter()
 """Connections on TCP that are open, by the network that they are from."""
@@ -117,14 +123,25 @@ def _source(client: trio.socket.SocketType) -> str:
 
 
 def may_enter(client: trio.socket.SocketType) -> bool:
-    """Whether a unix socket's other end is this process's user or root; any other kind of socket is another's to guard."""
+    """Whether a unix socket's other end is this process's user, root or an operator; other sockets are another's to guard."""
     if client.family != socket.AF_UNIX:
         return True
     user = peer_uid(client)
-    if user in (0, os.geteuid()):
+    if user in (0, os.geteuid()) or _is_operator(client):
         return True
     log.warning("api.stranger", user=user)
     return False
+
+
+def _is_operator(client: trio.socket.SocketType) -> bool:
+    """Whether a unix socket's file belongs to the operators' group and, by the kernel's word, its other end is in it."""
+    try:
+        group = grp.getgrnam(OPERATORS_GROUP).gr_gid
+        if os.stat(client.getsockname()).st_gid != group:
+            return False
+        return group in memoryview(client.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_SIZE_MAX_BYTES)).cast("I")
+    except (KeyError, OSError):
+        return False
 
 
 def use_connections() -> None:

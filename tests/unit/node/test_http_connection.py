@@ -67,7 +67,7 @@ def test_the_socket_is_its_owners_whatever_its_mode(family: int, user: int | Non
         assert (level, option) == (socket.SOL_SOCKET, socket.SO_PEERCRED)
         return struct.pack("3i", 1, user, 1)
 
-    client = SimpleNamespace(family=family, getsockopt=getsockopt)
+    client = SimpleNamespace(family=family, getsockopt=getsockopt, getsockname=lambda: "/")
     assert may_enter(cast("trio.socket.SocketType", client)) is is_let_in
 
 
