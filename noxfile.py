@@ -144,7 +144,7 @@ def scenarios(session: nox.Session) -> None:
 
 @nox.session
 def deb(session: nox.Session) -> None:
-    """The Debian package, installed and run in a clean Debian by the container's description."""
+    """The Debian package, installed and run in a clean Debian under systemd, and as a container."""
     os.makedirs("dist", exist_ok=True)
     session.run("python", "-m", "formation.packaging.deb", "dist")
     session.run("pytest", "-q", "tests/packaging", *session.posargs)

@@ -50,7 +50,7 @@ class Block:
 
     first_line: int
     machine: str
-    """Where it is to be typed, as ```` ```sh attic ```` says; empty: anywhere."""
+    """Where it is to be typed, as ```` ```sh attic ```` says; empty: no test types it."""
     lines: tuple[str, ...]
 
 
@@ -73,13 +73,18 @@ def shell_blocks(text: str) -> Iterator[Block]:
             lines.append(line)
 
 
+def blocks_for(machine: str) -> list[Block]:
+    """Those of all documents that are to be typed there."""
+    return [block for path in documents() for block in shell_blocks(path.read_text()) if block.machine == machine]
+
+
 def commands(text: str, name: str) -> list[Command]:
     """Every call of `formation` in a document."""
     found = []
     for block in shell_blocks(text):
         for offset, line in _joined(block.lines):
             found += [Command(f"{name}:{block.first_line + offset}", words, True) for words in _calls(line)]
-    prose = _without_fences(text)
+    prose = without_fences(text)
     for span in _SPAN.finditer(prose):
         number = prose.count("\n", 0, span.start()) + 1
         found += [Command(f"{name}:{number}", words, False) for words in _calls(re.sub(r"[][\s]+", " ", span[1]))]
@@ -100,7 +105,8 @@ def _joined(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
             begun = ""
 
 
-def _without_fences(text: str) -> str:
+def without_fences(text: str) -> str:
+    """With empty lines in the place of fenced blocks."""
     kept, is_code = [], False
     for line in text.splitlines():
         is_fence = bool(_FENCE.match(line))

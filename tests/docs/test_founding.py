@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from formation.cli.main import run_command_line
-from tests.docs.documents import ROOT, commands
+from tests.docs.documents import blocks_for, commands
 
 FOUNDERS = "abcd"
 
@@ -27,9 +27,9 @@ def test_four_friends_found_a_network(
         assert status == 0, printed.err
         return printed.out
 
-    text = (ROOT / "README.md").read_text()
-    typed = [command.words for command in commands(text[text.index("## With friends") :], "README.md") if command.is_whole]
-    node_id, create, sign, init, node = typed[:5]
+    (block,) = blocks_for("founders")
+    typed = commands("\n".join(("```sh", *block.lines, "```")), "README.md")
+    node_id, create, sign, init, node = (command.words for command in typed)
     ids = {founder: type_at(founder, *node_id).strip() for founder in FOUNDERS}
     # The page shows the first voter's form, and only the names of the others.
     shown = create[create.index("--voter") + 1 :: 2]

@@ -11,6 +11,7 @@ import pytest
 from tests.chaos.faults import FAULTS
 from tests.chaos.history import Beat, Booted, Call, Fault, Lease, only, read_history
 from tests.chaos.run import HISTORY_FILE
+from tests.docs.documents import blocks_for
 from tests.e2e.conftest import ROOT
 from tests.e2e.nat_lab import why_not
 
@@ -23,6 +24,9 @@ def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:
         pytest.skip(reason)
     options = ("--duration=45s", "--seed=1", "--vms=1", "--failover=2m", f"--out={tmp_path}")
     assert subprocess.call([sys.executable, "-m", "tests.chaos", *options], cwd=ROOT) == 0
+    ((check,),) = (block.lines for block in blocks_for("chaos"))
+    real = {"python": sys.executable, HISTORY_FILE: str(tmp_path / HISTORY_FILE)}
+    assert subprocess.call([real.get(word, word) for word in check.split()], cwd=ROOT) == 0
     history = read_history(tmp_path / HISTORY_FILE)
     assert {fault.kind for fault in only(Fault, history)} == set(FAULTS)
     assert {call.verb for call in only(Call, history) if call.outcome == "ok"} >= {"claim", "move"}

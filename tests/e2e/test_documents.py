@@ -14,7 +14,7 @@ import pytest
 
 from formation.cli.local_network import local_network
 from formation.core.manifest import Draft
-from tests.docs.documents import ROOT, documents, shell_blocks
+from tests.docs.documents import ROOT, blocks_for, documents, shell_blocks
 from tests.e2e.machines import addresses, machines
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -43,17 +43,14 @@ def test_a_line_that_fails_is_told(lab: Path) -> None:
 
 def test_five_minutes_with_a_node_of_your_own(lab: Path) -> None:
     """README.md's block does what its comments say; and while its VM runs, so do other pages' blocks for `own`."""
-    (block,) = [
-        block for block in shell_blocks((ROOT / "README.md").read_text()) if "formation node &" in "\n".join(block.lines)
-    ]
+    (block,) = blocks_for("alone")
     lines = [line for line in block.lines if not line.startswith((_SET_UP, _SHELL_IN_GUEST))]
     assert len(block.lines) - len(lines) == 2
     with machines(lab, "own") as made:
         shutil.copytree(ROOT / "examples", made["own"].home / "examples")
         end = lines.index("formation vm delete web --yes")
         printed = made["own"].type(lines[:end])
-        others = [block for path in documents() for block in shell_blocks(path.read_text()) if block.machine == "own"]
-        further = "".join(made["own"].type(block.lines) for block in others)
+        further = "".join(made["own"].type(block.lines) for block in blocks_for("own"))
         made["own"].type(lines[end:])
     assert "built hello" in printed
     assert re.search(r"^web .* running ", printed, re.MULTILINE)
@@ -63,6 +60,7 @@ def test_five_minutes_with_a_node_of_your_own(lab: Path) -> None:
 def test_the_tutorial(lab: Path) -> None:
     """Two machines, from nothing to an own page that is found by name; and its second edition."""
     text = (ROOT / "docs" / "tutorial.md").read_text()
+    assert {*blocks_for("attic"), *blocks_for("cellar")} <= set(shell_blocks(text))
     printed, node_id = "", ""
     with addresses("203.0.113.1", "203.0.113.2"), machines(lab, "attic", "cellar") as made:
         for block in shell_blocks(text):

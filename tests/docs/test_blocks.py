@@ -1,0 +1,61 @@
+"""Every block of commands in the documents is typed by a test, or stands here with the reason why not."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.docs.documents import ROOT, documents, shell_blocks, without_fences
+
+# The word behind ```sh. Each of these tests fails for a block of its word that it does not type.
+_TYPED_BY = {
+    "alone": "e2e/test_documents.py",
+    "own": "e2e/test_documents.py",
+    "four": "e2e/test_documents.py",
+    "attic": "e2e/test_documents.py",
+    "cellar": "e2e/test_documents.py",
+    "founders": "docs/test_founding.py",
+    "chaos": "e2e/test_chaos.py",
+    "debian": "packaging/test_deb.py",
+    "podman": "packaging/test_container.py",
+}
+# By page and first two words.
+_NOT_TYPED = {
+    "README.md: ./bootstrap demo": "it starts these tests; e2e/test_demo.py runs the demo",
+    "docs/tutorial.md: ./bootstrap setup": "it made the environment of these tests",
+    "docs/contributing.md: ./bootstrap setup": "it starts these tests",
+    "docs/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
+    "docs/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
+    "docs/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
+    "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
+    "docs/devices.md: formation vm": "it needs two GPUs",
+    "examples/guestbook/README.md: formation image": "minutes, for two Debian images",
+}
+_COMMAND = r"(?:\$|\./\w+|formation|sudo|apt|apt-get|systemctl|podman|curl|dig|openssl|python|pytest|nox) .*"
+
+
+def untyped(text: str) -> list[str]:
+    """The first two words of blocks that no test types; of those too that are merely indented, or fenced as something else."""
+    firsts = [block.lines[0] for block in shell_blocks(text) if block.machine not in _TYPED_BY]
+    # What is indented further is a drawing.
+    firsts += re.findall(rf"\n\n {{4,8}}({_COMMAND})", without_fences(text))
+    firsts += re.findall(rf"```(?:|text|bash|shell)\n {{0,4}}({_COMMAND})", text)
+    return [" ".join(line.split()[:2]) for line in firsts]
+
+
+def test_every_block_is_typed_or_excused() -> None:
+    """And no excuse outlives its block."""
+    found = [f"{path.relative_to(ROOT)}: {words}" for path in documents() for words in untyped(path.read_text())]
+    assert sorted(found) == sorted(_NOT_TYPED), "say where it is typed, such as ```sh own: docs/contributing.md"
+
+
+def test_every_word_has_its_test() -> None:
+    """That names it."""
+    assert [word for word, file in _TYPED_BY.items() if f'"{word}"' not in (ROOT / "tests" / file).read_text()] == []
+
+
+@pytest.mark.parametrize("form", ["```sh\n{}\n```", "```sh moon\n{}\n```", "```bash\n{}\n```", "So:\n\n    {}\n"])
+def test_the_check_can_fail(form: str) -> None:
+    """However the block is written."""
+    assert untyped(form.format("formation ps --all")) == ["formation ps"]

@@ -1,0 +1,113 @@
+"""A Debian in a folder, started as a machine is: systemd is its first process, in namespaces and a cgroup of its own.
+
+systemd-nspawn would do that too, but takes rights and system calls away by itself: what a unit forbids could not be told from
+what the container does. Source: systemd, "Container Interface".
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.e2e.conftest import wait_for
+
+# The slowest step installs QEMU and a compiler.
+BLOCK_TIMEOUT_S = 900
+# For what takes seconds on an idle machine.
+_WAIT_S = 300
+# Nothing of this process's environment is there.
+ENVIRONMENT = {
+    "PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "HOME": "/root",
+    "DEBIAN_FRONTEND": "noninteractive",
+    "LC_ALL": "C.UTF-8",
+}
+_NAMESPACES = ("--mount", "--net", "--pid", "--uts", "--ipc")
+_BOOT = """
+mount --bind "$0" "$0" && cd "$0"
+mount -t proc proc proc
+# The kernel's settings are the real machine's. A user namespace gets a /proc only where one is whole.
+for shared in fs kernel vm; do mount --bind -o ro proc/sys/$shared proc/sys/$shared; done
+mount -t proc proc mnt
+mount -t sysfs -o ro sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount -t tmpfs -o mode=755 dev dev
+cp -a --parents /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/net/tun .
+mkdir dev/pts && mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts && ln -s pts/ptmx dev/ptmx
+# The way out is for apt: a node's calls for neighbours stay here.
+nft 'table inet lab { chain out { type filter hook output priority 0; oifname tap0 udp dport != 53 drop; }; }'
+echo nameserver 10.0.2.3 > etc/resolv.conf
+# A timer may take apt's lock at any moment; formats of programs are the real machine's, too.
+for unit in timers.target systemd-binfmt.service proc-sys-fs-binfmt_misc.automount; do
+    ln -s /dev/null etc/systemd/system/$unit
+done
+pivot_root . media && umount --lazy /media && mount --make-rshared /
+exec env container=other /lib/systemd/systemd --unit=multi-user.target
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Booted:
+    """While it runs."""
+
+    pid: int
+    """Of its systemd."""
+    group: Path
+
+    def type(self, *lines: str) -> str:
+        """What these print in a shell of root's; each must succeed."""
+        done = self._run(*lines)
+        assert done.returncode == 0, "\n".join((*lines, done.stdout[-6000:], self._run("journalctl -n 60").stdout))
+        return done.stdout
+
+    def wait_until(self, line: str) -> None:
+        """Until it succeeds."""
+        wait_for(lambda: self._run(line).returncode == 0, what=line, timeout_s=_WAIT_S)
+
+    def _run(self, *lines: str) -> subprocess.CompletedProcess[str]:
+        shell = ("bash", "-e", "-o", "pipefail", "-c", "\n".join(("cd", *lines)))
+        return subprocess.run(
+            _in_group(self.group / "init.scope", "nsenter", f"--target={self.pid}", *_NAMESPACES, "--cgroup", *shell),
+            env=ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+            timeout=BLOCK_TIMEOUT_S,
+        )
+
+
+@contextmanager
+def booted(root: Path) -> Iterator[Booted]:
+    """For the length of a `with` block; then its power is cut."""
+    mounts = subprocess.check_output(("findmnt", "--types=cgroup2", "--noheadings", "--output=TARGET"), text=True)
+    group = Path(mounts.split()[0]) / f"formation-debian-{os.getpid()}"
+    with ExitStack() as stack:
+        group.mkdir()
+        stack.callback(_remove, group)
+        # Its parent stays outside: a group that holds a process hands no controllers down.
+        inner = _in_group(group, "unshare", "--cgroup", "sh", "-ec", _BOOT, str(root))
+        boot = ("unshare", *_NAMESPACES, "--fork", "--kill-child", *inner)
+        first = stack.enter_context(subprocess.Popen(boot, env=ENVIRONMENT, stdin=subprocess.DEVNULL, start_new_session=True))
+        stack.callback(first.kill)
+        wait_for((group / "system.slice").exists, what="systemd starts", timeout_s=_WAIT_S)
+        machine = Booted(int(subprocess.check_output(("pgrep", "--parent", str(first.pid)))), group)
+        way_out = ("slirp4netns", "--configure", "--mtu=65520", "--disable-host-loopback", str(machine.pid), "tap0")
+        stack.callback(stack.enter_context(subprocess.Popen(way_out)).kill)
+        machine.wait_until("systemctl is-active multi-user.target && grep -P '^tap0\\t0{8}' /proc/net/route")
+        yield machine
+
+
+def _in_group(group: Path, *command: str) -> tuple[str, ...]:
+    return ("sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(group), *command)
+
+
+def _remove(group: Path) -> None:
+    wait_for(lambda: "populated 0" in (group / "cgroup.events").read_text(), what="its processes end")
+    for folder, _, _ in os.walk(group, topdown=False):
+        os.rmdir(folder)

@@ -1,0 +1,52 @@
+"""The package that `nox -s deb` has made, and a Debian that holds nothing else. Needs root."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from formation import __version__
+from tests.docs.documents import ROOT
+from tests.packaging.booted import BLOCK_TIMEOUT_S
+
+RELEASE = "bookworm"
+
+
+@contextmanager
+def _in_memory() -> Iterator[Path]:
+    """For some copies of a Debian, 3 GB at most: on a disk, writing and removing them took most of the time."""
+    if os.geteuid() != 0:
+        pytest.skip("only root can change into another Debian")
+    with TemporaryDirectory(prefix="fd-") as folder:
+        # The size is what a node there offers to VMs, whose disks stay nearly empty.
+        subprocess.run(("mount", "-t", "tmpfs", "-o", "size=32g,mode=700", "debian", folder), check=True)
+        try:
+            yield Path(folder)
+        finally:
+            subprocess.run(("umount", "--lazy", folder), check=True)
+
+
+@pytest.fixture(scope="session")
+def base() -> Iterator[Path]:
+    """A tar of Debian with apt and no more, as registries have it."""
+    with _in_memory() as folder:
+        make = ("mmdebstrap", "--quiet", "--variant=apt", '--aptopt=Acquire::Retries "5"', RELEASE)
+        subprocess.run((*make, folder / "tree"), check=True, timeout=BLOCK_TIMEOUT_S)
+        subprocess.run(("tar", "-cf", folder / "base.tar", "-C", folder / "tree", "."), check=True)
+        yield folder / "base.tar"
+
+
+@pytest.fixture(scope="module")
+def folder() -> Iterator[Path]:
+    """With nothing but the package, in `dist`."""
+    with _in_memory() as made:
+        (made / "dist").mkdir()
+        shutil.copy(next((ROOT / "dist").glob(f"formation_{__version__}_*.deb")), made / "dist")
+        yield made

@@ -1,0 +1,77 @@
+"""The container, built and run by podman as docs/operations.md says: the package without systemd and what it recommends."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.docs.documents import ROOT, blocks_for
+from tests.packaging.booted import BLOCK_TIMEOUT_S
+
+pytestmark = pytest.mark.timeout(2 * BLOCK_TIMEOUT_S)
+
+# All below one folder; and nothing that a machine lacks which is a guest itself: bridges, controllers, higher limits.
+_SETTINGS = """
+[containers]
+cgroups = "disabled"
+netns = "host"
+log_driver = "k8s-file"
+default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
+[engine]
+runtime = "crun"
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+lock_type = "file"
+tmp_dir = "{0}/tmp"
+image_copy_tmp_dir = "{0}"
+"""
+_STORAGE = '[storage]\ndriver = "vfs"\ngraphroot = "{0}/store"\nrunroot = "{0}/run"\n'
+_FOUNDER = (
+    "podman run -d --name founder --entrypoint sh formation -c"
+    " 'formation init --listen /ip4/127.0.0.1/tcp/4710 && exec formation node'",
+    "podman exec founder formation status --wait 3m",
+    "podman exec founder cat /etc/formation/network.toml > network.toml",
+)
+
+
+def _type(folder: Path, *lines: str, is_online: bool) -> str:
+    """What they print; containers end with them."""
+    own = ("--mount-proc", "--pid", "--cgroup", "--fork", "--kill-child", *(() if is_online else ("--net",)))
+    # crun refuses cgroups of both versions side by side.
+    first = ("mount -t tmpfs none /sys/fs/cgroup", "mount -t cgroup2 none /sys/fs/cgroup")
+    env = os.environ | {
+        "CONTAINERS_CONF": str(folder / "containers.conf"),
+        "CONTAINERS_STORAGE_CONF": str(folder / "storage.conf"),
+        "BUILDAH_ISOLATION": "chroot",
+        "BUILDAH_LAYERS": "false",
+    }
+    command = ("unshare", *own, "bash", "-exc", "\n".join((*first, *lines)))
+    return subprocess.check_output(command, cwd=folder, env=env, stdin=subprocess.DEVNULL, text=True, timeout=BLOCK_TIMEOUT_S)
+
+
+def test_a_node_in_a_container(base: Path, folder: Path) -> None:
+    """It joins another's network, ends well when it is stopped, and is the same node in the next container."""
+    (folder / "containers.conf").write_text(_SETTINGS.format(folder))
+    (folder / "storage.conf").write_text(_STORAGE.format(folder))
+    shutil.copytree(ROOT / "formation/packaging", folder / "formation/packaging")
+    (block,) = blocks_for("podman")
+    build, *run = block.lines
+    _type(folder, f"podman import --quiet {base} debian:bookworm-slim", build, is_online=True)
+    printed = _type(
+        folder,
+        "ip link set lo up",
+        *_FOUNDER,
+        *run,
+        "id=$(podman exec formation formation network node-id)",
+        "podman stop --time 60 formation",
+        'test "$(podman wait formation)" = 0',
+        "podman rm formation",
+        *run[-2:],
+        'test "$(podman exec formation formation network node-id)" = "$id"',
+        is_online=False,
+    )
+    assert printed.count("1 of 1 voters answer") == 3
