@@ -58,7 +58,7 @@ def peer_uid(client: trio.socket.SocketType) -> int:
 
 
 class MachineDoor:
-    """The unix socket: `http_connection` lets nobody in but its owner and root, so whoever asks is the operator."""
+    """The unix socket: `http_connection` lets nobody in but this machine's operators."""
 
     def __init__(self, app: Application) -> None:
         self._app = app

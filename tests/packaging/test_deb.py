@@ -180,7 +180,9 @@ def test_a_guest_outlives_its_node(serving: Booted, how: str) -> None:
 
 def test_what_there_is_can_be_saved(serving: Booted) -> None:
     """The state with its proof, and a guest's files."""
-    serving.type("formation state checkpoint", block("formation state export", {"VM:/srv/data": "web:/www"}))
+    # It is refused within seconds of one that came by itself.
+    serving.wait_until("formation state checkpoint")
+    serving.type(block("formation state export", {"VM:/srv/data": "web:/www"}))
     serving.type("formation state verify last.cborseq", "cmp data/index.html examples/hello/www/index.html")
 
 
