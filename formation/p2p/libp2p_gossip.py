@@ -118,12 +118,30 @@ class Gossip(Pubsub):  # type: ignore[misc] # the library is untyped here
         self._on_message = on_message
         self._on_offence = on_offence
         self._inbound: set[Any] = set()
+        # Topics that we have ever left: our own few, which no peer can add to.
+        self._left: set[str] = set()
         # The library's grows with what anybody sends, and has a thread.
         self.__dict__.pop("seen_messages").stop()
         self.seen_messages = Seen(SEEN_TTL_S, now_s=time.monotonic)
         self.malformed_count = 0
         self.bad_signature_count = 0
         self.duplicate_count = 0
+
+    async def unsubscribe(self, topic_id: str) -> None:
+        """Leave a topic."""
+        self._left.add(topic_id)
+        await super().unsubscribe(topic_id)
+
+    def get_hello_packet(self) -> Any:
+        """Our topics, and those that we have left.
+
+        Symptom: voters pass all gossip on for ever, for a follower that wanted it during its first second.
+        Cause: leaving is said once, and not to a peer whose greeting is just being written. Cure: `announce_again` says it.
+        """
+        packet = super().get_hello_packet()
+        for topic in sorted(self._left.difference(self.topic_ids)):
+            packet.subscriptions.add(subscribe=False, topicid=topic)
+        return packet
 
     def announce_again(self) -> None:
         """Tell every peer our topics once more, and open a stream to those that have none.

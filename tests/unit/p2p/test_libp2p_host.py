@@ -91,6 +91,26 @@ async def test_a_node_comes_back_on_its_port() -> None:
             nursery.cancel_scope.cancel()
 
 
+async def test_a_peer_that_missed_our_leaving_a_topic_is_told_again() -> None:
+    """The library does not tell a peer whose greeting it is just writing."""
+    a: Any = make_libp2p_transport(KeyPair(b"a" * 32), ANY_PORT)
+    b = make_libp2p_transport(KeyPair(b"b" * 32), ANY_PORT)
+    a.subscribe("topic", lambda author, data: Verdict.ACCEPT, lambda author, data: None)
+    with trio.fail_after(10):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(a.run)
+            await a.dial(b.node_id, await nursery.start(b.run))
+            while not (b.subscribers("topic") and a._gossip.peer_queues):  # noqa: ASYNC110 - the library has no event for it
+                await trio.sleep(0.01)
+            peer_id, queue = a._gossip.peer_queues.popitem()
+            await a._gossip.unsubscribe("topic")
+            a._gossip.peer_queues[peer_id] = queue
+            a._gossip.announce_again()
+            while b.subscribers("topic"):  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
+
+
 async def explode() -> None:
     raise RuntimeError("a bug in the library")
 
