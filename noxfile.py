@@ -13,6 +13,7 @@ nox -s lock                                 after a change of dependencies in py
 from __future__ import annotations
 
 import os
+import shutil
 
 import nox
 
@@ -94,7 +95,7 @@ def chaos(session: nox.Session) -> None:
 
 # Of each target, when nobody says otherwise: new coverage comes seldom after it.
 FUZZ_S = "60"
-FUZZ_TARGETS = ("decoders", "documents", "files", "wires", "replica", "fold")
+FUZZ_TARGETS = ("decoders", "documents", "files", "servers", "wires", "replica", "fold", "agent")
 
 
 @nox.session(venv_backend="venv")
@@ -107,14 +108,16 @@ def fuzz(session: nox.Session) -> None:
     session.install("--quiet", "--editable", ".[fuzz]")
     limit = f"-max_total_time={session.posargs[0] if session.posargs else FUZZ_S}"
     for target in session.posargs[1:] or FUZZ_TARGETS:
+        if target == "agent" and not shutil.which("clang"):
+            session.warn("NOT FUZZED: the guest's agent, which needs clang and libclang-rt-dev")
+            continue
         corpus = session.create_tmp() + f"/{target}"
         os.makedirs(corpus, exist_ok=True)
         # A minute for one input is a hang; libFuzzer itself would wait for twenty.
         session.run(
             "python",
             "-m",
-            "tests.fuzz.coverage_guided",
-            target,
+            *(("tests.fuzz.agent",) if target == "agent" else ("tests.fuzz.coverage_guided", target)),
             limit,
             "-timeout=60",
             "-max_len=16384",

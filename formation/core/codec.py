@@ -144,9 +144,14 @@ def decode(data: bytes, as_type: type[T], *, what: str = "") -> T:
         value = msgspec.convert(plain, as_type, builtin_types=NATIVE)
     except msgspec.ValidationError as exc:
         raise DecodeError(f"{name}: {exc}") from exc
-    # Catches trailing bytes, longer integer forms, unsorted keys and floats with a shorter form at once. Where no field
-    # can be left to a default, the plain value will do.
-    if cbor2.dumps(_plain(value) if has_defaults(cast("Any", as_type)) else plain, canonical=True) != data:
+    try:
+        # Where no field can be left to a default, the plain value will do.
+        whole = _plain(value) if has_defaults(cast("Any", as_type)) else plain
+    except TypeError as exc:
+        # A field of any type has let in what only CBOR knows, such as `undefined`.
+        raise DecodeError(f"{name}: {exc}") from exc
+    # Catches trailing bytes, longer integer forms, unsorted keys and floats with a shorter form at once.
+    if cbor2.dumps(whole, canonical=True) != data:
         raise DecodeError(f"{name}: not in deterministic form")
     return value
 

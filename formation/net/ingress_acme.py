@@ -28,7 +28,7 @@ from josepy.jwk import JWKEC
 
 from formation.core.errors import HostError
 from formation.core.files import replace_durably
-from formation.net.ingress_tls import CERTIFICATE_COUNT_MAX
+from formation.net.ingress_tls import CERTIFICATE_COUNT_MAX, read_certificate
 from formation.p2p.rate import Rate
 
 log = structlog.get_logger(__name__)
@@ -112,7 +112,9 @@ class Acme:
         if not path.exists():
             self._make_room(owner)
         key = _new_key()
-        replace_durably(path, self._order(hostname, key) + key, mode=0o600)
+        pem = self._order(hostname, key) + key
+        _check_issued(pem, hostname, scratch=path.with_suffix(".new"))
+        replace_durably(path, pem, mode=0o600)
         log.info("ingress.certificate", hostname=hostname)
 
     def _make_room(self, owner: str) -> None:
@@ -152,10 +154,23 @@ def is_fresh(path: Path, now: datetime.datetime, *, share: float = RENEW_SHARE) 
     """Whether less than that share of a certificate's time is over; of a damaged file all is."""
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
-    except ValueError:
+        begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    except (ValueError, x509.InvalidVersion):
         return False
-    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return now < begin + (end - begin) * share
+    return now - begin < (end - begin) * share
+
+
+def _check_issued(pem: bytes, hostname: str, *, scratch: Path) -> None:
+    """Read it as the program will, before it takes the place of one that serves. OpenSSL reads files only."""
+    try:
+        replace_durably(scratch, pem, mode=0o600)
+        names, _ = read_certificate(scratch, scratch)
+    except HostError as exc:
+        raise HostError("the authority gave no certificate that can be used", hint="it is tried again later") from exc
+    finally:
+        scratch.unlink(missing_ok=True)
+    if names != (hostname,):
+        raise HostError("the authority gave a certificate for other names", hint="name another in node.ingress_acme")
 
 
 def _by_http(right: messages.AuthorizationResource) -> messages.ChallengeBody:
@@ -172,7 +187,12 @@ def _new_key() -> bytes:
 
 
 def _complaint(exc: Exception) -> str:
-    text = str(exc) or type(exc).__name__
-    if isinstance(exc, errors.ValidationError):
-        text = "; ".join(str(each.error.detail) for right in exc.failed_authzrs for each in right.body.challenges if each.error)
+    try:
+        if isinstance(exc, errors.ValidationError):
+            failed = (each.error for right in exc.failed_authzrs for each in right.body.challenges if each.error)
+            text = "; ".join(str(error.detail) for error in failed)
+        else:
+            text = str(exc) or type(exc).__name__
+    except Exception:  # noqa: BLE001 - the library makes its text of the authority's values, whatever their types
+        text = ""
     return "".join(filter(str.isprintable, text))[:_COMPLAINT_LENGTH_MAX] or "the authority refuses"

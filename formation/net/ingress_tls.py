@@ -159,7 +159,7 @@ def read_certificate(chain: Path, key: Path) -> tuple[tuple[str, ...], ssl.SSLCo
         context.load_cert_chain(chain, key, password=no_password)
     except x509.ExtensionNotFound as exc:
         raise HostError(f"{chain}: the certificate names no host", hint="it needs subjectAltName") from exc
-    except (OSError, ValueError) as exc:
+    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as exc:
         # OpenSSL's errors are OSErrors, with texts of its own.
         reason = exc.strerror if isinstance(exc, OSError) and exc.strerror else exc
         raise HostError(f"{chain}: {reason}", hint="is it PEM, and may the node's user read it?") from exc

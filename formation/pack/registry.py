@@ -16,7 +16,7 @@ import ipaddress
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import httpx
 import msgspec
@@ -39,6 +39,7 @@ _WAIT_S_FIRST = 1.0
 _WAIT_S_MAX = 30.0
 # Registries hand blobs to a store near us, which may do so again.
 _REDIRECT_COUNT_MAX = 5
+_PORT_MAX = 65535
 _TIMEOUT = httpx.Timeout(30.0, connect=10.0)
 # A piece is written by a thread (50 us), and must come in time: 9 KB/s is no registry, but somebody who holds us.
 _PIECE_SIZE_BYTES = 1 * MIB
@@ -54,9 +55,12 @@ T = TypeVar("T")
 log = structlog.get_logger(__name__)
 
 
+_HeaderText = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]*\Z")]
+
+
 class _Token(msgspec.Struct):
-    token: str = ""
-    access_token: str = ""
+    token: _HeaderText = ""
+    access_token: _HeaderText = ""
 
 
 class _Error(msgspec.Struct):
@@ -220,7 +224,8 @@ class Registry:
                 yield response
             finally:
                 await response.aclose()
-        except httpx.InvalidURL as exc:
+        except (httpx.InvalidURL, UnicodeError) as exc:
+            # The second is of a name in punycode that is none.
             raise UsageError(f"{self._name} sends us to an address that is none", hint="ask another registry") from exc
         except httpx.TransportError as exc:
             said = str(exc)[:200] or type(exc).__name__
@@ -248,6 +253,8 @@ class Registry:
 
     def _checked(self, url: str) -> httpx.URL:
         place = httpx.URL(url)
+        if not 0 <= (place.port or 0) <= _PORT_MAX:
+            raise httpx.InvalidURL("no such port")
         is_local = _is_loopback(place.host)
         if (is_local and not self._is_local) or place.scheme not in (("http", "https") if is_local else ("https",)):
             raise UsageError(f"{self._name} sends us to {str(place)[:80]!r}, where we do not go", hint="ask another registry")

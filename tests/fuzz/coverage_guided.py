@@ -1,7 +1,7 @@
 """Coverage-guided fuzzing with atheris (libFuzzer); run by `nox -s fuzz`, which says for how long.
 
     python -m tests.fuzz.coverage_guided decoders -max_total_time=60
-    python -m tests.fuzz.coverage_guided wires    -max_total_time=60     likewise: documents, files, or one decoder's name
+    python -m tests.fuzz.coverage_guided wires    -max_total_time=60     likewise: documents, files, servers, or one decoder
     python -m tests.fuzz.coverage_guided replica  -max_total_time=60
     python -m tests.fuzz.coverage_guided fold     -max_total_time=60
 
@@ -22,12 +22,13 @@ from typing import Any
 
 import atheris
 
-with atheris.instrument_imports(include=["formation"], enable_loader_override=False):
+with atheris.instrument_imports(include=["formation", "acme", "josepy", "httpx"], enable_loader_override=False):
     from tests.fuzz.decoders import DECODERS, WITH_SEEDS, refuses, seeds_of
     from tests.fuzz.documents import DOCUMENTS
     from tests.fuzz.files import FILES
     from tests.fuzz.folds import live
     from tests.fuzz.replicas import honest_frames, play
+    from tests.fuzz.servers import SERVERS
     from tests.fuzz.wires import WIRES
 
 GROUPS = {
@@ -35,6 +36,7 @@ GROUPS = {
     "decoders": tuple(name for name in DECODERS if name not in WITH_SEEDS),
     "documents": tuple(DOCUMENTS),
     "files": tuple(FILES),
+    "servers": tuple(SERVERS),
     "wires": tuple(WIRES),
 }
 

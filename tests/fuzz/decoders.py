@@ -81,10 +81,11 @@ from formation.state.spine_values import Kind, parse_final, parse_proposal, pars
 from formation.vmm.agent_wire import NONCE_SIZE_BYTES, AgentDecoder
 from tests.fuzz.documents import DOCUMENTS
 from tests.fuzz.files import FILES
+from tests.fuzz.servers import SERVERS
 from tests.fuzz.wires import WIRES
 from tests.wire.state_values import ACCOUNT_ID, COMMITTEE, ENTRY, HLC, LANES, MANIFEST, NETWORK_ID, OFFER, SOURCE, TREE, VALUES
 
-WITH_SEEDS = {**DOCUMENTS, **FILES, **WIRES}
+WITH_SEEDS = {**DOCUMENTS, **FILES, **SERVERS, **WIRES}
 ROOT = TREE.root()
 DNS_ZONE = Zone(Names(founders={}), suffix="zone")
 MDNS_SERVICE = service_name(NETWORK_ID)

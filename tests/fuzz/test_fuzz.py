@@ -5,19 +5,23 @@ Small and derandomised here; `nox -s fuzz` goes on for as long as one likes (see
 
 from __future__ import annotations
 
+import ssl
+import subprocess
+from pathlib import Path
 from random import Random
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from formation.core.errors import DecodeError
-from tests.fuzz import decoders
+from formation.core.errors import DecodeError, UsageError
+from tests.fuzz import agent, decoders
 from tests.fuzz.decoders import CORPUS, DECODERS, SEEDS, WITH_SEEDS, judge_plain, refuses, seeds_of
 from tests.fuzz.documents import json_of
 from tests.fuzz.folds import live
 from tests.fuzz.mutations import any_value, edit_value, every_edit, mutate
 from tests.fuzz.replicas import honest_frames, play, serve
+from tests.fuzz.servers import CHALLENGE, DOCUMENT, HOST, Answer, ask_authority, ask_registry, certificate_of
 from tests.wire.state_values import NODE_OP
 
 SMALL = settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
@@ -50,6 +54,7 @@ def test_no_odd_value_in_any_place_raises_another(name: str) -> None:
             refuses(name, data)
 
 
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("name", WITH_SEEDS)
 def test_no_odd_byte_in_a_text_raises_another(name: str) -> None:
@@ -80,6 +85,52 @@ def test_no_archive_is_read_in_a_circle() -> None:
     """A name of negative length leads back to its own header."""
     (archive,) = seeds_of("cpio")
     assert refuses("cpio", archive[:94] + b"-000006E" + archive[102:])
+
+
+@pytest.mark.parametrize("token", ["é", "a\r\nb: c"])
+def test_a_token_that_fits_into_no_header_is_refused(token: str) -> None:
+    """As the registry's fault."""
+    with pytest.raises(UsageError, match="no token"):
+        ask_registry([CHALLENGE, Answer(200, {}, {"token": token}), DOCUMENT])
+
+
+@pytest.mark.parametrize("url", ["https://xn--a/", "https://a:65536/", "https://a:-1/"])
+def test_a_registry_that_names_no_address_is_refused(url: str) -> None:
+    """For a blob, or for a token."""
+    for answer in (Answer(307, {"location": url}, ""), Answer(401, {"www-authenticate": f'Bearer realm="{url}"'}, "")):
+        with pytest.raises(UsageError, match="sends us to"):
+            ask_registry([answer, DOCUMENT])
+
+
+@pytest.mark.parametrize("names", [(), ("other.example.org",), (HOST, "other.example.org")])
+def test_only_the_certificate_that_was_ordered_is_kept(names: tuple[str, ...]) -> None:
+    """It takes the place of one that still serves, and is used for every name in it."""
+    chain = ssl.DER_cert_to_PEM_cert(certificate_of(*names)) if names else "<html>"
+    with pytest.raises(DecodeError):
+        ask_authority({"chain": Answer(200, {}, chain)})
+
+
+@pytest.mark.parametrize("problem", [{"detail": 1}, {"type": 1}, {"title": ["a"]}])
+def test_an_authoritys_error_of_any_form_is_told(problem: dict[str, object]) -> None:
+    """The library cannot put each into words."""
+    with pytest.raises(DecodeError):
+        ask_authority({"order": Answer(400, {}, problem)})
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"\x55\x1d\x13", b"\x55\x1d\x11"), (b"\x82\x0fwww", b"\xa3\x0f\x04\x0dw")])
+def test_a_certificate_with_odd_extensions_is_refused(old: bytes, new: bytes) -> None:
+    """One of them twice; a name of X.400."""
+    assert refuses("certificate", certificate_of(HOST).replace(old, new))
+
+
+@pytest.mark.slow
+def test_the_agent_reads_nothing_beyond_a_start(tmp_path: Path) -> None:
+    """One that lacks the folder or the program's name, too."""
+    program = agent.build(tmp_path, "cc", "-DONE_INPUT")
+    short = (agent.frame(agent.START, bytes(6) + b"\1" + strings) for strings in (b"root\0", b"root\0\0"))
+    for data in (*agent.SEEDS, *short):
+        # Looking for leaks needs ptrace, which containers may refuse.
+        subprocess.run([program], input=data, env={"ASAN_OPTIONS": "detect_leaks=0"}, check=True)
 
 
 def test_this_fuzzing_finds_a_decoder_that_raises_something_else(monkeypatch: pytest.MonkeyPatch) -> None:

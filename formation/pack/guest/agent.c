@@ -56,8 +56,9 @@ enum {
     HANG_UP_GRACE_MS = 2000,
     /* While the host is away, or something is being ended: nobody tells us when that changes. */
     TICK_MS = 100,
-    /* Seven bytes, three strings. */
-    START_SIZE_MIN = 10,
+    START_HEAD_SIZE = 7,
+    /* User, folder, the program's name. */
+    START_STRING_COUNT_MIN = 3,
     NO_PROCESS = INT32_MAX,
     /* As in formation/vmm/cloud_hypervisor_config.py. */
     VSOCK_CID = 3,
@@ -226,8 +227,10 @@ static void start(struct program *program, uint8_t *data, size_t size) {
     program->in = program->out = program->err = -1;
     program->is_tty = size && data[0] & 1;
     program->credit = OUTPUT_WINDOW;
+    size_t string_count = 0;
+    for (size_t at = START_HEAD_SIZE; at < size; at++) string_count += !data[at];
     /* No host of ours leaves out the last string's end, or the program's name. */
-    bool is_whole = size >= START_SIZE_MIN && !data[size - 1] && (data[5] | data[6]);
+    bool is_whole = string_count >= START_STRING_COUNT_MIN && !data[size - 1] && (data[5] | data[6]);
     if (is_whole && program->is_tty) {
         inner[0] = inner[1] = inner[2] = open_terminal(program, data);
     } else if (is_whole && data[0] & 2) {

@@ -1,0 +1,103 @@
+/* The agent's reading of frames, and of a program's beginning, under the sanitizers; see agent.py.
+ *
+ * Its sources are included with every call replaced that would touch a process, a user or a folder. An input is read twice: as
+ * the agent, whose `fork` gives a child, and as the first child, up to where it would run its program.
+ */
+#define _GNU_SOURCE
+#include <dirent.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <grp.h>
+#include <setjmp.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+/* Beyond what Linux gives out: whatever is done with these fails. */
+enum { NO_FD = 0x7ffffff0, NO_PID = 0x7ffffff0 };
+
+static jmp_buf ended;
+static pid_t forked;
+/* A child frees nothing, for it becomes another program. */
+static void *owned[32];
+static size_t owned_count;
+
+static void *own(void *memory) { return owned[owned_count++] = memory; }
+
+#define fork() forked
+#define kill(...) 0
+#define opendir(...) NULL
+#define signal(...) 0
+#define sigprocmask(...) 0
+#define setsid() 0
+#define dup2(...) 0
+#define ioctl(fd, request, ...) ((request) == TIOCGPTPEER ? NO_FD : 0)
+#define posix_openpt(...) NO_FD
+#define socket(...) NO_FD
+#define pipe2(ends, flags) (ends[0] = ends[1] = NO_FD, 0)
+#define open(path, flags) ((flags) & O_WRONLY ? -1 : open(path, flags))
+/* A program that reads slowly: its window fills, and wraps. */
+#define write(fd, data, size) (errno = EAGAIN, (size) % 2 ? 1 : -1)
+#define setgroups(...) 0
+#define setgid(...) 0
+#define setuid(...) 0
+#define chdir(path) (strlen(path) % 2)
+#define execvp(name, arguments) (errno = strlen(name) % 2 ? ENOENT : EACCES)
+#define dprintf(fd, ...) snprintf(NULL, 0, __VA_ARGS__)
+#define _exit(status) longjmp(ended, 1)
+#define malloc(size) own(malloc(size))
+#define asprintf(text, ...) (asprintf(text, __VA_ARGS__), own(*(text)), 1)
+
+#include <begin.c>
+
+/* In the agent's large buffer no sanitizer would see a read beyond the frame. */
+static void begin_with_copy(char *data, size_t size) { begin_program(memcpy(malloc(size), data, size), size); }
+
+#define begin_program begin_with_copy
+#define print_use() 0
+#define connect_to(...) 0
+#define manage_volumes(...) 0
+#define main agent_main
+#include <agent.c>
+#undef main
+
+/* Several times, so that a short input can fill a window; by pages, as the port gives them. */
+static void feed(const uint8_t *data, size_t size) {
+    for (int round = 0; round < 8; round++)
+        for (size_t at = 0, piece; at < size; at += piece) {
+            piece = size - at < 4096 ? size - at : 4096;
+            memcpy(received + received_size, data + at, piece);
+            received_size += piece;
+            take_frames();
+            if (received_size >= FRAME_SIZE_MAX) abort();
+            compose();
+        }
+}
+
+static void live(pid_t child, const uint8_t *data, size_t size) {
+    char **before = environ;
+    home = "/nonexistent", forked = child, received_size = turn = 0;
+    greet((uint8_t[NONCE_SIZE]){0});
+    if (!setjmp(ended)) feed(data, size);
+    environ = before;
+    memset(environment, 0, sizeof environment);
+    while (owned_count) free(owned[--owned_count]);
+}
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
+    live(NO_PID, data, size);
+    live(0, data, size);
+    return 0;
+}
+
+#ifdef ONE_INPUT
+int main(void) {
+    static uint8_t data[4 * FRAME_SIZE_MAX];
+    return LLVMFuzzerTestOneInput(data, fread(data, 1, sizeof data, stdin));
+}
+#endif
