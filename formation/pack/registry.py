@@ -253,8 +253,8 @@ class Registry:
 
     def _checked(self, url: str) -> httpx.URL:
         place = httpx.URL(url)
-        if not 0 <= (place.port or 0) <= _PORT_MAX:
-            raise httpx.InvalidURL("no such port")
+        if not place.host or not 0 <= (place.port or 0) <= _PORT_MAX:
+            raise httpx.InvalidURL("no such host or port")
         is_local = _is_loopback(place.host)
         if (is_local and not self._is_local) or place.scheme not in (("http", "https") if is_local else ("https",)):
             raise UsageError(f"{self._name} sends us to {str(place)[:80]!r}, where we do not go", hint="ask another registry")

@@ -102,6 +102,12 @@ def test_a_registry_that_names_no_address_is_refused(url: str) -> None:
             ask_registry([answer, DOCUMENT])
 
 
+def test_a_token_server_without_a_host_is_refused() -> None:
+    """At once, and not as one that may be reachable later."""
+    with pytest.raises(UsageError, match="sends us to"):
+        ask_registry([Answer(401, {"www-authenticate": 'Bearer realm="https:/a"'}, "")])
+
+
 @pytest.mark.parametrize("names", [(), ("other.example.org",), (HOST, "other.example.org")])
 def test_only_the_certificate_that_was_ordered_is_kept(names: tuple[str, ...]) -> None:
     """It takes the place of one that still serves, and is used for every name in it."""
