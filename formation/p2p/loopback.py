@@ -73,6 +73,7 @@ class LoopbackNetwork:
         """Chunks of streams, each time that they were sent."""
         self._nodes: dict[NodeId, LoopbackTransport] = {}
         self._connections: dict[_Pair, _Connection] = {}
+        self._peers: dict[NodeId, frozenset[NodeId]] = {}
         self._group_of: dict[NodeId, int] | None = None
         self._edges: frozenset[_Pair] | None = None
 
@@ -140,7 +141,7 @@ class LoopbackNetwork:
 
     def peers_of(self, node_id: NodeId) -> frozenset[NodeId]:
         """Who is connected to it."""
-        return frozenset(other for pair in self._connections if node_id in pair for other in pair if other != node_id)
+        return self._peers.get(node_id, frozenset())
 
     def connect(self, node_id: NodeId, other_id: NodeId) -> bool:
         """Connect two running nodes; False if they do not reach each other."""
@@ -152,6 +153,8 @@ class LoopbackNetwork:
         pair = frozenset((node_id, other_id))
         if pair not in self._connections:
             self._connections[pair] = _Connection((one, other))
+            for end in pair:
+                self._peers[end] = self.peers_of(end) | (pair - {end})
             one.note_connection(other_id, True)
             other.note_connection(node_id, True)
         return True
@@ -161,6 +164,8 @@ class LoopbackNetwork:
         connection = self._connections.pop(pair, None)
         if connection is None:
             return
+        for end in pair:
+            self._peers[end] -= pair
         for pipe in connection.pipes:
             pipe.break_off()
         one, other = connection.ends
