@@ -244,12 +244,19 @@ class Registry:
             own = {"Accept-Encoding": "identity", **headers}
             if self._authorization and (place.scheme, place.netloc) == (home.scheme, home.netloc):
                 own["Authorization"] = self._authorization
-            response = await self._client.send(self._client.build_request("GET", place, headers=own), stream=True)
+            response = await self._get(place, own)
             if response.next_request is None:
                 return response
             url = str(response.next_request.url)
             await response.aclose()
         raise UsageError(f"{self._name} sends us round in circles", hint="ask another registry")
+
+    async def _get(self, place: httpx.URL, headers: Mapping[str, str]) -> httpx.Response:
+        try:
+            return await self._client.send(self._client.build_request("GET", place, headers=headers), stream=True)
+        except ValueError as exc:
+            # httpx reads a `Location` at once, and lets urllib's errors through.
+            raise httpx.InvalidURL(str(exc)) from exc
 
     def _checked(self, url: str) -> httpx.URL:
         place = httpx.URL(url)
@@ -270,7 +277,7 @@ class Registry:
         query = {"service": challenge.service, "scope": f"repository:{self._repository}:pull"}
         place = self._checked(challenge.realm).copy_merge_params(query)
         headers = {"Authorization": basic} if basic else {}
-        response = await self._client.send(self._client.build_request("GET", place, headers=headers), stream=True)
+        response = await self._get(place, headers)
         try:
             if response.is_error:
                 raise await self._refusal(response)

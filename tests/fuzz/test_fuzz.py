@@ -94,7 +94,7 @@ def test_a_token_that_fits_into_no_header_is_refused(token: str) -> None:
         ask_registry([CHALLENGE, Answer(200, {}, {"token": token}), DOCUMENT])
 
 
-@pytest.mark.parametrize("url", ["https://xn--a/", "https://a:65536/", "https://a:-1/"])
+@pytest.mark.parametrize("url", ["https://xn--a/", "https://a:65536/", "https://a:-1/", ":a://[/"])
 def test_a_registry_that_names_no_address_is_refused(url: str) -> None:
     """For a blob, or for a token."""
     for answer in (Answer(307, {"location": url}, ""), Answer(401, {"www-authenticate": f'Bearer realm="{url}"'}, "")):
