@@ -10,6 +10,7 @@ simulated, messages go on along the straight line through the last two. Cells sh
 
 from __future__ import annotations
 
+import re
 import statistics
 import time
 from collections.abc import Mapping, Sequence
@@ -142,6 +143,7 @@ def _run_real(plan: Plan, shape: Shape, at: int, sheet: Sheet) -> tuple[float, f
         time.sleep(plan.op_count * sparse.OP_INTERVAL_S)
         idle_s = (sum(map(cpu_s, pids)) - settled_s) / plan.op_count / len(pids)
         for _ in sheet.rounds(plan.rounds):
+            old_new, old_again = _heard(cells[0], shape)
             before_bytes, before_s, began_s = sent_bytes(pids), list(map(cpu_s, pids)), time.monotonic()
             latencies_ms = _write(cells, shape, plan.op_count)
             used_s, took_s = [cpu_s(pid) - old for pid, old in zip(pids, before_s, strict=True)], time.monotonic() - began_s
@@ -152,10 +154,21 @@ def _run_real(plan: Plan, shape: Shape, at: int, sheet: Sheet) -> tuple[float, f
                 add("CPU of a voter", 100 * statistics.mean(used_s[: shape.voter_count]) / took_s, "% of a core")
             add("sent for an operation", (sent_bytes(pids) - before_bytes) / op_count / 1e3, "kB")
             add("until certified", latencies_ms, "ms")
+            new, again = _heard(cells[0], shape)
+            if new > old_new:
+                add("a follower hears a message", 1 + (again - old_again) / (new - old_new), "times")
         add("memory of a node", map(rss_mib, pids), "MiB")
         for cell in cells:
             _await_level(cell)
     return idle_s, statistics.median(found_s)
+
+
+def _heard(cell: FormationNetwork, shape: Shape) -> tuple[float, float]:
+    """Messages of gossip at all followers so far: (new ones, copies of those)."""
+    pages = b"".join(piece for node in cell.local.nodes[shape.voter_count :] for piece in node.client.stream("/metrics"))
+    new = re.findall(rb'messages_total{protocol="gossip",direction="received"} (\S+)', pages)
+    again = re.findall(rb'{reason="gossip_duplicate"} (\S+)', pages)
+    return sum(map(float, new)), sum(map(float, again))
 
 
 def _start_cell(stack: ExitStack, shape: Shape) -> FormationNetwork:

@@ -30,6 +30,7 @@ from formation.core.ids import NodeId
 from formation.core.keys import KeyPair
 from formation.core.manifest import found_network
 from formation.core.spec import Resources
+from formation.p2p.discovery import LOW_WATER
 from formation.p2p.loopback import LoopbackNetwork, address_of
 from formation.p2p.service import P2pService
 from formation.state.feed import Change, Level
@@ -101,7 +102,7 @@ def edges_of(graph: str, node_count: int, rng: random.Random, voter_count: int =
 
     ring: the voters are neighbours, so the farthest node is half the ring away. star: a follower is the hub, and the only
     neighbour of all others. random: a random tree and half as many further edges, so about three to a node. open: as where
-    all can dial all; a follower has every voter, and dials two other followers.
+    all can dial all; a follower has every voter, and dials earlier followers until it has as many peers as a real node seeks.
     """
     assert node_count >= voter_count
     edges = {(a, b) for a in range(voter_count) for b in range(a + 1, voter_count)}
@@ -111,7 +112,7 @@ def edges_of(graph: str, node_count: int, rng: random.Random, voter_count: int =
         edges.update(_ordered(index, node_count - 1) for index in range(node_count - 1))
     elif graph == "open":
         for index in range(voter_count, node_count):
-            earlier = rng.sample(range(voter_count, index), min(2, index - voter_count))
+            earlier = rng.sample(range(voter_count, index), min(max(0, LOW_WATER - voter_count), index - voter_count))
             edges.update((other, index) for other in (*range(voter_count), *earlier))
     else:
         order = list(range(node_count))

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from time import process_time
+from unittest.mock import patch
 
 from bench.limits import DISK_FOLDER
 from bench.micro.state_core import GC_THRESHOLD, NETWORK_ID, START_NS, Cluster, Stopwatch, wish
@@ -44,12 +45,15 @@ from formation.state.effects import (
 )
 from formation.state.joining import join
 from formation.state.op import delegated_op
+from formation.state.quota import Quotas
 from formation.state.replica import Replica, ReplicaConfig
 from formation.state.store import MemoryStore, Store
 
 BLOCK_OP_COUNT = 512
 # One account may keep this many objects (quota.OBJECT_COUNT_MAX).
 KEYS_PER_ACCOUNT = 4_000
+# No network has a setting for this; what lies beyond its limit is measured to see what raising it would cost.
+_without_total_quota = partial(patch, "formation.state.fold.Quotas", partial(Quotas, accounts_size_bytes_max=sys.maxsize))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +127,8 @@ def record(plan: Plan, sheet: Sheet) -> None:
     """Run a plan."""
     gc.set_threshold(GC_THRESHOLD)
     for op_count in sheet.turns(plan.rounds, plan.op_counts):
-        _run(plan, op_count, sheet)
+        with _without_total_quota():
+            _run(plan, op_count, sheet)
 
 
 def _run(plan: Plan, op_count: int, sheet: Sheet) -> None:
@@ -261,4 +266,5 @@ def recover(folder: Path) -> None:
 
 if __name__ == "__main__":
     gc.set_threshold(GC_THRESHOLD)
-    recover(Path(sys.argv[1]))
+    with _without_total_quota():
+        recover(Path(sys.argv[1]))
