@@ -238,12 +238,12 @@ def _permit_for(session: _Pass, method: str, path: str) -> str:
 
 def _parse_permits(body: bytes, name: str) -> dict[str, str]:
     try:
-        permits = json_object(body).get(name, {}) if body else {}
+        permits = {"consoles": {}, **json_object(body)}[name] if body else {}
         if len(permits) <= PERMIT_COUNT_MAX and all(
             isinstance(t, str) and t.isascii() and t.isprintable() for t in permits.values()
         ):
             return dict(permits)
-    except (TypeError, AttributeError):
+    except (KeyError, TypeError, AttributeError):
         pass
     raise UsageError(f"{name}: not up to {PERMIT_COUNT_MAX} texts by VM", hint="is the client older or newer than this node?")
 

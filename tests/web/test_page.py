@@ -59,7 +59,7 @@ async def test_the_page_shows_the_network_and_runs_no_strangers_text(tmp_path: P
         dashboard = Dashboard()
         dashboard.listen_with(partial(listen_for_browsers, nursery))
         client = Client(nodes.api(0, dashboard))
-        leave = json.dumps({"consoles": {vm_id: nodes.permit(vm_id, verb=EXEC_VERB)}}).encode()
+        leave = json.dumps({"permits": {}, "consoles": {vm_id: nodes.permit(vm_id, verb=EXEC_VERB)}}).encode()
         typing_url = (await client.post("/v1/dashboard", leave)).json()["url"]
         await trio.to_thread.run_sync(type_in_page, typing_url, vm_id, guest)
         url = (await client.post("/v1/dashboard")).json()["url"]

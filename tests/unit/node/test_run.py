@@ -151,6 +151,7 @@ def make_settings(folder: Path, *, key: KeyPair = VOTER, **changes: Any) -> Node
         "network_key": None,
         "security": "noise",
         "operators": frozenset(),
+        "admins": frozenset(),
         "kademlia": "auto",
         "mdns": False,
         "roles": (),
