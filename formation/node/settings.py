@@ -58,7 +58,7 @@ class NodeSettings:
     network_key: Path | None
     security: Literal["noise", "tls", "both"]
     operators: frozenset[AccountId]
-    """The admins among them."""
+    """With the admins."""
     admins: frozenset[AccountId]
     users: frozenset[AccountId] = frozenset()
     """May use the API on TCP, besides the operators."""

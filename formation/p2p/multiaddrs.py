@@ -180,6 +180,9 @@ def decode_multiaddr(data: bytes) -> str | None:
                     parts.append(node_id_from_bytes(raw))
                 case "p2p-circuit":
                     pass
+                case _ if b"/" in raw:
+                    # As text it would be a name and further parts.
+                    return None
                 case _:
                     parts.append(raw.decode("ascii"))
     except (DecodeError, UsageError, ValueError):

@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from formation.core.errors import DecodeError, UsageError
+from formation.p2p.multiaddrs import decode_multiaddr
 from tests.fuzz import agent, decoders
 from tests.fuzz.decoders import CORPUS, DECODERS, SEEDS, WITH_SEEDS, judge_plain, refuses, seeds_of
 from tests.fuzz.documents import json_of
@@ -100,6 +101,12 @@ def test_a_registry_that_names_no_address_is_refused(url: str) -> None:
     for answer in (Answer(307, {"location": url}, ""), Answer(401, {"www-authenticate": f'Bearer realm="{url}"'}, "")):
         with pytest.raises(UsageError, match="sends us to"):
             ask_registry([answer, DOCUMENT])
+
+
+def test_a_name_smuggles_no_parts_into_an_address() -> None:
+    """53 is `dns`."""
+    assert decode_multiaddr(b"\x35\x01a") == "/dns/a"
+    assert decode_multiaddr(b"\x35\x07a/tcp/1") is None
 
 
 def test_a_token_server_without_a_host_is_refused() -> None:
