@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 12.0
 # Below those of VMs and those that the kernel hands out: nothing takes a node's port by chance while it is down.
 _LISTEN_PORTS = range(10_000, 20_000)
+_OUR_PROGRAMS = (b"\0formation\0node\0", b"/formation/vmm/guard.py\0")
 _POLL_S = 0.1
 _LOG_TAIL_LINES = 12
 
@@ -203,25 +204,24 @@ def local_network(draft: Draft, *, node_settings: Sequence[str] = ()) -> Iterato
 
 
 def end_processes_of(folder: Path) -> int:
-    """SIGKILL every node and guest of ours that runs below this directory; how many there were.
+    """SIGKILL every node and guest of ours that runs below this directory; how many processes there were.
 
     Guests outlive their node by design, so the end of all nodes is not the end of all guests.
     """
-    found = _processes_of(folder)
-    for pid in found:
-        try:
-            os.kill(pid, signal.SIGKILL)
-        except OSError:
-            # It ended by itself, or belongs to somebody else.
-            continue
+    ended: set[int] = set()
     deadline = time.monotonic() + STOP_TIMEOUT_S
-    while _processes_of(folder) and time.monotonic() < deadline:
+    while (found := _processes_of(folder)) and time.monotonic() < deadline:
+        for pid in found:
+            # It may have ended by itself, or belong to somebody else.
+            with suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        ended.update(found)
         time.sleep(_POLL_S)
-    return len(found)
+    return len(ended)
 
 
 def _processes_of(folder: Path) -> list[int]:
-    """Nodes and hypervisors whose command line names something below this directory.
+    """Nodes, hypervisors and their guards whose command line names something below this directory.
 
     Their kind is checked too: an editor or a shell that merely names the directory is none of ours.
     """
@@ -234,7 +234,7 @@ def _processes_of(folder: Path) -> list[int]:
             arguments = (entry / "cmdline").read_bytes()
         except OSError:
             continue
-        is_ours = b"\0formation\0node\0" in arguments or b"qemu-system" in arguments.partition(b"\0")[0]
+        is_ours = any(word in arguments for word in _OUR_PROGRAMS) or b"qemu-system" in arguments.partition(b"\0")[0]
         if is_ours and needle in arguments:
             found.append(int(entry.name))
     return found
