@@ -9,7 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from formation.core.config import load_settings, settings_to_toml
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, HostError
+
+_ENDS = {
+    "agent": "shut down",
+    "acpi": "shut down",
+    "already": "had just ended",
+    "kill": "its power was cut: it was paused, or did not shut down in time",
+}
 
 
 def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> None:
@@ -36,6 +43,30 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
         trio.run(run_node, chosen)
     except BaseExceptionGroup as group:
         raise _reason(group) from group
+
+
+def shut_down_guests(flags: dict[str, Any], *, config: Path | None) -> None:
+    """Of the node with these flags, which is stopped; a line for each.
+
+    Raises:
+      ConflictError: the node runs.
+      HostError: a guest is left.
+    """
+    import trio
+
+    from formation.node.run import end_guests
+    from formation.node.settings import node_settings
+    from formation.node.telemetry import set_up_logs
+
+    set_up_logs(level="error", form="auto", is_for_good=False)
+    settings = node_settings(load_settings(flags, config=config))
+    ends = trio.run(end_guests, settings)
+    if not ends:
+        print(f"no guest runs in {settings.data_dir}")
+    for vm_id, end in sorted(ends.items()):
+        print(f"{vm_id}: {end.message if isinstance(end, FormationError) else _ENDS[end]}")
+    if failed := [end for end in ends.values() if isinstance(end, FormationError)]:
+        raise HostError(f"{len(failed)} of {len(ends)} guests may still run", hint=failed[0].hint)
 
 
 def examine(*, config: Path | None) -> list[dict[str, str]]:

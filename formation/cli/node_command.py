@@ -14,6 +14,7 @@ from formation.cli.context import Cli
 EXAMPLES = (
     "formation node                              run with the configuration file",
     "formation node --print-config               what it would run with, and why",
+    "formation node --shut-down-guests           before the machine is switched off",
     "formation node --name attic --api-tcp 127.0.0.1:4701",
 )
 
@@ -47,6 +48,9 @@ def run_node(
         Literal["auto", "console", "json"] | None, typer.Option("--log-format", help="Form of lines.")
     ] = None,
     print_config: Annotated[bool, typer.Option("--print-config", help="Print every setting with its origin, and end.")] = False,
+    shut_down_guests: Annotated[
+        bool, typer.Option("--shut-down-guests", help="Shut down the guests that the stopped node has left running, and end.")
+    ] = False,
 ) -> None:
     """Run a node in the foreground, until Ctrl-C or SIGTERM. Its VMs go on without it."""
     from formation.cli.vm_create import whole_units
@@ -68,7 +72,11 @@ def run_node(
         "node.log_level": log_level,
         "node.log_format": log_format,
     }
-    import_module("formation.cli.node").run(flags, config=cli.config, print_config=print_config)
+    node = import_module("formation.cli.node")
+    if shut_down_guests and not print_config:
+        node.shut_down_guests(flags, config=cli.config)
+    else:
+        node.run(flags, config=cli.config, print_config=print_config)
 
 
 def _text(path: Path | None) -> str | None:

@@ -14,5 +14,5 @@ Ways between the tunnels, whatever stands between two nodes: `paths` finds them 
 Names: `names` knows who is behind each, `names_feed` keeps it level with the state, `zone` makes records of it and `dns_wire`
 packets; `dns` serves them, and `dns_forward` asks others for theirs.
 
-What a guest reaches of its node's machine and LAN by its first device, `reach` says; only root's nodes can hold it to that.
+What a guest reaches of its node's machine and LAN by its first device, `reach` says.
 """

@@ -44,7 +44,7 @@ def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: Netw
             hint = "run the node as root, or allow user namespaces; its VMs have published ports all the same"
             raise HostError(f"this machine gives it no namespaces: {jail.why}", hint=hint)
         if os.geteuid():
-            log.info("mesh.rootless", lost="tunnels over IPv6, some speed, and a wall between guests and this machine's LAN")
+            log.info("mesh.rootless", lost="tunnels over IPv6, and some speed")
             return RootlessFabric(
                 interface_of(node_id), door=_door(settings), network_id=network_id, node_id=node_id, secret=secret, port=port
             )

@@ -33,7 +33,7 @@ from hypercorn.trio import serve
 
 from formation import __version__
 from formation.core.clock import NS_PER_S
-from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UnavailableError, UsageError
 from formation.core.event import NodeAdvertised
 from formation.core.files import replace_durably
 from formation.net.dns import DnsService
@@ -52,6 +52,9 @@ from formation.node.settings import NodeSettings, split_host_port
 from formation.node.supervisor import find_supervisor
 from formation.node.wiring import Node, build_node
 from formation.p2p.transport import TaskStatus
+from formation.vmm.choose import choose_hypervisor
+from formation.vmm.hypervisor import StopHow
+from formation.vmm.shutdown import shut_down_guests
 
 log = structlog.get_logger(__name__)
 
@@ -107,6 +110,19 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
                         on_ready(node)
             finally:
                 log.info("node.stopped", name=settings.name)
+
+
+async def end_guests(settings: NodeSettings) -> dict[str, StopHow | FormationError]:
+    """Shut down the guests that a node with these settings has left running; see `vmm.shutdown`.
+
+    Raises:
+      ConflictError: that node runs.
+      HostError: its folder or its hypervisor cannot be used.
+    """
+    prepare_data_dir(settings.data_dir)
+    with _DirectoryLock(settings.data_dir, hint="stop it first, or it would start its guests again"):
+        hypervisor = await choose_hypervisor(settings.hypervisor, accelerator=settings.accelerator, data_dir=settings.data_dir)
+        return await shut_down_guests(hypervisor)
 
 
 async def _start_rooms(rooms: trio.Nursery, node: Node) -> None:
@@ -386,8 +402,9 @@ def _drain_overdue(_signal: int, _frame: object) -> None:
 class _DirectoryLock:
     """One node process for one data directory; the kernel frees the lock with the process."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, *, hint: str = "stop it, or give this one its own --data-dir") -> None:
         self._path = data_dir / "lock"
+        self._hint = hint
         self._fd = -1
 
     def __enter__(self) -> None:
@@ -396,9 +413,7 @@ class _DirectoryLock:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as exc:
             os.close(self._fd)
-            raise ConflictError(
-                f"another node runs in {self._path.parent}", hint="stop it, or give this one its own --data-dir"
-            ) from exc
+            raise ConflictError(f"another node runs in {self._path.parent}", hint=self._hint) from exc
 
     def __exit__(self, *_: object) -> None:
         os.close(self._fd)

@@ -37,6 +37,7 @@ DEPENDS = (
 RECOMMENDS = ("qemu-system-x86", "mmdebstrap", "musl-tools", "slirp4netns", "uidmap", "wireguard-go")
 FILES = {
     "formation.service": "usr/lib/systemd/system/formation.service",
+    "formation-guests.service": "usr/lib/systemd/system/formation-guests.service",
     "sysusers.conf": "usr/lib/sysusers.d/formation.conf",
     "tmpfiles.conf": "usr/lib/tmpfiles.d/formation.conf",
     "alerts.yaml": "usr/share/formation/alerts.yaml",

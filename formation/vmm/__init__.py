@@ -4,7 +4,7 @@
 |---|---|
 | Lifecycle Manager | `lifecycle` (which verb when), `outlook` (desired and observed), `plan` (steps between them), `memory` |
 | | `reconciler` (does them), `raising` (those up to a machine), `telling` (what others hear), `processes` |
-| | `workers`, `service` |
+| | `workers`, `service`, `shutdown` (when the machine goes down) |
 | Hypervisor Interface | `hypervisor` (port), `hardware` (its values), `twin`, `choose` |
 | | `process_hypervisor`, `vm_process`, `vm_verbs` (what all programs share; over `process`, `files`) |
 | | `qemu`, `qemu_vm` (over `qmp`) |
@@ -14,7 +14,7 @@
 | | `cloud_hypervisor_move` (over `file_sync`), `move` (what all that move say), `uplink` (its guests' way to the world) |
 | | `console`, `log_times` (serial log, live streams), `words` (what guests say, as sentences), `pvh` (tiny guests) |
 | | `jail` and `limits` (what confines a VM's process); in it `guard`, `confine`, `cgroup`, `share_server` |
-| | `egress` and `line` (what it may do in the network), over `bpf` |
+| | `egress` and `line` (what it may do in the network), over `bpf`; `egress_supervisor` without root |
 | | `agent` (programs in guests), `agent_wire`, `agent_twin`, `readiness` (what a guest says of itself) |
 | what it needs below | `needs` (of state and pack), `ledger` (what this node holds) |
 | Device Manager | `devices`, `request` (what a hypervisor is asked for a VM) |

@@ -205,7 +205,7 @@ def cloud_hypervisor_probe(path: Path) -> Sequence[str | Path]:
 
 def _need_line_limits() -> None:
     jail = find_jail()
-    if not jail.can_limit_line:
+    if not jail.has_bpf:
         raise HostError(f"node.vm_mbit cannot be held here: {jail.why}", hint="run the node as root, or leave that setting out")
 
 

@@ -40,6 +40,10 @@ from formation.core.kernel import (
 )
 from formation.vmm import cgroup, egress
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # Not `typing`'s, by rule 1.
+    from formation.vmm.egress_supervisor import Supervisor
+
 # The same number on every architecture that we run on; glibc has names for them only since 2.36.
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_OPENAT2, _SYS_MOUNT_SETATTR = 428, 429, 437, 442
 # LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM, all that change names.
@@ -92,6 +96,9 @@ class Room:
         """Whether it sees the machine's network; else it has none."""
         self.reach: list[str] = []
         """Rules of where it may connect and send to; see `egress`. Empty: anywhere."""
+        self.has_bpf = False
+        """Whether the kernel holds it to them; else a `supervisor` does, after `part`."""
+        self.supervisor: Supervisor | None = None
         self.mbit = 0
         """What it may send and receive, in Mbit/s; 0: what it can."""
         self.tap = ""
@@ -124,6 +131,7 @@ class Room:
             f"memory_node={self.memory_node}",
             f"low_ports={self.low_ports:d}",
             f"network={self.network:d}",
+            f"has_bpf={self.has_bpf:d}",
             f"mbit={self.mbit}",
             f"tap={self.tap}",
             f"uplink={self.uplink}",
@@ -159,12 +167,16 @@ class Room:
         """
         if self.place:
             cgroup.make_place(self.place, self.limit, is_scope=self.is_scope)
-            if self.reach:
+            if self.reach and self.has_bpf:
                 egress.restrict(f"{self.place}/{cgroup.MEMBER}", self.reach)
             if self.mbit:
                 from formation.vmm import line
 
                 line.limit(f"{self.place}/{cgroup.MEMBER}", self.mbit)
+        if self.reach and not self.has_bpf:
+            from formation.vmm import egress_supervisor
+
+            self.supervisor = egress_supervisor.Supervisor(self.reach, place=self.place)
         if self.uplink:
             self.ended_fd, self.alive_fd = os.pipe()
         if self.user >= 0:
@@ -201,6 +213,8 @@ class Room:
         else:
             drop_bounding_set()
         call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+        if self.supervisor is not None:
+            self.supervisor.submit()
         _hold_names(self.run, [share.place for share in shares if not share.is_read_only])
         for share in shares:
             # By a path from the VM's folder, where we are: that of a socket is short.
@@ -211,6 +225,8 @@ class Room:
 
     def drop(self) -> None:
         """Remove what `part` made, when the process has ended; systemd removes its own."""
+        if self.supervisor is not None:
+            self.supervisor.end()
         if self.place and not self.is_scope:
             cgroup.drop_place(self.place)
 

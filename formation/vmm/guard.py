@@ -104,8 +104,10 @@ def main() -> None:
     os.dup2(null, 2)
     ended = select.poll()
     ended.register(pidfd, select.POLLIN)
+    # A VM that has lost its network must not look like one that runs.
+    if room is not None and room.supervisor is not None:
+        ended.register(os.pidfd_open(room.supervisor.pid), select.POLLIN)
     if room is not None and room.uplink:
-        # A VM that has lost its network must not look like one that runs.
         os.close(room.alive_fd)
         ended.register(room.ended_fd, select.POLLIN)
     while not ended.poll(POLL_S * 1000) and time.clock_gettime_ns(time.CLOCK_BOOTTIME) < deadline_ns():

@@ -83,13 +83,10 @@ class Jail:
     """Whether VMs' processes have control groups."""
     hides_nearby: bool = False
     """Whether guests are kept off the machine itself and its private networks."""
+    has_bpf: bool = False
+    """Whether programs in the kernel do that; such also limit what VMs take of the line."""
     why: str = ""
     """Why it is no better; empty: it cannot be."""
-
-    @property
-    def can_limit_line(self) -> bool:
-        """Whether it can limit what VMs take of the line: by programs in the kernel as those that hide what is near."""
-        return self.hides_nearby
 
 
 @functools.cache
@@ -113,8 +110,10 @@ def _candidates() -> Iterator[Jail]:
     kind = Kind.OWN_USER if os.geteuid() == 0 else Kind.USER_NAMESPACE
     if find_groups().base is not None:
         if kind is Kind.OWN_USER:
-            yield Jail(kind=kind, has_groups=True, hides_nearby=True)
+            yield Jail(kind=kind, has_groups=True, hides_nearby=True, has_bpf=True)
+        yield Jail(kind=kind, has_groups=True, hides_nearby=True)
         yield Jail(kind=kind, has_groups=True)
+    yield Jail(kind=kind, hides_nearby=True)
     yield Jail(kind=kind)
 
 
@@ -126,7 +125,7 @@ def _try_jail(jail: Jail) -> str:
         try:
             own_folder(folder)
             (folder / LEASE_FILE).write_text(str(time.clock_gettime_ns(time.CLOCK_BOOTTIME) + int(_TRY_DEADLINE_S * 1e9)))
-            arguments = guard_arguments((str(program),), pid_fd=1, room=_room(jail, folder, program))
+            arguments = guard_arguments((str(program),), pid_fd=1, room=_room(jail, folder, program), has_guest=False)
             tried = subprocess.run(arguments, cwd=folder, input=b"+", capture_output=True, check=False)
         except HostError as exc:
             return exc.message
@@ -165,7 +164,7 @@ def make_room(
       has_network: False: it sees no network at all.
       ports: on which it listens for the guest; those below 1024 cost a right.
       tap: interface of another network namespace that it is given, `NAMESPACE:NAME`.
-      mbit: what it may send and receive, in Mbit/s; 0: what it can. Only where `can_limit_line`.
+      mbit: what it may send and receive, in Mbit/s; 0: what it can. Only where `has_bpf`.
       reach: what it may reach although it is near. Only where `hides_nearby`.
       limits: of its control group, by `limits_of`.
 
@@ -218,6 +217,7 @@ def _room(jail: Jail, folder: Path, program: Path, reach: Iterable[Places] = ())
     room.device = list(_DEVICES)
     if jail.has_groups:
         room.place, room.is_scope = str(place_of(folder)), find_groups().is_systemds
+    room.has_bpf = jail.has_bpf
     if jail.hides_nearby:
         room.reach = reach_rules(reach, own=own_addresses(), resolvers=(host for host, _ in machine_resolvers()))
     return room

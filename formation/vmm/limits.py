@@ -26,6 +26,8 @@ from formation.vmm import cgroup
 log = structlog.get_logger(__name__)
 
 SLICE = "formation.slice"
+GUESTS_UNIT = "formation-guests.service"
+"""Where there is one, its end shuts guests down; see `shutdown`."""
 # Beside the guest's memory: QEMU itself, its translated code, its disk's pages in flight. Measured: 160 MiB, emulated.
 MEMORY_ALLOWANCE_MIB = 320
 # Beside the guest's processors: QEMU's 64 threads for each disk's requests, and what else it starts.
@@ -173,10 +175,12 @@ def end_scope(place: Path) -> None:
     _systemctl("stop", place.name)
 
 
-def scope_arguments(place: Path) -> tuple[str, ...]:
+def scope_arguments(place: Path, *, has_guest: bool) -> tuple[str, ...]:
     """What stands before a command so that systemd makes that place for it, and removes it at the end."""
     options = ("--scope", "--quiet", "--collect", f"--slice={SLICE}", "--property=Delegate=yes")
-    return ("systemd-run", *_user_option(), *options, f"--unit={place.name}", "--")
+    # Units end in the opposite order. Not so for a trial, which that unit makes while it ends: each would wait for the other.
+    order = (f"--property=Before={GUESTS_UNIT}",) if has_guest else ()
+    return ("systemd-run", *_user_option(), *options, *order, f"--unit={place.name}", "--")
 
 
 def scope_environment() -> dict[str, str]:

@@ -224,9 +224,9 @@ def prepare_process(argv: Sequence[str], *, folder: Path, stderr_fd: int, room: 
     return Start(argv[0], folder, child, pid_fd=pid_fd, go_fd=go_fd)
 
 
-def guard_arguments(argv: Sequence[str], *, pid_fd: int, room: Room | None) -> list[str]:
+def guard_arguments(argv: Sequence[str], *, pid_fd: int, room: Room | None, has_guest: bool = True) -> list[str]:
     """How a program is started under its guard."""
-    scope = scope_arguments(Path(room.place)) if room and room.is_scope else ()
+    scope = scope_arguments(Path(room.place), has_guest=has_guest) if room and room.is_scope else ()
     return [*scope, sys.executable, "-I", "-S", guard.__file__, str(pid_fd), *(room.words() if room else ()), "--", *argv]
 
 

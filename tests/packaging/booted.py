@@ -10,7 +10,6 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from tests.e2e.conftest import wait_for
@@ -43,20 +42,33 @@ nft 'table inet lab { chain out { type filter hook output priority 0; oifname ta
 echo nameserver 10.0.2.3 > etc/resolv.conf
 # A timer may take apt's lock at any moment; formats of programs are the real machine's, too.
 for unit in timers.target systemd-binfmt.service proc-sys-fs-binfmt_misc.automount; do
-    ln -s /dev/null etc/systemd/system/$unit
+    ln -sf /dev/null etc/systemd/system/$unit
 done
 pivot_root . media && umount --lazy /media && mount --make-rshared /
 exec env container=other /lib/systemd/systemd --unit=multi-user.target
 """
 
 
-@dataclass(frozen=True, slots=True)
 class Booted:
-    """While it runs."""
+    """While it runs.
 
-    pid: int
-    """Of its systemd."""
-    group: Path
+    Args:
+      power: whose end is the machine's.
+    """
+
+    def __init__(self, root: Path, power: ExitStack) -> None:
+        mounts = subprocess.check_output(("findmnt", "--types=cgroup2", "--noheadings", "--output=TARGET"), text=True)
+        self._group = Path(mounts.split()[0]) / f"formation-debian-{os.getpid()}"
+        self._root = root
+        self._power = power
+        self._boot()
+
+    def reboot(self) -> None:
+        """Shut it down as its operator would, and start it again."""
+        self._run("systemctl poweroff")
+        self._first.wait(_WAIT_S)
+        self._power.close()
+        self._boot()
 
     def type(self, *lines: str) -> str:
         """What these print in a shell of root's; each must succeed."""
@@ -68,10 +80,29 @@ class Booted:
         """Until it succeeds."""
         wait_for(lambda: self._run(line).returncode == 0, what=line, timeout_s=_WAIT_S)
 
+    def _boot(self) -> None:
+        group, stack = self._group, self._power
+        group.mkdir()
+        stack.callback(_remove, group)
+        # Its parent stays outside: a group that holds a process hands no controllers down.
+        inner = _in_group(group, "unshare", "--cgroup", "sh", "-ec", _BOOT, str(self._root))
+        boot = ("unshare", *_NAMESPACES, "--fork", "--kill-child", *inner)
+        self._first = stack.enter_context(
+            subprocess.Popen(boot, env=ENVIRONMENT, stdin=subprocess.DEVNULL, start_new_session=True)
+        )
+        stack.callback(self._first.kill)
+        wait_for((group / "system.slice").exists, what="systemd starts", timeout_s=_WAIT_S)
+        self._pid = int(subprocess.check_output(("pgrep", "--parent", str(self._first.pid))))
+        way_out = ("slirp4netns", "--configure", "--mtu=65520", "--disable-host-loopback", str(self._pid), "tap0")
+        stack.callback(stack.enter_context(subprocess.Popen(way_out)).kill)
+        self.wait_until("systemctl is-active multi-user.target && grep -P '^tap0\\t0{8}' /proc/net/route")
+
     def _run(self, *lines: str) -> subprocess.CompletedProcess[str]:
+        # `bash -e` does not mind a line that begins with `!`.
+        lines = tuple(f"{line} || exit" if line.startswith("! ") else line for line in lines)
         shell = ("bash", "-e", "-o", "pipefail", "-c", "\n".join(("cd", *lines)))
         return subprocess.run(
-            _in_group(self.group / "init.scope", "nsenter", f"--target={self.pid}", *_NAMESPACES, "--cgroup", *shell),
+            _in_group(self._group / "init.scope", "nsenter", f"--target={self._pid}", *_NAMESPACES, "--cgroup", *shell),
             env=ENVIRONMENT,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -85,22 +116,8 @@ class Booted:
 @contextmanager
 def booted(root: Path) -> Iterator[Booted]:
     """For the length of a `with` block; then its power is cut."""
-    mounts = subprocess.check_output(("findmnt", "--types=cgroup2", "--noheadings", "--output=TARGET"), text=True)
-    group = Path(mounts.split()[0]) / f"formation-debian-{os.getpid()}"
-    with ExitStack() as stack:
-        group.mkdir()
-        stack.callback(_remove, group)
-        # Its parent stays outside: a group that holds a process hands no controllers down.
-        inner = _in_group(group, "unshare", "--cgroup", "sh", "-ec", _BOOT, str(root))
-        boot = ("unshare", *_NAMESPACES, "--fork", "--kill-child", *inner)
-        first = stack.enter_context(subprocess.Popen(boot, env=ENVIRONMENT, stdin=subprocess.DEVNULL, start_new_session=True))
-        stack.callback(first.kill)
-        wait_for((group / "system.slice").exists, what="systemd starts", timeout_s=_WAIT_S)
-        machine = Booted(int(subprocess.check_output(("pgrep", "--parent", str(first.pid)))), group)
-        way_out = ("slirp4netns", "--configure", "--mtu=65520", "--disable-host-loopback", str(machine.pid), "tap0")
-        stack.callback(stack.enter_context(subprocess.Popen(way_out)).kill)
-        machine.wait_until("systemctl is-active multi-user.target && grep -P '^tap0\\t0{8}' /proc/net/route")
-        yield machine
+    with ExitStack() as power:
+        yield Booted(root, power)
 
 
 def _in_group(group: Path, *command: str) -> tuple[str, ...]:

@@ -97,7 +97,24 @@ def test_it_runs_a_node(debian: Booted) -> None:
     assert "1 of 1 voters answer" in debian.type(_ANSWERS)
     assert "http://127.0.0.1:" in debian.type("formation dashboard -q")
     assert debian.type("systemctl is-enabled formation") == "enabled\n"
-    assert debian.type("systemd-analyze verify /usr/lib/systemd/system/formation.service") == ""
+    assert debian.type("systemd-analyze verify /usr/lib/systemd/system/formation*.service") == ""
+
+
+def test_a_guest_shuts_down_before_its_machine(debian: Booted) -> None:
+    """What it had only in memory is on its disk when it runs again, which it does by itself."""
+    inside = "formation vm exec diary --"
+    debian.type("formation image build examples/hello", "formation vm create hello diary")
+    assert "stop it first" in debian.type("! formation node --shut-down-guests")
+    for unit in ("", "formation-guests", "formation.slice"):
+        debian.type(f"{inside} sh -c 'echo 0 >/proc/sys/vm/dirty_writeback_centisecs && echo dear >/page{unit}'")
+        if unit:
+            debian.type(f"systemctl stop {unit}", "! systemctl is-active formation")
+            debian.type("systemctl start formation")
+        else:
+            debian.reboot()
+        debian.wait_until(f"{inside} true")
+        assert debian.type(f"{inside} cat /page{unit}") == "dear\n"
+    debian.type("formation vm delete diary --yes --force")
 
 
 def test_users_and_folders(debian: Booted) -> None:
@@ -195,6 +212,7 @@ def test_removed_and_installed_again(debian: Booted) -> None:
 def test_leaving_for_a_private_network(serving: Booted) -> None:
     """No guest is left; the package starts no node that was disabled; and the page's key is one that a node takes."""
     guests = "grep -s '^qemu' /proc/[0-9]*/comm || true"
+    serving.wait_until(_BOOT_ID)
     assert serving.type(guests)
     serving.type(block("systemctl disable"))
     serving.wait_until(f'test -z "$({guests})"')

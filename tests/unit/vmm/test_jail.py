@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -110,7 +112,7 @@ def machine() -> Iterator[Machine]:
 
 def test_who_takes_a_hypervisor_over_gets_nowhere(machine: Machine) -> None:
     """Nothing of what it can do outside; and what a hypervisor needs, works."""
-    # It sees the machine's network. Only root can keep it off loopback addresses, only a newer kernel off abstract sockets.
+    # It sees the machine's network. Only a newer kernel can keep it off abstract sockets.
     left = ["connect to an abstract socket"] * (landlock_version() < LANDLOCK_WITH_SCOPES)
     left += ["connect to the loopback address"] * (not find_jail().hides_nearby)
     assert machine.try_all(machine.room) == (left, NEEDS)
@@ -232,7 +234,7 @@ def test_a_vm_takes_its_part_of_the_line(machine: Machine, mbit: int, counts: se
 
 
 # Says where it may not send to, by TCP and by UDP; then answers one datagram.
-REACHING = """import json, socket, sys
+REACHING = """import json, select, socket, sys
 def is_refused(kind, place):
     host, port = place.rsplit(":", 1)
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind) as line:
@@ -244,12 +246,14 @@ published = socket.socket(type=socket.SOCK_DGRAM)
 published.bind(("", 4000))
 kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
 print(json.dumps([[place for place in sys.argv[1:] if is_refused(kind, place)] for kind in kinds]), file=sys.stderr)
+select.select([published], [], [])
 published.sendto(*published.recvfrom(100))
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can keep VMs off its LAN")
-def test_a_guest_reaches_nothing_near_unless_it_may(machine: Machine) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make the test's network")
+@pytest.mark.parametrize("has_bpf", [True, False])
+def test_a_guest_reaches_nothing_near_unless_it_may(machine: Machine, has_bpf: bool) -> None:
     """Neither machine, LAN nor metadata service; but the internet, what is allowed, and who has asked it something."""
     near = ["127.0.0.1:80", "0.0.0.0:80", "192.168.1.1:80", "169.254.169.254:80", "10.0.0.5:22", "172.31.7.7:53", "::1:80"]
     near += ["::ffff:127.0.0.1:80", "203.0.113.1:4701"]
@@ -262,6 +266,8 @@ def test_a_guest_reaches_nothing_near_unless_it_may(machine: Machine) -> None:
         with within(make_namespace(name)), socket.socket(type=socket.SOCK_DGRAM) as asker, os.fdopen(read_fd) as said:
             subprocess.run(("ip", "-batch", "-"), input=b"link set lo up\naddress add 203.0.113.1/32 dev lo\n", check=True)
             room = make_room(machine.folder.path, PYTHON, readable=(Path(sys.base_prefix).resolve(),), reach=reach)
+            assert room is not None
+            room.has_bpf = has_bpf
             argv = (str(PYTHON), "-I", "-S", "-c", REACHING, *near, *others)
             process = start_process(argv, folder=machine.folder.path, stderr_fd=write_fd, room=room)
             os.close(write_fd)
@@ -273,6 +279,25 @@ def test_a_guest_reaches_nothing_near_unless_it_may(machine: Machine) -> None:
             process.close()
     finally:
         remove_namespace(name)
+
+
+@pytest.mark.parametrize("victim", ["guard", "supervisor", "hypervisor"])
+def test_a_vm_and_its_supervisor_end_together(machine: Machine, victim: str) -> None:
+    """Whichever is killed: no guest goes on without a network, and nothing is left."""
+    room = machine.room
+    room.has_bpf = False
+    argv = (str(PYTHON), "-I", "-S", "-c", "import time; time.sleep(600)")
+    process = start_process(argv, folder=machine.folder.path, stderr_fd=subprocess.DEVNULL, room=room)
+    assert process.child is not None
+    roles = {process.child.pid: "guard", process.identity.pid: "hypervisor"}
+    found = {roles.get(each.identity.pid, "supervisor"): each for each in find_processes_in(machine.folder.path)}
+    assert len(found) == 3
+    found[victim].kill_nowait()
+    for each in (*found.values(), process):
+        assert select.select([each.pidfd], [], [], 60)[0]
+        each.close()
+    assert process.exit_status() == -signal.SIGKILL
+    assert end_group(machine.folder.path)
 
 
 @pytest.mark.parametrize("text", ["lan", "10.0.0.5:", "10.0.0.5:0", "10.0.0.5:70000", "10.0.0.5/8", "fd00::/8"])
