@@ -29,6 +29,10 @@ travel as `Votes` and never provoke an answer, so answers end.
 On demand: the timer runs and a leader proposes only while `oracle.is_wanted()`. A proposal that moves nothing is
 allowed only on a parent that is not final yet: it may be the one thing left that can make it final.
 
+The timer follows the network. A nullified view doubles it, unless its leader seems to be down, and a final one halves it; but
+it is never less than twice what the last notarised view took. (Without that, as in design/state section 4, a notarisation that
+comes just after the timer leaves the view neither final nor nullified and the timer as it was, view after view.)
+
 A leader that the final order has banned (`equivocation`) is not waited for: its views are nullified as soon as anything is
 wanted. Its votes count like any other's.
 
@@ -106,7 +110,7 @@ __all__ = [
 DELTA_MS = 100
 """What we take for the longest delay of a message between correct voters, to begin with."""
 TIMER_MS_MIN = 3 * DELTA_MS
-# Doubled for every nullified view, halved by every final one: two continents and a full disk queue fit below this.
+# Three times the longest delay at which anything gets final: two continents and a full disk queue fit.
 TIMER_MS_MAX = 8000
 # How often one who waits repeats itself, and how often one peer is answered for one view.
 RESEND_MS = 1000
@@ -150,6 +154,7 @@ class Spine:
         "_is_entered",
         "_is_wanted",
         "_missing_view",
+        "_needed_ms",
         "_network_id",
         "_oracle",
         "_out",
@@ -157,6 +162,7 @@ class Spine:
         "_sign",
         "_timer_ms",
         "_verify",
+        "_waits_since_ns",
         "_wake_ns",
         "is_ended",
         "view",
@@ -192,6 +198,9 @@ class Spine:
         self._has_news = False
         """Whether a Finalised is on its way to the oracle, whose answers are out of date until then."""
         self._timer_ms = TIMER_MS_MIN
+        self._needed_ms = TIMER_MS_MIN
+        """The least timer that the last notarised view calls for."""
+        self._waits_since_ns = 0
         self._deadline_ns: int | None = None
         self._due_ns: int | None = None
         """When what waits for time alone should be looked at again."""
@@ -599,7 +608,7 @@ class Spine:
         self._book.finalise(chain[:end], tail, votes)
         if self._pending and (self.is_ended or self._pending[0].vote.view <= self.final.view):
             self._pending = ()
-        self._timer_ms = max(TIMER_MS_MIN, self._timer_ms // 2)
+        self._timer_ms = max(self._needed_ms, self._timer_ms // 2)
         entries = tuple(known.entry for known in chain)
         self._out.append(Finalised(entries[:end], certificate, entries[end:]))
         self._has_news = True
@@ -636,8 +645,13 @@ class Spine:
     def _advance(self, now_ns: int) -> None:
         """Enter the highest view that we can: a notarisation leaps, a nullification steps."""
         book, view = self._book, max(self.view, self._book.top + 1)
+        if view > self.view and self.is_waiting:
+            # A longer wait tells of an outage, not of the network's pace.
+            took_ms = min(self._timer_ms, (now_ns - self._waits_since_ns) // NS_PER_MS)
+            self._needed_ms = min(TIMER_MS_MAX, max(TIMER_MS_MIN, 2 * took_ms))
+            self._timer_ms = max(self._timer_ms, self._needed_ms)
         while book.is_nullified(view):
-            if not self._oracle.is_banned(self._committee.leader(view)):
+            if self._may_be_too_short(view):
                 self._timer_ms = min(TIMER_MS_MAX, self._timer_ms * 2)
             view += 1
         if view == self.view and self._is_entered:
@@ -648,6 +662,12 @@ class Spine:
         self._entered_ns, self._deadline_ns, self._missing_view = now_ns, None, None
         # After a restart we come through views in which we have voted: others may wait for those very votes.
         self._out.extend(Send(kind, raw) for kind, raw in self._own_frames(view))
+
+    def _may_be_too_short(self, view: int) -> bool:
+        """Whether a longer timer might have saved this nullified view. Up to f leaders in a row may simply be down."""
+        if self._oracle.is_banned(self._committee.leader(view)):
+            return False
+        return bool(self._book.facts(view).proposals) or view - self.final.view > self._committee.fault_count_max
 
     def _finalize(self) -> None:
         """Rule 2, for each notarisation that came, in whatever order they came."""
@@ -734,7 +754,7 @@ class Spine:
             self._deadline_ns = None
         elif self._deadline_ns is None or self._deadline_ns > now_ns + self._timer_ms * NS_PER_MS:
             # New in this view, or the clock was put back.
-            self._deadline_ns = now_ns + self._timer_ms * NS_PER_MS
+            self._waits_since_ns, self._deadline_ns = now_ns, now_ns + self._timer_ms * NS_PER_MS
         elif self._deadline_ns <= now_ns:
             self._deadline_ns = now_ns + min(self._timer_ms, RESEND_MS) * NS_PER_MS
             self._nullify()

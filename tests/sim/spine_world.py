@@ -167,6 +167,8 @@ class Faults:
     duplicate: float = 0.0
     delay_ms_max: float = 20.0
     """Before GST; a tenth of the messages take ten times as long."""
+    stable_delay_ms: tuple[float, float] = (0.5, 8)
+    """After GST: least and most."""
     partition_count: int = 0
     crash_count: int = 0
     crash_at_commit: float = 0.0
@@ -437,7 +439,7 @@ class World:
             return
         self.send_count += 1
         if self.is_stable:
-            self.after(self.rng.uniform(0.5, 8), partial(self._deliver, sender, receiver, frame))
+            self.after(self.rng.uniform(*self.faults.stable_delay_ms), partial(self._deliver, sender, receiver, frame))
             return
         if (sender, receiver) in self.blocked or self.rng.random() < self.faults.loss:
             return

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from formation.state import spine_book
-from formation.state.spine import Effect, Frame, Journal, Send, Spine, Verdict
+from formation.state.spine import TIMER_MS_MIN, Effect, Frame, Journal, Send, Spine, Verdict
 from formation.state.spine_book import Known, Overlay
 from formation.state.spine_values import Kind, Proposal, parse_votes
-from tests.sim.spine_world import Faults, run
+from tests.sim.spine_world import Faults, World, lane_name, run
 
 LIES = Faults(loss=0.1, duplicate=0.1, liar_count=1, skew_ms=200)
 TROUBLES = {
@@ -96,6 +96,35 @@ def test_those_who_lag_beyond_memory_are_served_from_the_store(monkeypatch: pyte
     monkeypatch.setattr(spine_book, "FINAL_KEPT_COUNT", 1)
     for seed in range(20):
         run(seed, TROUBLES["partitions"])
+
+
+def waits_ms(*, delay_ms: float, count: int, down_count: int = 0) -> list[float]:
+    """Virtual time until each of twelve wishes is final everywhere, on steady lines; the first leaders are those that are down."""
+    world = World(1, Faults(stable_delay_ms=(0.9 * delay_ms, 1.1 * delay_ms)), count=count)
+    world.is_stable = True
+    for view in range(1, down_count + 1):
+        world.hosts[world.committee.leader(view)].is_up = False
+    up, found = [host for host in world.hosts.values() if host.is_up], []
+    for seq in range(1, 13):
+        began_ms = world.now_ms
+        for host in up:
+            world.certify(host, lane_name(0), seq)
+        world.run_until(began_ms + 60_000, is_done=lambda: not any(host.oracle.is_wanted() for host in up))
+        found.append(world.now_ms - began_ms)
+        assert found[-1] < 59_000, "nothing gets final"
+        world.run_until(world.now_ms + 2000)
+    return found
+
+
+@pytest.mark.parametrize("delay_ms", [100, 140, 170, 200, 280, 400, 700, 2000])
+def test_slow_lines_cost_three_delays(delay_ms: int) -> None:
+    """Proposal, notarize, finalize: once the timer has learnt how slow they are."""
+    assert max(waits_ms(delay_ms=delay_ms, count=4)[1:]) < 3.5 * delay_ms
+
+
+def test_leaders_that_are_down_cost_one_timer_each() -> None:
+    """Also f in a row, as the voters of one site are; not twice as much as the one before."""
+    assert max(waits_ms(delay_ms=5, count=31, down_count=10)) < 11 * TIMER_MS_MIN
 
 
 # ── the checkers can fail: each rule removed once ──

@@ -552,11 +552,11 @@ def test_the_timer_nullifies_once_and_then_repeats() -> None:
     lab.enter(2)
     lab.poke()
     lab.take()
-    assert promised(lab.later(2 * TIMER_MS_MIN - 1)) == []
+    assert promised(lab.later(TIMER_MS_MIN - 1)) == []
     effects = lab.later(1)
     assert promised(effects) == [Kind.NULLIFY]
     own = next(promise.raw for promise in of(effects, Promise))
-    repeated = of(lab.later(2 * TIMER_MS_MIN), Send)
+    repeated = of(lab.later(TIMER_MS_MIN), Send)
     assert Send(Kind.NULLIFY, own) in repeated
     assert repeated[-1].kind is Kind.VOTES
     assert {v.vote.view for v in parse_votes(repeated[-1].raw)} == {1}
@@ -564,7 +564,7 @@ def test_the_timer_nullifies_once_and_then_repeats() -> None:
 
 
 def test_the_timer_doubles_with_nullified_views_and_halves_with_final_ones() -> None:
-    """300 ms, up to 8 s, and back."""
+    """300 ms, up to 8 s, and back. The first silent leader may be the one that is down."""
     lab = Lab()
     lab.poke()
 
@@ -574,7 +574,7 @@ def test_the_timer_doubles_with_nullified_views_and_halves_with_final_ones() -> 
         return (wakes[-1].at_ns - lab.now_ns) / NS_PER_MS
 
     assert timer_ms() == TIMER_MS_MIN
-    for doubled in (600, 1200, 2400, 4800, TIMER_MS_MAX, TIMER_MS_MAX):
+    for doubled in (TIMER_MS_MIN, 600, 1200, 2400, 4800, TIMER_MS_MAX, TIMER_MS_MAX):
         lab.give(bundle(votes_of(Kind.NULLIFY, lab.spine.view)))
         assert timer_ms() == doubled
     for halved in (4000, 2000, 1000, 500, TIMER_MS_MIN, TIMER_MS_MIN):
