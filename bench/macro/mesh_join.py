@@ -16,8 +16,8 @@ from formation.cli.local_network import LocalNetwork, LocalNode
 from formation.core.errors import HostError
 from formation.net.ipam import node_address
 from formation.net.namespace import FOLDER
+from formation.net.remains import interface_of
 from formation.net.tunnel_ping import ping_through
-from formation.node.mesh_choice import interface_of
 
 # A node without a hypervisor takes no part in the mesh.
 SETTINGS = ('log_level = "warning"',)

@@ -20,8 +20,8 @@ from formation.net.host_fabric import GATEWAY, HostFabric
 from formation.net.mesh import MTU, Change, SetPeers, SetPolicy
 from formation.net.namespace import remove_namespace, within
 from formation.net.relay_kernel import KernelRelay
+from formation.net.remains import interface_of
 from formation.net.wireguard import Endpoint, PeerChange
-from formation.node.mesh_choice import interface_of
 from formation.node.telemetry import set_up_logs
 from tests.e2e import lab_node, mesh_node
 from tests.e2e.lab_program import Program

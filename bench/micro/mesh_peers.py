@@ -18,8 +18,8 @@ from formation.net import mesh
 from formation.net.access import Networks
 from formation.net.host_fabric import HostFabric
 from formation.net.namespace import within
+from formation.net.remains import interface_of
 from formation.net.wireguard import KEEPALIVE_S
-from formation.node.mesh_choice import interface_of
 from tests.unit.net.mesh_values import NETWORK, Member
 
 

@@ -1,7 +1,8 @@
 """A whole network on this machine: real node processes on loopback under one fresh manifest, in one directory.
 
 `formation demo` and the end-to-end tests stand on it. All that it makes lies below one directory or is a process whose
-command line names that directory; so `close` can leave nothing behind, whatever was killed before.
+command line names that directory, but for the nodes' ends of the mesh;
+so `close` can leave nothing behind, whatever was killed before.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from formation.cli.offline import remove_mesh_of
 from formation.client.node import Client
 from formation.core.errors import HostError, UnavailableError
 from formation.core.keys import KeyPair, write_key_file
@@ -184,9 +186,11 @@ class LocalNetwork:
                 self.kill(node)
 
     def close(self) -> None:
-        """Leave nothing: no node, no guest, no file."""
+        """Leave nothing: no node, no guest, no tunnel, no file."""
         self.stop()
         end_processes_of(self.folder)
+        for node in self.nodes:
+            remove_mesh_of(node.key.node_id)
         shutil.rmtree(self.folder, ignore_errors=True)
 
 

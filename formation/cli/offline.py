@@ -12,12 +12,12 @@ from formation.core.clock import hlc_ms
 from formation.core.codec import verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, DeniedError, HostError, NotFoundError, UsageError
 from formation.core.event import event_fields
-from formation.core.ids import node_id_of
+from formation.core.ids import NodeId, node_id_of
 from formation.core.keys import KeyPair
 from formation.core.manifest import Manifest, read_manifest
 from formation.core.state_event import Seat
 from formation.net.host_dns import HostFiles as HostFiles
-from formation.net.remains import list_ends, remove_end, unused_ends
+from formation.net.remains import interface_of, list_ends, remove_end, unused_ends
 from formation.state.checkpoint import BUCKET_COUNT
 from formation.state.disk import DiskStore
 from formation.state.evidence import (
@@ -30,6 +30,15 @@ from formation.state.evidence import (
 )
 from formation.state.joining import Snapshot
 from formation.state.replica import Replica, ReplicaConfig
+
+
+def remove_mesh_of(node_id: NodeId) -> None:
+    """Remove what a node that will not come back has left of the mesh on this machine, if anything.
+
+    Raises:
+      HostError: this user may not.
+    """
+    remove_end(interface_of(node_id))
 
 
 def clean_mesh(*, with_vms: bool) -> tuple[int, list[str]]:

@@ -11,9 +11,11 @@ import fcntl
 import os
 import re
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 
 from formation.core.errors import HostError
+from formation.core.ids import NodeId
 from formation.core.interfaces import count_running
 from formation.net.namespace import FOLDER, is_namespace, make_namespace, remove_namespace, within
 from formation.net.policy import TAP_PREFIX
@@ -33,6 +35,11 @@ class End:
     has_node: bool
     vm_count: int
     """VMs that run and use it."""
+
+
+def interface_of(node_id: NodeId) -> str:
+    """What a node's end is called on its machine, which may have several nodes."""
+    return NAME_PREFIX + sha256(node_id.encode()).hexdigest()[:12]
 
 
 def claim_end(name: str) -> int:

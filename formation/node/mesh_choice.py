@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from hashlib import sha256
 from pathlib import Path
 
 import structlog
@@ -15,7 +14,7 @@ from formation.net.datagrams import SharedPort, TunnelPort
 from formation.net.fabric import Fabric
 from formation.net.host_fabric import HostFabric
 from formation.net.relay_kernel import KernelRelay
-from formation.net.remains import NAME_PREFIX
+from formation.net.remains import interface_of
 from formation.net.rootless import DOOR_FILE, KeptPort, RootlessFabric
 from formation.node.settings import NodeSettings
 from formation.vmm.hardware import Feature
@@ -72,8 +71,3 @@ def choose_shortcut(settings: NodeSettings, node_id: NodeId) -> KernelRelay | No
 
 def _door(settings: NodeSettings) -> Path:
     return settings.data_dir / "net" / DOOR_FILE
-
-
-def interface_of(node_id: NodeId) -> str:
-    """What a node's end is called on its machine, which may have several nodes."""
-    return NAME_PREFIX + sha256(node_id.encode()).hexdigest()[:12]

@@ -24,6 +24,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -122,7 +123,8 @@ class Stream(IMuxedStream):  # type: ignore[misc] # the library is untyped here
             if channel.is_eof:
                 raise MuxedStreamEOF("the peer sends no more")
             await self._wait()
-        return self.muxed_conn.session.read(channel, len(channel.incoming) if n is None or n < 0 else n)
+        size_max_bytes = len(channel.incoming) if n is None or n < 0 else n
+        return self.muxed_conn.session.read(channel, size_max_bytes, now_s=time.monotonic())
 
     async def write(self, data: bytes) -> None:
         """Send all of it, at the pace of the reader. Cancelled, a part has been sent.
@@ -382,7 +384,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc] # the library is untyped here
             before = self.session.frame_count
             value += 1
             self.session.begin_round()
-            self.session.ping(value)
+            self.session.ping(value, now_s=time.monotonic())
             await trio.sleep(PING_INTERVAL_S)
             silent_rounds = silent_rounds + 1 if self.session.frame_count == before else 0
             if silent_rounds >= PING_SILENT_ROUNDS_MAX:
@@ -423,7 +425,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc] # the library is untyped here
             data = await self.secured_conn.read(None)
             traffic.received_bytes += len(data)
             try:
-                self.session.receive(data)
+                self.session.receive(data, now_s=time.monotonic())
             except DecodeError as exc:
                 _logger.debug("peer %s breaks the protocol: %s", self.peer_id, exc)
                 return
@@ -443,7 +445,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc] # the library is untyped here
     def _take_buffered(self) -> None:
         """What the library read ahead while it negotiated: decrypted bytes, then ciphertext."""
         while ahead := self.secured_conn._drain(None):
-            self.session.receive(ahead)
+            self.session.receive(ahead, now_s=time.monotonic())
         buffer, start = self._tcp.__dict__.get("_unread", b""), self._tcp.__dict__.get("_unread_start", 0)
         if start < len(buffer):
             self._take(buffer[start:])
@@ -464,7 +466,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc] # the library is untyped here
             except Exception as exc:
                 raise DecodeError("a noise message does not decrypt") from exc
             start = stop
-            self.session.receive(plain)
+            self.session.receive(plain, now_s=time.monotonic())
         if start < end:
             received += data[start:]
 

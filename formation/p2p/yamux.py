@@ -3,7 +3,7 @@
 Source: the specification of hashicorp/yamux (header of 12 bytes, credit-based windows) in the profile of libp2p
 (`/yamux/1.0.0`). Bytes of the secure channel go into `receive` in pieces of any size; what it has to send goes out
 through the function it was given, frame by frame. Payload is handed on as it arrives, so that a frame whose rest never
-comes holds no memory of its own.
+comes holds no memory of its own. The time (`now_s`) serves only to fit windows to the line.
 
 A peer can make us hold: per stream its window and WINDOW_EXCESS_MAX_BYTES, and CHANNEL_COUNT_MAX streams. What it does
 beyond that, and what the specification forbids, is a DecodeError: the connection is over.
@@ -21,8 +21,11 @@ HEADER = struct.Struct("!BBHII")
 TYPE_DATA, TYPE_WINDOW, TYPE_PING, TYPE_GO_AWAY = range(4)
 FLAG_SYN, FLAG_ACK, FLAG_FIN, FLAG_RST = 1, 2, 4, 8
 WINDOW_FIRST_BYTES = 256 * 1024
-# One stream's receive window: 1 MiB fills 100 Mbit/s at 80 ms; other implementations let it grow to 16 MiB.
-WINDOW_SIZE_MAX_BYTES = 1 << 20
+# What the window of every stream that is read grows to.
+WINDOW_USUAL_BYTES = 1 << 20
+# And where it is the window that holds the peer back. Half of it is always open, and Linux has no more under way on one
+# connection (net.ipv4.tcp_wmem): 300 Mbit/s at 100 ms. Other implementations let it grow to 16 MiB.
+WINDOW_SIZE_MAX_BYTES = 8 << 20
 # A peer that ignores its window by more than a frame is hostile: what it sends beyond is kept in our memory.
 WINDOW_EXCESS_MAX_BYTES = 64 * 1024
 # With its header and the noise tag this is exactly one noise message; more would be cut in two, at twice the cost.
@@ -57,6 +60,7 @@ class Channel:
         "receive_window",
         "released",
         "send_window",
+        "updated_s",
         "wake",
         "window_target",
     )
@@ -76,6 +80,8 @@ class Channel:
         self.window_target = WINDOW_FIRST_BYTES
         self.released = 0
         """Bytes read since the last window update."""
+        self.updated_s = 0.0
+        """When that was."""
         self.wake: Callable[[], None] = _nothing
 
 
@@ -100,6 +106,10 @@ class Session:
         self.unread_size = 0
         """Bytes received on all streams and not yet read."""
         self.stream_refused_count = 0
+        self.round_trip_s = 0.0
+        """The shortest of any ping, so that of a line without a queue; 0: unknown."""
+        self._ping: tuple[int, float] | None = None
+        """Value and time of our last one, while it is not answered."""
         self._unaccepted_count = 0
         self._round_ping_count = 0
         self._round_stream_count = 0
@@ -134,7 +144,7 @@ class Session:
             self._send(HEADER.pack(0, TYPE_DATA, 0, channel.number, size) + data[:size])
         return size
 
-    def read(self, channel: Channel, size_max_bytes: int) -> bytes:
+    def read(self, channel: Channel, size_max_bytes: int, *, now_s: float = 0.0) -> bytes:
         """Take up to so many bytes of what has arrived, and let the peer send as many more."""
         incoming = channel.incoming
         self.unread_size -= min(len(incoming), size_max_bytes)
@@ -147,7 +157,10 @@ class Session:
         channel.released += len(data)
         if channel.released >= channel.window_target // 2 and not channel.is_eof and not channel.is_reset:
             size, channel.released = channel.released, 0
-            if channel.window_target < WINDOW_SIZE_MAX_BYTES:
+            # As QUIC tunes its windows. Else the line is what is slow, or the reader, and more would only wait somewhere.
+            holds_back = now_s - channel.updated_s < 2 * self.round_trip_s and len(incoming) < channel.window_target // 4
+            channel.updated_s = now_s
+            if channel.window_target < (WINDOW_SIZE_MAX_BYTES if holds_back else WINDOW_USUAL_BYTES):
                 size += channel.window_target
                 channel.window_target *= 2
             channel.receive_window += size
@@ -169,8 +182,9 @@ class Session:
             self._send(HEADER.pack(0, TYPE_WINDOW, FLAG_RST, channel.number, 0))
         self._end(channel)
 
-    def ping(self, value: int) -> None:
+    def ping(self, value: int, *, now_s: float = 0.0) -> None:
         """Ask the peer for a sign of life."""
+        self._ping = (value & 0xFFFF_FFFF, now_s)
         self._send(HEADER.pack(0, TYPE_PING, FLAG_SYN, 0, value & 0xFFFF_FFFF))
 
     def go_away(self) -> None:
@@ -216,7 +230,7 @@ class Session:
 
     # --- the peer's side ---------------------------------------------------------------------------------------------
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes, *, now_s: float = 0.0) -> None:
         """Take bytes as they came from the secure channel.
 
         Raises:
@@ -248,18 +262,15 @@ class Session:
             else:
                 fields = HEADER.unpack_from(data, start)
                 start += HEADER.size
-            self._take_header(*fields)
+            self._take_header(fields, now_s)
 
-    def _take_header(self, version: int, kind: int, flags: int, number: int, value: int) -> None:
+    def _take_header(self, fields: tuple[int, ...], now_s: float) -> None:
+        version, kind, flags, number, value = fields
         self.frame_count += 1
         if version != 0 or kind > TYPE_GO_AWAY:
             raise DecodeError(f"yamux frame of version {version}, type {kind}")
         if kind == TYPE_PING:
-            self._round_ping_count += 1
-            if self._round_ping_count > ROUND_PING_COUNT_MAX:
-                raise DecodeError(f"{self._round_ping_count} yamux pings within a moment")
-            if flags & FLAG_SYN:
-                self._send(HEADER.pack(0, TYPE_PING, FLAG_ACK, 0, value))
+            self._take_ping(flags, value, now_s)
             return
         if kind == TYPE_GO_AWAY:
             self.is_over = True
@@ -284,6 +295,16 @@ class Session:
         self._channel, self._flags, self._left = channel, flags, value
         if not value:
             self._finish_data()
+
+    def _take_ping(self, flags: int, value: int, now_s: float) -> None:
+        self._round_ping_count += 1
+        if self._round_ping_count > ROUND_PING_COUNT_MAX:
+            raise DecodeError(f"{self._round_ping_count} yamux pings within a moment")
+        if flags & FLAG_SYN:
+            self._send(HEADER.pack(0, TYPE_PING, FLAG_ACK, 0, value))
+        elif self._ping is not None and self._ping[0] == value:
+            took_s, self._ping = now_s - self._ping[1], None
+            self.round_trip_s = min(self.round_trip_s or took_s, took_s)
 
     def _take_data(self, channel: Channel, data: bytes) -> None:
         # What comes for a stream that was reset in the middle of a frame is passed by.

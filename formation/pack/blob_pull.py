@@ -2,7 +2,7 @@
 
 Each holder has a stream and a task that keeps it a little ahead with questions; what comes goes through one channel to one
 writer, which unpacks, checks and writes in a thread. So a slow disk slows everybody down, and memory is bounded: of each
-holder the runs that it was asked for, and a few in the channel.
+holder a stream's window, and a few runs in the channel.
 
 Rules: (1) a holder with one wrong chunk, or that breaks the protocol, is a liar: it is dropped at once and reported; (2) one
 that is away, busy, or stands still is only left alone, and asked again in the next round.
@@ -28,8 +28,6 @@ from formation.pack.transfer import Line, Part, open_blobs
 
 # More share the same line mostly; and each costs memory for its runs.
 HOLDERS_AT_ONCE_MAX = 4
-# One on its way and one asked for: the line never idles, and little is lost when a holder goes.
-ASKED_AHEAD_COUNT = 2
 ARRIVED_COUNT_MAX = 2
 # Below that a second holder gains less than finding it takes.
 FIND_MORE_SIZE_BYTES = 8 * MIB
@@ -131,7 +129,7 @@ class BlobPull:
         asked: deque[Run] = deque()
         async with open_blobs(self._p2p, holder) as stream:
             while not self._schedule.is_done:
-                while len(asked) < ASKED_AHEAD_COUNT:
+                while self._schedule.has_room(holder):
                     run = self._schedule.take(holder, now_s=trio.current_time())
                     if run is None:
                         break

@@ -7,10 +7,13 @@ Rules:
 3. What a holder was asked for and did not give is free again for others when it fails.
 4. When nothing is free any more, an idle holder helps out with what another has been asked for LATE_S ago: the last bytes do
    not wait for the slowest. Nothing is asked for twice before that.
+5. A holder is asked further ahead while that does not make its answers later: then they take their time on the way, not in a
+   queue (as TCP Vegas: Brakmo & Peterson 1995).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -22,6 +25,12 @@ RUN_TIME_S = 0.5
 RUN_SIZE_FIRST_BYTES = 256 * KIB
 # A holder keeps a few of them in memory for each of its streams.
 RUN_SIZE_MAX_BYTES = 1 * MIB
+# One on its way and one asked for: a short line never idles, and little is lost when a holder goes.
+AHEAD_COUNT_MIN = 2
+# Packed, these fill a stream's largest window.
+AHEAD_COUNT_MAX = 32
+# An answer that took so many times as long as the quickest has stood in a queue.
+_QUEUED_FACTOR = 1.75
 # Below the time after which a holder is given up (`transfer.STALL_TIMEOUT_S`), and after which it lets go of who asks nothing.
 LATE_S = 5.0
 
@@ -44,6 +53,9 @@ class _Holder:
     """-> since when, in seconds."""
     given_s: float = 0.0
     """When its last run came."""
+    ahead_count: int = AHEAD_COUNT_MIN
+    quickest_s: float = math.inf
+    """From a question to its answer."""
 
 
 class Schedule:
@@ -70,6 +82,11 @@ class Schedule:
     def missing_bytes(self) -> int:
         """Of the chunks that are not here."""
         return sum(self._chunks.sizes[index] for index in self._missing)
+
+    def has_room(self, node_id: NodeId) -> bool:
+        """Whether a holder should be asked for more before it has answered."""
+        holder = self._holders.get(node_id)
+        return holder is None or len(holder.asked) < holder.ahead_count
 
     def take(self, node_id: NodeId, *, now_s: float) -> Run | None:
         """What to ask a holder for now; None: nothing, for the moment."""
@@ -111,7 +128,11 @@ class Schedule:
     def received(self, node_id: NodeId, run: Run, *, now_s: float) -> None:
         """A holder gave a run; whether its chunks are right, `have` says."""
         holder = self._holders[node_id]
-        since_s = max(holder.asked.pop(run), holder.given_s)
+        asked_s = holder.asked.pop(run)
+        holder.quickest_s = min(holder.quickest_s, now_s - asked_s)
+        change = 1 if now_s - asked_s < min(_QUEUED_FACTOR * holder.quickest_s, LATE_S / 2) else -1
+        holder.ahead_count = min(max(holder.ahead_count + change, AHEAD_COUNT_MIN), AHEAD_COUNT_MAX)
+        since_s = max(asked_s, holder.given_s)
         holder.given_s = now_s
         size_bytes = self._chunks.offsets[run.end] - self._chunks.offsets[run.first]
         # At most twice as much as before: one quick answer may have come from a buffer.

@@ -43,7 +43,8 @@ class Harm:
     """(from, to), as addresses."""
     loss_share: float = 0.0
     delay_s: float = 0.0
-    """Each takes up to a fifth longer, so they overtake each other."""
+    jitter_share: float = 0.2
+    """Each takes up to so much longer, so they overtake each other."""
 
 
 class Host:
@@ -107,6 +108,6 @@ class Link:
         if len(self._queue) >= QUEUED_COUNT_MAX or any(self._rng.random() < harm.loss_share for harm in harms):
             self.counts["lost"] += 1
             return
-        delay_s = sum(harm.delay_s for harm in harms) * self._rng.uniform(1.0, 1.2)
+        delay_s = sum(harm.delay_s * self._rng.uniform(1, 1 + harm.jitter_share) for harm in harms)
         self.counts["delayed" if delay_s else "passed"] += 1
         heappush(self._queue, (time.monotonic() + delay_s, self._fds[target], packet))

@@ -50,7 +50,7 @@ class Run:
     def play(self, *, duration_s: float, vm_count: int, failover_s: int, kinds: Sequence[str]) -> None:
         lab = self._lab
         calendar = plan(self._rng("plan"), duration_s=duration_s, liar_count=len(lab.liars), kinds=kinds)
-        with _repeating([lab.link.step, self._witness.step, self._supervise]):
+        with repeating([lab.link.step, self._witness.step, self._supervise]):
             image = self._found()
             owners = [
                 VmUser(self._desk, self._witness, image, self._rng(f"vm {index}"), failover_s=failover_s)
@@ -63,7 +63,7 @@ class Run:
             ]
             for owner in owners:
                 self._expect("a VM runs", owner.have_running)
-            with _repeating([*others, *(owner.step for owner in owners)]):
+            with repeating([*others, *(owner.step for owner in owners)]):
                 self._harm(calendar)
             self._recover(owners)
         lab.network.stop()
@@ -152,7 +152,7 @@ class Run:
 
 
 @contextlib.contextmanager
-def _repeating(steps: Sequence[Callable[[], None]]) -> Iterator[None]:
+def repeating(steps: Sequence[Callable[[], None]]) -> Iterator[None]:
     """Each in a thread of its own while the block lasts; what one raised is raised at the end."""
     is_over = threading.Event()
 

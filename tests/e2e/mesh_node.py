@@ -24,7 +24,7 @@ from formation.net.mesh_service import MeshService
 from formation.net.path_service import PathService
 from formation.net.relay_kernel import KernelRelay
 from formation.net.relay_service import RelayService
-from formation.node.mesh_choice import interface_of
+from formation.net.remains import interface_of
 from formation.node.telemetry import set_up_logs
 from tests.e2e import reach_node
 from tests.unit.net.mesh_values import NETWORK, member

@@ -18,8 +18,8 @@ from formation.core.keys import KeyPair, write_key_file
 from formation.core.manifest import Draft
 from formation.net.ipam import vm_prefix
 from formation.net.keeper_line import ask
+from formation.net.remains import interface_of
 from formation.net.rootless import DOOR_FILE
-from formation.node.mesh_choice import interface_of
 from formation.pack.rootfs import prepare_base
 from tests.e2e.as_user import USER
 from tests.e2e.conftest import ROOT, Commands
@@ -79,6 +79,12 @@ def test_two_nodes_without_root_behind_nats() -> None:
         wait_for(is_direct, "holes are punched", why=formation.logs)
         wait_for(lambda: reaches(formation, "one", name), "one reaches two", why=formation.logs)
         assert "<html" in formation("vm", "exec", "one", "--", "wget", "-q", "-O", "-", f"http://{name}/").stdout
+
+        def knock(host: str) -> str:
+            return formation("vm", "exec", "one", "--", "sh", "-c", f"sleep 1 | nc -w 5 {host} {PORT} 2>&1", status=None).stdout
+
+        assert "can't connect" not in knock(public_ip(1))
+        assert "can't connect" in knock("192.168.3.2"), "its own node listens there as n1 does"
 
         pinging = formation.start("vm", "exec", "one", "--", "ping6", "-i", "0.2", name)
         assert pinging.stdout is not None

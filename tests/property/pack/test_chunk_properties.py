@@ -201,6 +201,25 @@ def test_every_chunk_comes_once_from_holders_that_last(sizes: tuple[int, ...], c
     assert given_count <= repeated + now_s / LATE_S * RUN_SIZE_MAX_BYTES / CHUNK_SIZE_MIN_BYTES
 
 
+@pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.001, 1e8), (0.1, 1e8), (0.56, 1e7), (0.02, 1e6), (0.3, 1e5)])
+def test_a_holder_is_asked_as_far_ahead_as_its_line_is_long(round_trip_s: float, bytes_per_s: float) -> None:
+    """The line is nearly always full, and little waits before it."""
+    chunks, holder = list_of((60_000,) * 10_000), NodeId("holder")
+    schedule = Schedule(chunks, range(len(chunks.sizes)))
+    coming: list[tuple[float, Run]] = []
+    now_s = last_s = 0.0
+    while True:
+        while schedule.has_room(holder) and (run := schedule.take(holder, now_s=now_s)):
+            last_s = max(last_s, now_s + round_trip_s) + sum(chunks.sizes[run.first : run.end]) / bytes_per_s
+            coming.append((last_s, run))
+        if not coming:
+            break
+        assert last_s - now_s < LATE_S
+        now_s, run = coming.pop(0)
+        schedule.received(holder, run, now_s=now_s)
+    assert now_s < 1.25 * chunks.size_bytes / bytes_per_s
+
+
 def test_nobody_is_asked_for_what_another_is_about_to_give() -> None:
     """Until it is late: then the idle one helps out, and only one of them does."""
     schedule = Schedule(list_of((20_000, 20_000)), {0, 1})

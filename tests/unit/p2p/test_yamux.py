@@ -24,6 +24,7 @@ from formation.p2p.yamux import (
     WINDOW_EXCESS_MAX_BYTES,
     WINDOW_FIRST_BYTES,
     WINDOW_SIZE_MAX_BYTES,
+    WINDOW_USUAL_BYTES,
     Channel,
     Session,
 )
@@ -116,7 +117,7 @@ def test_bytes_arrive_whole_and_in_order_however_they_are_cut(seed: int, pieces:
 
 
 def test_the_window_stops_the_writer_and_reading_opens_it() -> None:
-    """No byte beyond it; it grows while the reader keeps up, to its maximum."""
+    """No byte beyond it; it grows while the reader keeps up."""
     a, b = pair()
     channel = a.session.open()
     data = memoryview(bytes(WINDOW_SIZE_MAX_BYTES))
@@ -137,9 +138,37 @@ def test_the_window_stops_the_writer_and_reading_opens_it() -> None:
         while a.session.write(channel, data):
             pass
         carry(a, b)
-        assert len(theirs.incoming) <= WINDOW_SIZE_MAX_BYTES
-    assert max(woken) == WINDOW_SIZE_MAX_BYTES
-    assert theirs.window_target == WINDOW_SIZE_MAX_BYTES
+        assert len(theirs.incoming) <= WINDOW_USUAL_BYTES
+    assert max(woken) == WINDOW_USUAL_BYTES
+    assert theirs.window_target == WINDOW_USUAL_BYTES
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "frame_s", "is_read_at_once", "window_bytes"),
+    [
+        (0.1, 0.001, True, WINDOW_SIZE_MAX_BYTES),
+        (0.001, 0.001, True, WINDOW_USUAL_BYTES),
+        (0.1, 0.05, True, WINDOW_USUAL_BYTES),
+        (0.1, 0.001, False, WINDOW_USUAL_BYTES),
+    ],
+)
+def test_only_a_long_and_fast_line_gets_a_large_window(
+    round_trip_s: float, frame_s: float, is_read_at_once: bool, window_bytes: int
+) -> None:
+    """Not a short one, a slow one, or one whose reader lags; and a ping that stood in a queue makes none longer."""
+    a, b = pair()
+    for value, took_s in enumerate((round_trip_s, 2.0)):
+        b.session.ping(value, now_s=0)
+        a.session.receive(b.take_sent())
+        b.session.receive(a.take_sent(), now_s=took_s)
+    channel, data = a.session.open(), memoryview(bytes(60_000))
+    for number in range(300):
+        while a.session.write(channel, data) and not is_read_at_once:
+            pass
+        carry(a, b)
+        b.session.read(b.accepted[0], len(data), now_s=10 + number * frame_s)
+        carry(a, b)
+    assert b.accepted[0].window_target == window_bytes
 
 
 def test_a_peer_that_ignores_the_window_is_refused() -> None:

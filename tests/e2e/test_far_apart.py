@@ -1,0 +1,66 @@
+"""Whole nodes with real guests on lines that are slow from the first packet on, as by satellite."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import permutations
+from random import Random
+
+import pytest
+
+from formation.cli.local_network import LocalNetwork
+from formation.core.manifest import Draft
+from formation.net.remains import interface_of, list_ends
+from formation.pack.rootfs import prepare_base
+from tests.chaos.link import Harm, Host, Link
+from tests.chaos.run import repeating
+from tests.e2e.conftest import ROOT, Commands
+from tests.e2e.lab_node import wait_for
+from tests.e2e.nat_lab import PORT, public_ip, why_not
+from tests.e2e.test_mesh import reaches
+from tests.unit.net.test_wireguard_kernel import CACHE
+
+pytestmark = [
+    pytest.mark.vm,
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
+]
+# Each way.
+DELAY_S = 0.28
+
+
+@pytest.fixture
+def formation() -> Iterator[Commands]:
+    """n1 to n4, with the hello image at n1."""
+    addresses = [public_ip(number) for number in range(1, 5)]
+    draft = Draft("far", tuple((f"n{number}", (f"/ip4/{ip}/tcp/{PORT}",)) for number, ip in enumerate(addresses, 1)))
+    # The lab has no way to Debian's packages.
+    prepare_base(CACHE, report=print)
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(closing(Host(address))) for address in addresses]
+        link = Link(hosts, Random(1))
+        stack.enter_context(link.harmed(Harm(ways=frozenset(permutations(addresses, 2)), delay_s=DELAY_S, jitter_share=0)))
+        stack.enter_context(repeating([link.step]))
+        network = stack.enter_context(closing(LocalNetwork.found(draft)))
+        for host, node in zip(hosts, network.nodes, strict=True):
+            host.inside(partial(network.start, node))
+        network.wait_until_meshed(timeout_s=180)
+        commands = Commands(network)
+        commands("image", "build", str(ROOT / "examples" / "hello"))
+        yield commands
+    assert not {end.name for end in list_ends()} & {interface_of(node.key.node_id) for node in network.nodes}
+
+
+def test_the_main_job(formation: Commands) -> None:
+    """A claim gets final, an image comes, guests reach one another by name; and so it goes on without one of the four."""
+    formation("account", "handle", "ada")
+    formation("vm", "create", "hello", "far", "--require", "node=n2")
+    formation.network.kill(formation.network.nodes[3])
+    formation("vm", "create", "hello", "near", "--require", "node=n1")
+    wait_for(lambda: reaches(formation, "far", "near.ada.mesh.formation.internal"), "far reaches near", why=formation.logs)
+    formation("vm", "delete", "far", "near", "--yes", "--force")
+    assert not list(formation.network.folder.glob("*/vms/vm-*"))
