@@ -7,13 +7,13 @@ Rules:
 3. What a holder was asked for and did not give is free again for others when it fails.
 4. When nothing is free any more, an idle holder helps out with what another has been asked for LATE_S ago: the last bytes do
    not wait for the slowest. Nothing is asked for twice before that.
-5. A holder is asked further ahead while that does not make its answers later: then they take their time on the way, not in a
-   queue (as TCP Vegas: Brakmo & Peterson 1995).
+5. A holder is asked for twice as many runs at once as it gave in its last round trip: so a long line fills, and little waits
+   before a full one (as BBR's window: Cardwell et al. 2016).
 """
 
 from __future__ import annotations
 
-import math
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -29,8 +29,6 @@ RUN_SIZE_MAX_BYTES = 1 * MIB
 AHEAD_COUNT_MIN = 2
 # Packed, these fill a stream's largest window.
 AHEAD_COUNT_MAX = 32
-# An answer that took so many times as long as the quickest has stood in a queue.
-_QUEUED_FACTOR = 1.75
 # Below the time after which a holder is given up (`transfer.STALL_TIMEOUT_S`), and after which it lets go of who asks nothing.
 LATE_S = 5.0
 
@@ -51,11 +49,11 @@ class _Holder:
     """Of its next run."""
     asked: dict[Run, float] = field(default_factory=dict)
     """-> since when, in seconds."""
-    given_s: float = 0.0
-    """When its last run came."""
+    given_s: deque[float] = field(default_factory=lambda: deque(maxlen=AHEAD_COUNT_MAX // 2))
+    """When its last runs came."""
     ahead_count: int = AHEAD_COUNT_MIN
-    quickest_s: float = math.inf
-    """From a question to its answer."""
+    round_trip_s: float = LATE_S / 4
+    """The shortest time from a question to its answer; no more than this, or what it is asked ahead would be late."""
 
 
 class Schedule:
@@ -129,11 +127,10 @@ class Schedule:
         """A holder gave a run; whether its chunks are right, `have` says."""
         holder = self._holders[node_id]
         asked_s = holder.asked.pop(run)
-        holder.quickest_s = min(holder.quickest_s, now_s - asked_s)
-        change = 1 if now_s - asked_s < min(_QUEUED_FACTOR * holder.quickest_s, LATE_S / 2) else -1
-        holder.ahead_count = min(max(holder.ahead_count + change, AHEAD_COUNT_MIN), AHEAD_COUNT_MAX)
-        since_s = max(asked_s, holder.given_s)
-        holder.given_s = now_s
+        since_s = max((asked_s, *holder.given_s))
+        holder.given_s.append(now_s)
+        holder.round_trip_s = min(holder.round_trip_s, now_s - asked_s)
+        holder.ahead_count = max(AHEAD_COUNT_MIN, 2 * sum(now_s - at_s < holder.round_trip_s for at_s in holder.given_s))
         size_bytes = self._chunks.offsets[run.end] - self._chunks.offsets[run.first]
         # At most twice as much as before: one quick answer may have come from a buffer.
         per_run = size_bytes / max(now_s - since_s, 1e-3) * RUN_TIME_S

@@ -99,7 +99,7 @@ def test_those_who_lag_beyond_memory_are_served_from_the_store(monkeypatch: pyte
 
 
 def waits_ms(*, delay_ms: float, count: int, down_count: int = 0) -> list[float]:
-    """Virtual time until each of twelve wishes is final everywhere, on steady lines; the first leaders are those that are down."""
+    """Virtual time until each of twelve wishes is final everywhere, on steady lines; those that are down lead first."""
     world = World(1, Faults(stable_delay_ms=(0.9 * delay_ms, 1.1 * delay_ms)), count=count)
     world.is_stable = True
     for view in range(1, down_count + 1):

@@ -31,7 +31,7 @@ _sizes = st.lists(st.integers(CHUNK_SIZE_MIN_BYTES, CHUNK_SIZE_MAX_BYTES), max_s
 
 
 def list_of(sizes: tuple[int, ...]) -> ChunkList:
-    return ChunkList(sizes, tuple(sha256(bytes([index])) for index in range(len(sizes))))
+    return ChunkList(sizes, tuple(sha256(b"%d" % index) for index in range(len(sizes))))
 
 
 def blob_of(sizes: tuple[int, ...], seed: int = 0) -> tuple[bytes, ChunkList]:
@@ -201,7 +201,7 @@ def test_every_chunk_comes_once_from_holders_that_last(sizes: tuple[int, ...], c
     assert given_count <= repeated + now_s / LATE_S * RUN_SIZE_MAX_BYTES / CHUNK_SIZE_MIN_BYTES
 
 
-@pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.001, 1e8), (0.1, 1e8), (0.56, 1e7), (0.02, 1e6), (0.3, 1e5)])
+@pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.001, 1e8), (0.1, 1e8), (0.56, 1e7), (0.02, 1e6), (0.3, 2e5)])
 def test_a_holder_is_asked_as_far_ahead_as_its_line_is_long(round_trip_s: float, bytes_per_s: float) -> None:
     """The line is nearly always full, and little waits before it."""
     chunks, holder = list_of((60_000,) * 10_000), NodeId("holder")

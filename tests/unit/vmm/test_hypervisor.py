@@ -10,6 +10,7 @@ import trio
 from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.vmm.hypervisor import BootRequest, MissingHypervisor, StopHow
 from formation.vmm.pvh import RESET
+from formation.vmm.shutdown import shut_down_guests
 from formation.vmm.twin import TwinHypervisor, TwinWorld
 from tests.unit.vmm.machines import GREETING, VM, Bench, until_printed
 
@@ -60,6 +61,15 @@ async def test_process_outlives_the_node_and_is_adopted(bench: Bench) -> None:
             await adopted.stop(ask_guest=False)
             await adopted.wait_exit()
         assert await hypervisor.adopt_vm(VM) is None
+
+
+async def test_a_shutdown_wakes_no_paused_guest(bench: Bench) -> None:
+    """It may run on another node by now. Its disk stays, and a second shutdown finds nobody."""
+    async with bench.run() as hypervisor:
+        await (await hypervisor.boot_vm(bench.request())).pause()
+    assert await shut_down_guests(bench.make()) == {VM: StopHow.KILL}
+    assert await shut_down_guests(bench.make()) == {}
+    assert bench.make().inventory() == (VM,)
 
 
 async def test_remove_ends_and_clears_everything(bench: Bench) -> None:
