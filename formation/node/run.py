@@ -33,7 +33,7 @@ from hypercorn.trio import serve
 
 from formation import __version__
 from formation.core.clock import NS_PER_S
-from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.event import NodeAdvertised
 from formation.core.files import replace_durably
 from formation.net.dns import DnsService
@@ -52,9 +52,7 @@ from formation.node.settings import NodeSettings, split_host_port
 from formation.node.supervisor import find_supervisor
 from formation.node.wiring import Node, build_node
 from formation.p2p.transport import TaskStatus
-from formation.vmm.choose import choose_hypervisor
-from formation.vmm.hypervisor import StopHow
-from formation.vmm.shutdown import shut_down_guests
+from formation.vmm.shutdown import Ends, shut_down_guests
 
 log = structlog.get_logger(__name__)
 
@@ -112,7 +110,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
                 log.info("node.stopped", name=settings.name)
 
 
-async def end_guests(settings: NodeSettings) -> dict[str, StopHow | FormationError]:
+async def end_guests(settings: NodeSettings) -> Ends:
     """Shut down the guests that a node with these settings has left running; see `vmm.shutdown`.
 
     Raises:
@@ -121,8 +119,7 @@ async def end_guests(settings: NodeSettings) -> dict[str, StopHow | FormationErr
     """
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir, hint="stop it first, or it would start its guests again"):
-        hypervisor = await choose_hypervisor(settings.hypervisor, accelerator=settings.accelerator, data_dir=settings.data_dir)
-        return await shut_down_guests(hypervisor)
+        return await shut_down_guests(settings.data_dir)
 
 
 async def _start_rooms(rooms: trio.Nursery, node: Node) -> None:

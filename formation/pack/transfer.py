@@ -185,7 +185,12 @@ class BlobServer:
 
     async def _send_parts(self, stream: ByteStream, parts: trio.MemoryReceiveChannel[Part]) -> None:
         async with parts:
-            async for part in parts:
+            while True:
+                # From the last answer on: who has asked ahead need say nothing while a slow line carries that.
+                with trio.fail_after(STALL_TIMEOUT_S):
+                    part = await anext(parts, None)
+                if part is None:
+                    return
                 with trio.fail_after(STALL_TIMEOUT_S):
                     await _send_frame(stream, part.answer)
                 # Small pieces where the line is limited: whoever waits sees that something comes.
@@ -284,13 +289,9 @@ def _patience(holder: NodeId, *, size_bytes: int = 0) -> Iterator[None]:
 
 
 async def _requests(stream: ByteStream) -> AsyncIterator[BlobRequest]:
-    """What a peer asks on a stream, until it ends it or stands still."""
+    """What a peer asks on a stream, until it ends it."""
     decoder = FrameDecoder(size_max_bytes=FRAME_SIZE_MAX_BYTES)
-    while True:
-        with trio.fail_after(STALL_TIMEOUT_S):
-            data = await stream.receive_some(READ_SIZE_MAX_BYTES)
-        if not data:
-            return
+    while data := await stream.receive_some(READ_SIZE_MAX_BYTES):
         for frame in decoder.feed(data):
             yield decode(frame, BlobRequest)
 

@@ -14,7 +14,7 @@ dummy block). Rules:
    finalize vote the notarisation that allowed it. So after any crash, even of all at once, a correct voter can show why
    it must not nullify a view; and where none must, all can. Either way the view can be left. (With the votes alone on
    disk, as in design/state section 4, one liar and a power cut stop the others for ever: tests/sim/test_spine_sim,
-   "power cut and liars", seeds 129 and 155 of the mutants that keep no notarisation, no proposal.)
+   "power cut and liars", seeds 6 and 271 of the mutants that keep no notarisation, no proposal.)
 
 Why it is safe: finalize and nullify exclude each other in each correct voter, so a view with a final proposal has no
 nullification; whoever notarises in a later view has that view, or one above it, below its proposal; and one view has one
@@ -30,7 +30,7 @@ On demand: the timer runs and a leader proposes only while `oracle.is_wanted()`.
 allowed only on a parent that is not final yet: it may be the one thing left that can make it final.
 
 The timer follows the network. A nullified view doubles it, unless its leader seems to be down, and a final one halves it; but
-it is never less than twice what the last notarised view took. (Without that, as in design/state section 4, a notarisation that
+it keeps TIMER_MARGIN over what the last notarised view took. (Without that, as in design/state section 4, a notarisation that
 comes just after the timer leaves the view neither final nor nullified and the timer as it was, view after view.)
 
 A leader that the final order has banned (`equivocation`) is not waited for: its views are nullified as soon as anything is
@@ -112,6 +112,8 @@ DELTA_MS = 100
 TIMER_MS_MIN = 3 * DELTA_MS
 # Three times the longest delay at which anything gets final: two continents and a full disk queue fit.
 TIMER_MS_MAX = 8000
+# Where one voter is far from the others, a view takes one to three of its delays, by who leads and who entered first.
+TIMER_MARGIN = 4
 # How often one who waits repeats itself, and how often one peer is answered for one view.
 RESEND_MS = 1000
 # design/state section 7. Votes for views further ahead are dropped; certificates bring us there.
@@ -646,9 +648,9 @@ class Spine:
         """Enter the highest view that we can: a notarisation leaps, a nullification steps."""
         book, view = self._book, max(self.view, self._book.top + 1)
         if view > self.view and self.is_waiting:
-            # A longer wait tells of an outage, not of the network's pace.
-            took_ms = min(self._timer_ms, (now_ns - self._waits_since_ns) // NS_PER_MS)
-            self._needed_ms = min(TIMER_MS_MAX, max(TIMER_MS_MIN, 2 * took_ms))
+            wanted_ms = TIMER_MARGIN * (now_ns - self._waits_since_ns) // NS_PER_MS
+            # One outage, or one leader that dawdles, does no more than a nullified view.
+            self._needed_ms = min(TIMER_MS_MAX, 2 * self._timer_ms, max(TIMER_MS_MIN, wanted_ms))
             self._timer_ms = max(self._timer_ms, self._needed_ms)
         while book.is_nullified(view):
             if self._may_be_too_short(view):

@@ -102,6 +102,8 @@ class Supervisor:
         if self.pid == 0:
             try:
                 hold_to_parent()
+                # As the guard does: the hypervisor shall end by them in its own time.
+                signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
                 # Whoever waits for the end of one of the guard's pipes shall not wait for this process.
                 os.closerange(0, theirs.fileno())
                 os.closerange(theirs.fileno() + 1, os.sysconf("SC_OPEN_MAX"))

@@ -260,7 +260,7 @@ class VmFolder:
         self.give(INITRD_FILE, is_read_only=True)
 
     def write_spec(self, arguments: tuple[str, ...]) -> None:
-        """Write down what is booted, for people who look: nothing follows from it after a crash.
+        """Write down what is booted, for people and for `shutdown`: nothing follows from it after a crash.
 
         Raises:
           HostError: it cannot be written.

@@ -274,15 +274,14 @@ MUTANTS: dict[str, tuple[str, dict[str, Any], str]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_each_mutation_is_caught(mutant: str) -> None:
-    """A machine that breaks one rule is found out."""
+    """A machine that breaks one rule is found out, by the checker of that rule; the rarest in one seed of 150."""
     trouble, options, reason = MUTANTS[mutant]
-    for seed in range(200):
+    for seed in range(1000):
         found = failure(seed, TROUBLES[trouble], options)
-        if found:
+        if reason in found:
             print(f"{mutant}: seed {seed}: {found}")
-            assert reason in found
             return
-    pytest.fail(f"{mutant} was never caught")
+    pytest.fail(f"{mutant} was never caught by {reason}")
 
 
 def failure(seed: int, faults: Faults, options: dict[str, Any]) -> str:

@@ -3,18 +3,41 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from typing import cast
 
 import pytest
 import trio
 import trio.testing
 
 from formation.core.errors import HostError, RemoteFault
+from formation.core.ids import NodeId, digest_of
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream
 from formation.pack import schedule, transfer
 from formation.pack.schedule import RUN_SIZE_MAX_BYTES
-from formation.pack.transfer import PROTOCOL, BlobAnswer, Line, Part, _requests
+from formation.pack.transfer import PROTOCOL, BlobAnswer, BlobServer, BlobStream, Line, Part, _requests
 from tests.unit.pack.images import build, make_node, network, running
+
+
+async def test_a_slow_holder_finishes_its_answers(tmp_path: Path, mock_clock: trio.testing.MockClock) -> None:
+    """However long ago the last question was; after that it lets go of who asks nothing."""
+    data, peer = os.urandom(MIB), NodeId("peer")
+    (tmp_path / "blob").write_bytes(data)
+    server = BlobServer(lambda _: tmp_path / "blob", Line(0))
+    ours, theirs = (cast("ByteStream", end) for end in trio.testing.lockstep_stream_pair())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(server.serve, peer, theirs)
+        await BlobStream(peer, ours).ask(digest_of(data), offset=0, size_bytes=MIB)
+        came = b""
+        while not came.endswith(data):
+            assert nursery.child_tasks, "it hung up"
+            came += await ours.receive_some(100_000)
+            await trio.testing.wait_all_tasks_blocked()
+            mock_clock.jump(3)
+            await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(transfer.STALL_TIMEOUT_S)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not nursery.child_tasks
 
 
 async def test_a_limited_line_lets_no_more_pass(autojump_clock: trio.testing.MockClock) -> None:

@@ -10,7 +10,7 @@ import trio
 from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.vmm.hypervisor import BootRequest, MissingHypervisor, StopHow
 from formation.vmm.pvh import RESET
-from formation.vmm.shutdown import shut_down_guests
+from formation.vmm.shutdown import running_by_kind, shut_down_all, shut_down_guests
 from formation.vmm.twin import TwinHypervisor, TwinWorld
 from tests.unit.vmm.machines import GREETING, VM, Bench, until_printed
 
@@ -67,8 +67,10 @@ async def test_a_shutdown_wakes_no_paused_guest(bench: Bench) -> None:
     """It may run on another node by now. Its disk stays, and a second shutdown finds nobody."""
     async with bench.run() as hypervisor:
         await (await hypervisor.boot_vm(bench.request())).pause()
-    assert await shut_down_guests(bench.make()) == {VM: StopHow.KILL}
-    assert await shut_down_guests(bench.make()) == {}
+    if bench.kind != "twin":
+        assert running_by_kind(bench.folder / "vms") == {"qemu" if bench.kind == "qemu" else "cloud-hypervisor": [VM]}
+    assert await shut_down_all(bench.make(), [VM]) == {VM: StopHow.KILL}
+    assert await shut_down_guests(bench.folder) == {}
     assert bench.make().inventory() == (VM,)
 
 
