@@ -160,8 +160,10 @@ def test_a_stranger_finds_its_way_and_follows(network: LocalNetwork, start_js: C
         "encryption": "/noise",
         "multiplexer": "/yamux/1.0.0",
     }
+    # It notes a protocol as soon as it has opened a stream of it; this one it can only have been told.
     known = wait_for(
-        lambda: (found := js("identity", peer=first.key.node_id))["protocols"] and found, what="identify tells the protocols"
+        lambda: "/formation/sync/1" in (found := js("identity", peer=first.key.node_id))["protocols"] and found,
+        what="identify tells the protocols",
     )
     assert {
         "/formation/link/1",
