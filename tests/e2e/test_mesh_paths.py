@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from formation.net.nat import Nat
+from formation.net.remains import interface_of, remove_end
 from tests.e2e.lab_node import Node, node_id, wait_for
 from tests.e2e.lab_program import Program
 from tests.e2e.nat_lab import EASY, HARD, PORT, NatLab, public_ip, why_not
@@ -94,6 +95,8 @@ def mesh(tmp_path: Path) -> Iterator[Mesh]:
         finally:
             for node in mesh.nodes.values():
                 node.kill()
+            for seed in mesh.kinds:
+                remove_end(interface_of(node_id(seed)))
 
 
 def test_all_reach_all(mesh: Mesh) -> None:
