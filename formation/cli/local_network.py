@@ -1,8 +1,8 @@
 """A whole network on this machine: real node processes on loopback under one fresh manifest, in one directory.
 
 `formation demo` and the end-to-end tests stand on it. All that it makes lies below one directory or is a process whose
-command line names that directory, but for the nodes' ends of the mesh;
-so `close` can leave nothing behind, whatever was killed before.
+command line names that directory, but for the nodes' ends of the mesh; so `close` can leave nothing behind, whatever was killed
+before.
 """
 
 from __future__ import annotations
@@ -189,8 +189,10 @@ class LocalNetwork:
         """Leave nothing: no node, no guest, no tunnel, no file."""
         self.stop()
         end_processes_of(self.folder)
-        for node in self.nodes:
-            remove_mesh_of(node.key.node_id)
+        # An ordinary user's ends go with the folder.
+        if os.geteuid() == 0:
+            for node in self.nodes:
+                remove_mesh_of(node.key.node_id)
         shutil.rmtree(self.folder, ignore_errors=True)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from formation.core.ids import NodeId
 from formation.net.nat import Nat
 from formation.net.remains import interface_of, remove_end
 from tests.e2e.lab_node import Node, node_id, wait_for
@@ -96,7 +97,7 @@ def mesh(tmp_path: Path) -> Iterator[Mesh]:
             for node in mesh.nodes.values():
                 node.kill()
             for seed in mesh.kinds:
-                remove_end(interface_of(node_id(seed)))
+                remove_end(interface_of(NodeId(node_id(seed))))
 
 
 def test_all_reach_all(mesh: Mesh) -> None:
