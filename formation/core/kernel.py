@@ -7,6 +7,7 @@ file.
 
 import ctypes
 import os
+import struct
 import sys
 
 CLONE_NEWNS = 0x20000
@@ -33,6 +34,19 @@ _CAPABILITY_VERSION = 0x20080522
 _CAPABILITY_COUNT_MAX = 64
 
 libc = ctypes.CDLL(None, use_errno=True)
+
+
+class FilterProgram(ctypes.Structure):
+    """Classic BPF as sockets and seccomp take it (struct sock_fprog); it keeps the steps alive to which it points.
+
+    Args:
+      steps: (operation, jump if true, jump if false, operand) each.
+    """
+
+    _fields_ = (("count", ctypes.c_ushort), ("code", ctypes.c_char_p))
+
+    def __init__(self, *steps: "tuple[int, int, int, int]") -> None:
+        super().__init__(len(steps), b"".join(struct.pack("=HBBI", *step) for step in steps))
 
 
 def call(name: str, *arguments: object) -> None:

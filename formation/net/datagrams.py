@@ -9,7 +9,6 @@ Linux, Documentation/networking/filter.rst.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import socket
 import struct
@@ -21,6 +20,7 @@ from typing import Protocol
 import trio
 
 from formation.core.errors import HostError
+from formation.core.kernel import FilterProgram
 from formation.net.probe import MAGIC, from_ipv6, in_ipv6
 from formation.net.wireguard import Endpoint, PortTakenError
 
@@ -238,9 +238,8 @@ def _prepare(stream: socket.socket) -> None:
 def _open_raw(family: int, port: int) -> socket.socket:
     stream = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP)
     program = _filter(port, has_ip_head=family == socket.AF_INET)
-    buffer = ctypes.create_string_buffer(program)
     try:
-        stream.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HL", len(program) // 8, ctypes.addressof(buffer)))
+        stream.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(program))
         if family == socket.AF_INET6:
             stream.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _CHECKSUM_OFFSET)
     except OSError:
@@ -250,12 +249,12 @@ def _open_raw(family: int, port: int) -> socket.socket:
     return stream
 
 
-def _filter(port: int, *, has_ip_head: bool) -> bytes:
+def _filter(port: int, *, has_ip_head: bool) -> FilterProgram:
     """Classic BPF: pass what is for the port and begins as probes do.
 
     Each instruction is (operation, jump if true, jump if false, operand); X is where the UDP head begins.
     """
-    program = (
+    return FilterProgram(
         # X = 4 * (packet[0] & 0x0f), or 0
         (0xB1, 0, 0, 0) if has_ip_head else (0x01, 0, 0, 0),
         # A = 16 bits at X + 2: the port it is for
@@ -268,4 +267,3 @@ def _filter(port: int, *, has_ip_head: bool) -> bytes:
         (0x06, 0, 0, SIZE_MAX_BYTES),
         (0x06, 0, 0, 0),
     )
-    return b"".join(struct.pack("=HBBI", *instruction) for instruction in program)

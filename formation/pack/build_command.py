@@ -8,13 +8,13 @@ import platform
 import resource
 import signal
 import socket
-import struct
 from pathlib import Path
 
 from formation.core.kernel import (
     CLONE_NEWNS,
     CLONE_NEWUSER,
     PR_SET_DUMPABLE,
+    FilterProgram,
     call,
     drop_bounding_set,
     enter_root,
@@ -102,11 +102,7 @@ def _refuse_system_calls() -> None:
     steps = [(load, 0, 0, 4), (equal, 0, count + 4, _AUDIT_X86_64), (load, 0, 0, 0), (at_least, count + 2, 0, _X32_BIT)]
     steps += [(equal, count - index, 0, number) for index, number in enumerate(_REFUSED)]
     steps += [(answer, 0, 0, allow), (answer, 0, 0, refuse), (answer, 0, 0, unknown)]
-    code = b"".join(struct.pack("HBBI", *step) for step in steps)
-    program = ctypes.create_string_buffer(code, len(code))
-    # struct sock_fprog.
-    given = struct.pack("HxxxxxxP", len(steps), ctypes.addressof(program))
-    call("prctl", _PR_SET_SECCOMP, _SECCOMP_FILTER, ctypes.create_string_buffer(given, len(given)), 0, 0)
+    call("prctl", _PR_SET_SECCOMP, _SECCOMP_FILTER, ctypes.byref(FilterProgram(*steps)), 0, 0)
 
 
 def _become(argv: tuple[str, ...], env: dict[str, str]) -> None:

@@ -51,9 +51,13 @@ class _Holder:
     """-> since when, in seconds."""
     given_s: deque[float] = field(default_factory=lambda: deque(maxlen=AHEAD_COUNT_MAX // 2))
     """When its last runs came."""
-    ahead_count: int = AHEAD_COUNT_MIN
     round_trip_s: float = LATE_S / 4
     """The shortest time from a question to its answer; no more than this, or what it is asked ahead would be late."""
+
+    @property
+    def ahead_count(self) -> int:
+        """Rule 5."""
+        return max(AHEAD_COUNT_MIN, 2 * sum(self.given_s[-1] - at_s < self.round_trip_s for at_s in self.given_s))
 
 
 class Schedule:
@@ -130,7 +134,6 @@ class Schedule:
         since_s = max((asked_s, *holder.given_s))
         holder.given_s.append(now_s)
         holder.round_trip_s = min(holder.round_trip_s, now_s - asked_s)
-        holder.ahead_count = max(AHEAD_COUNT_MIN, 2 * sum(now_s - at_s < holder.round_trip_s for at_s in holder.given_s))
         size_bytes = self._chunks.offsets[run.end] - self._chunks.offsets[run.first]
         # At most twice as much as before: one quick answer may have come from a buffer.
         per_run = size_bytes / max(now_s - since_s, 1e-3) * RUN_TIME_S

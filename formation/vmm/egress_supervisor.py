@@ -21,7 +21,7 @@ import socket
 import struct
 import time
 
-from formation.core.kernel import hold_to_parent, libc, syscall
+from formation.core.kernel import FilterProgram, hold_to_parent, libc, syscall
 from formation.vmm import cgroup
 from formation.vmm.egress import HEARD_COUNT_MAX, HEARD_S
 
@@ -37,8 +37,7 @@ _QUESTION, _ANSWER = struct.Struct("=QI4xi12x6Q"), struct.Struct("=Q8xiI")
 # The beginning of a struct sockaddr_in: family, port, address.
 _ADDRESS = struct.Struct("=HHI")
 _PEEK = socket.MSG_PEEK | socket.MSG_DONTWAIT
-_FILTER = (
-    # Classic BPF: (operation, jump if true, jump if false, operand).
+_FILTER = FilterProgram(
     (0x20, 0, 0, 0),  # A = the call's number
     (0x15, 6, 0, _SYS_CONNECT),
     (0x15, 1, 0, _SYS_SENDTO),
@@ -120,9 +119,7 @@ class Supervisor:
         Raises:
           OSError: the machine does not allow it.
         """
-        steps = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in _FILTER))
-        program = struct.pack("HL", len(_FILTER), ctypes.addressof(steps))
-        listener_fd = syscall(_SYS_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER, program, "seccomp")
+        listener_fd = syscall(_SYS_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER, ctypes.byref(_FILTER), "seccomp")
         with self._line:
             socket.send_fds(self._line, [b"+"], [listener_fd])
         os.close(listener_fd)
