@@ -1,4 +1,4 @@
-"""Container images that follow the official PostgreSQL, MariaDB, Redis and nginx images, made from Debian's packages.
+"""Container images that follow the official PostgreSQL, MariaDB, Redis and nginx images, and one with Flask, made from Debian.
 
 Each has the official image's variables, data directory, command and stop signal. The entrypoints in `app_entrypoints` use the
 constructs of the official ones. A root file system takes a minute or two to make, so it is kept in the user's cache.
@@ -17,7 +17,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -69,23 +69,32 @@ _POSTGRES = Root(
     """,
     env=(f"PATH={PATH}:/usr/lib/postgresql/15/bin", "LANG=C.UTF-8", "PG_MAJOR=15", "PGDATA=/var/lib/postgresql/data"),
 )
-# The other servers share one root, so that it is made and converted once.
-_SERVERS = Root(
-    packages=("mariadb-server", "redis-server", "nginx-light", "gosu", "tini", "s6", "tzdata"),
+_MARIADB = Root(
+    packages=("mariadb-server", "gosu", "tzdata"),
     before='mkdir -p "$1/var/lib/mysql/mysql" && touch "$1/var/lib/mysql/mysql/user.frm"',
     after="""
-        rm -rf /var/lib/mysql /etc/mysql/mariadb.conf.d/50-mysqld_safe.cnf /etc/nginx/sites-enabled/*
+        rm -rf /var/lib/mysql /etc/mysql/mariadb.conf.d/50-mysqld_safe.cnf
         install -d -o mysql -g mysql /var/lib/mysql
         install -d -o mysql -g mysql -m 1777 /run/mysqld
         sed -Ei 's/^(bind-address|log|user\\s)/#&/' /etc/mysql/mariadb.conf.d/*.cnf
         printf '[mariadb]\\nskip-name-resolve\\n' >/etc/mysql/mariadb.conf.d/05-skipcache.cnf
+        mkdir /docker-entrypoint-initdb.d
+    """,
+    env=(f"PATH={PATH}", "LANG=C.UTF-8"),
+)
+# The parts of a web stack share one root, so that it is made and converted once.
+_WEB = Root(
+    packages=("redis-server", "nginx-light", "python3-flask", "python3-redis", "gosu", "tini"),
+    before="true",
+    after="""
+        rm /etc/nginx/sites-enabled/*
         install -d -o redis -g redis /data
         ln -sf /dev/stdout /var/log/nginx/access.log
         ln -sf /dev/stderr /var/log/nginx/error.log
         echo 'server { listen 80; root /usr/share/nginx/html; }' >/etc/nginx/conf.d/default.conf
         sed -e '/^user /d' -e 's,/run/nginx.pid,/tmp/nginx.pid,' /etc/nginx/nginx.conf >/etc/nginx/unprivileged.conf
         chown www-data /var/lib/nginx
-        mkdir /docker-entrypoint.d /docker-entrypoint-initdb.d
+        mkdir /docker-entrypoint.d
     """,
     env=(f"PATH={PATH}", "LANG=C.UTF-8"),
 )
@@ -93,19 +102,36 @@ _SERVERS = Root(
 # Image name -> its root file system and the rest of its Formfile.
 APPS = {
     "postgres": (_POSTGRES, ("MEMORY 384", "EXPOSE 5432", "STOPSIGNAL SIGINT", "CMD postgres")),
-    "mariadb": (_SERVERS, ("MEMORY 512", "EXPOSE 3306", "CMD mariadbd")),
-    "redis": (_SERVERS, ("MEMORY 256", "WORKDIR /data", "EXPOSE 6379", "CMD redis-server")),
-    "nginx": (_SERVERS, ("MEMORY 256", "EXPOSE 80", "STOPSIGNAL SIGQUIT", "CMD nginx -g 'daemon off;'")),
+    "mariadb": (_MARIADB, ("MEMORY 512", "EXPOSE 3306", "CMD mariadbd")),
+    "redis": (_WEB, ("MEMORY 256", "WORKDIR /data", "EXPOSE 6379", "CMD redis-server")),
+    "nginx": (_WEB, ("MEMORY 256", "EXPOSE 80", "STOPSIGNAL SIGQUIT", "CMD nginx -g 'daemon off;'")),
+    "flask": (_WEB, ("MEMORY 256", "WORKDIR /code", "EXPOSE 8000", "CMD python3 -m flask run --host 0.0.0.0 --port 8000")),
 }
 
 
-def build_app(formation: Commands, name: str, *, lines: Sequence[str] = (), node: LocalNode | None = None) -> None:
-    """Build the image `name` of `APPS`. `lines` are added to its Formfile: `ENV VERSION=2` gives another digest."""
+def build_app(
+    formation: Commands,
+    name: str,
+    *,
+    lines: Sequence[str] = (),
+    files: Mapping[str, str] | None = None,
+    node: LocalNode | None = None,
+) -> None:
+    """Build the image `name` of `APPS`.
+
+    Args:
+      lines: added to its Formfile; `ENV VERSION=2` gives another digest.
+      files: texts to copy into the image, by absolute path.
+    """
     root, own_lines = APPS[name]
     layout = _layout(root)
     with tempfile.TemporaryDirectory(dir=layout.parent, prefix="context-") as context:
         shutil.copytree(layout, Path(context, "base"), copy_function=os.link)
-        formfile = (f"NAME {name}", "FROM oci:./base", f"ENTRYPOINT {name}.sh", *own_lines, *lines)
+        entrypoint = [f"ENTRYPOINT {name}.sh"] if (ENTRYPOINTS / f"{name}.sh").exists() else []
+        formfile = [f"NAME {name}", "FROM oci:./base", *entrypoint, *own_lines, *lines]
+        for number, (path, text) in enumerate((files or {}).items()):
+            Path(context, f"file{number}").write_text(text)
+            formfile.append(f"COPY file{number} {path}")
         Path(context, "Formfile").write_text("\n".join(formfile) + "\n")
         formation("image", "build", context, node=node, timeout_s=BUILD_TIMEOUT_S)
 
