@@ -164,6 +164,8 @@ class Names:
         self._above: Counter[str] = Counter()
         """The ancestors of claimed names, which must exist in DNS too."""
         self._live: set[str] = set()
+        self._rotations: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
+        """NodeId -> the ids of its serving VMs and of its draining VMs, as that node reports them directly."""
 
     # --- updates ---
 
@@ -221,6 +223,13 @@ class Names:
         if is_live != (node_id in self._live):
             self._live ^= {node_id}
             self.serial += 1
+
+    def set_rotation(self, node_id: str, serving: frozenset[str] | None, draining: frozenset[str] = frozenset()) -> None:
+        """Record which of a node's VMs serve and which are draining. With None, only their replicated status counts."""
+        before = self._rotations.pop(node_id, None)
+        if serving is not None:
+            self._rotations[node_id] = (serving, draining)
+        self.serial += before != self._rotations.get(node_id)
 
     def known(self) -> frozenset[str]:
         """Return the ids of all indexed VMs and nodes, and `SPACE/KEY` for each claim."""
@@ -303,8 +312,18 @@ class Names:
         return tuple(self._machines[node_id] for node_id in sorted(self._nodes_by_address.get(address, ())))
 
     def is_live(self, machine: Machine) -> bool:
-        """Return whether a machine is healthy and its node is connected."""
-        return machine.reach.is_well and machine.node_id in self._live
+        """Return whether a machine should get traffic: it runs, and its node is connected and reports that it serves."""
+        rotation = self._rotations.get(machine.node_id) if machine.owner else None
+        return machine.reach.is_well and machine.node_id in self._live and (rotation is None or machine.identity in rotation[0])
+
+    def is_draining(self, machine: Machine) -> bool:
+        """Return whether a VM's node has taken it out of rotation. Other VMs that are not live remain a last resort."""
+        rotation = self._rotations.get(machine.node_id)
+        return rotation is not None and machine.identity in rotation[1]
+
+    def machine(self, identity: str) -> Machine | None:
+        """Return a VM or node by its id."""
+        return self._machines.get(identity)
 
     def name_of(self, machine: Machine) -> str:
         """Return a machine's unique name, without the suffix."""

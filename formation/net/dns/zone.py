@@ -204,7 +204,9 @@ class Zone:
             and (is_here or not machine.is_on_mesh)
         ]
         well = [machine for machine in reached if self.names.is_live(machine)]
-        return (well, TTL_S) if well else (reached, TTL_UNSURE_S)
+        if well:
+            return well, TTL_S
+        return [machine for machine in reached if not self.names.is_draining(machine)] or reached, TTL_UNSURE_S
 
     def _servers(self, is_here: bool) -> list[Address]:
         return [self._server] if self._server is not None and _is_disclosed(self._server, is_here=is_here) else []
