@@ -15,6 +15,7 @@ from typing import Any
 
 from formation.core.errors import UsageError
 from formation.core.files.user_file import MissingFileError, read_user_toml
+from formation.core.model.ipv4_range import DEFAULT_RANGE
 
 # A real configuration file has a few hundred bytes.
 FILE_SIZE_MAX_BYTES = 1024 * 1024
@@ -124,6 +125,9 @@ SETTINGS: dict[str, Setting] = {
         str,
         "connect VMs to their owner's VMs on other nodes through WireGuard; auto: if this host supports it",
         choices=("auto", "off"),
+    ),
+    "node.mesh_ipv4_range": Setting(
+        str, "private range for the IPv4 addresses of VMs; takes effect when more than two thirds of the voters have it"
     ),
     "node.mesh_port": Setting(int, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
     "node.mesh_relay": Setting(
@@ -242,6 +246,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.ingress_acme_eab_key_file": "",
         "node.ingress_proof": "dns",
         "node.mesh": "auto",
+        "node.mesh_ipv4_range": DEFAULT_RANGE,
         "node.mesh_port": 0,
         "node.mesh_relay": "auto",
         "node.mesh_relay_mbit": 100,

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from hashlib import sha256
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import msgspec
@@ -70,6 +71,10 @@ class MeshNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The path of the network namespace that holds the tap."""
     name_server: str = ""
     """The address of the node's DNS server."""
+    ipv4: str = ""
+    """The VM's IPv4 address when the interface was attached, without a prefix length; empty if it had none."""
+    ipv4_prefix: str = ""
+    """The range of all IPv4 addresses, which is routed through this interface; empty if `ipv4` is."""
 
 
 class MeshService:
@@ -85,6 +90,8 @@ class MeshService:
       attached: the VMs that had an interface before the node restarted.
       paths: NAT traversal; with None, only nodes reachable at their recorded address get a tunnel.
       devices: the devices of this gateway; call `look_nowait` after changing them.
+      ipv4_of: returns the IPv4 address of a VM or node, if it has one.
+      ipv4_range: returns the range of those addresses, if the cluster has one.
     """
 
     def __init__(
@@ -102,6 +109,8 @@ class MeshService:
         attached: Iterable[str] = (),
         paths: PathService | None = None,
         devices: Devices | None = None,
+        ipv4_of: Callable[[str], IPv4Address | None] = lambda _owner_id: None,
+        ipv4_range: Callable[[], IPv4Network | None] = lambda: None,
     ) -> None:
         self._data_dir = data_dir
         self._network_id = network_id
@@ -115,6 +124,9 @@ class MeshService:
         self._attached = set(attached)
         self.paths = paths
         self._devices = devices
+        self.ipv4_address = ipv4_of
+        """Returns the IPv4 address of a VM or node, if it has one."""
+        self.ipv4_range = ipv4_range
         self._secret = b""
         """The key that the WireGuard device currently uses."""
         self._keys: list[KeyPair] = []
@@ -174,6 +186,7 @@ class MeshService:
             return None
         self._attached.add(vm_id)
         await self._reconcile(self._fabric)
+        ipv4 = self.ipv4_address(vm_id)
         return MeshNic(
             address=self.vm_address(vm_id),
             prefix=str(vm_prefix(self._network_id)),
@@ -181,6 +194,8 @@ class MeshService:
             tap=tap_of(vm_id),
             namespace=str(self._fabric.namespace),
             name_server=self.name_server,
+            ipv4="" if ipv4 is None else str(ipv4),
+            ipv4_prefix="" if ipv4 is None else str(self.ipv4_range()),
         )
 
     def detach_nowait(self, vm_id: str) -> None:

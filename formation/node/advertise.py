@@ -1,4 +1,4 @@
-"""Updates this node's advertised record while the node runs."""
+"""Keeps this node's advertised record and its vote for the IPv4 range current while the node runs."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError, QuorumError
-from formation.core.event import NodeAdvertised
+from formation.core.event import Ipv4RangeProposed, NodeAdvertised
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import Level
+from formation.state.machine.addresses import OBJECT_ID as RANGE_ID
 
 log = structlog.get_logger(__name__)
 
@@ -18,6 +19,10 @@ log = structlog.get_logger(__name__)
 PUBLISH_TIMEOUT_S = 10.0
 # Disks are retained and removed rarely.
 CAPACITY_POLL_S = 5.0
+# A new cluster should have its range before its first VM. Later, only an upgrade or a promotion makes a vote possible.
+VOTE_POLL_S_MIN, VOTE_POLL_S_MAX = 0.05, 2.0
+# How long the vote waits for a member that has never advertised its version. It may be starting, with an older one.
+UNKNOWN_MEMBER_WAIT_S = 30.0
 
 
 async def advertise_capacity(reads: NodeQueries) -> None:
@@ -28,6 +33,30 @@ async def advertise_capacity(reads: NodeQueries) -> None:
             await publish_change(reads, what="this node's capacity changed", capacity=reads.vmm.capacity)
         except FormationError as exc:
             log.info("node.untold", reason=exc.message)
+
+
+async def propose_ipv4_range(reads: NodeQueries) -> None:
+    """Vote for the configured IPv4 range whenever this node is a voter whose vote differs, until cancelled."""
+    state, wanted = reads.state, str(reads.settings.mesh_ipv4_range)
+    waited_s, pause_s = 0.0, VOTE_POLL_S_MIN
+    while True:
+        await trio.sleep(pause_s)
+        pause_s = min(pause_s * 1.1, VOTE_POLL_S_MAX)
+        view = state.view
+        if view.ipv4_votes().get(reads.node_id) == wanted or reads.node_id not in view.voter_ids():
+            continue
+        if view.ipv4_range() is None:
+            if view.node(reads.node_id, Level.FINAL) is None:
+                continue
+            waited_s += pause_s
+            if waited_s < UNKNOWN_MEMBER_WAIT_S and any(view.node(each, Level.FINAL) is None for each in view.member_ids()):
+                continue
+        try:
+            await state.append_event(Ipv4RangeProposed(range=wanted), RANGE_ID, level=Level.FINAL)
+        except FormationError as exc:
+            # Expected while some members run an older version; `formation doctor` reports that.
+            log.debug("mesh.ipv4_vote_deferred", reason=exc.message)
+            pause_s = VOTE_POLL_S_MAX
 
 
 async def publish_change(reads: NodeQueries, *, what: str, **changed: Any) -> None:

@@ -41,7 +41,7 @@ from formation.net.config.firewall import DNS_PORT
 from formation.net.dns.server import DnsService
 from formation.net.host.resolver import machine_resolvers
 from formation.net.linux.namespace import serve_in
-from formation.node.advertise import advertise_capacity
+from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
 from formation.node.dashboard.server import Dashboard
@@ -142,6 +142,7 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     services.start_soon(node.dispatch.run)
     services.start_soon(_advertise, node, addresses)
     services.start_soon(advertise_capacity, node.reads)
+    services.start_soon(propose_ipv4_range, node.reads)
     bulk = BulkServer(state=node.state, reads=view_reads(lambda: node.state.view), path=node.settings.data_dir / SOCKET_NAME)
     await services.start(bulk.run)
     await _start_api(services, node)

@@ -7,13 +7,14 @@ import shutil
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import IPv4Network, ip_address
 from pathlib import Path
 from typing import Any, Literal
 
 from formation.core.config import Value, check_socket_path
 from formation.core.errors import HostError, UsageError
 from formation.core.ids import AccountId, NodeId, check_label, public_key_of_account, public_key_of_node
+from formation.core.model.ipv4_range import DEFAULT_RANGE, parse_ipv4_range
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec import PORT_MAX, Resources, parse_labels
 from formation.core.units import GIB, MIB
@@ -77,6 +78,8 @@ class NodeSettings:
     ingress: IngressSettings = field(default_factory=IngressSettings)
     mesh: bool = True
     """Whether to join the mesh if the host supports it."""
+    mesh_ipv4_range: IPv4Network = field(default_factory=lambda: IPv4Network(DEFAULT_RANGE))
+    """The range that this node votes for. The range in effect is in the replicated state."""
     mesh_port: int = 0
     """UDP port; 0 selects the default port or the next free one."""
     mesh_relay: str = "auto"
@@ -149,6 +152,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         dns_host=value("dns_host") != "off",
         ingress=_ingress(value, dns),
         mesh=value("mesh") != "off",
+        mesh_ipv4_range=parse_ipv4_range(str(value("mesh_ipv4_range"))),
         mesh_port=_port(value("mesh_port"), "node.mesh_port"),
         mesh_relay=str(value("mesh_relay")),
         api_socket=check_socket_path(_absolute(value("api_socket"))),

@@ -7,7 +7,8 @@ cached until their source changes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -15,7 +16,7 @@ import msgspec
 from formation.core.clock import hlc_ms
 from formation.core.event import RecordKind
 from formation.core.grants import Role
-from formation.core.ids import public_key_of_node, trace_id_of
+from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
 from formation.core.model.image_tag import KEY_PREFIX, ImageTag, read_tag
 from formation.core.spec import (
     AccountRecord,
@@ -187,6 +188,32 @@ class View:
         """Return a VM's current or most recent placement."""
         cell = self._state.final_cell(RecordKind.VM, vm_id)
         return None if cell is None else self._placement(vm_id, cell)
+
+    def ipv4_address(self, owner_id: str) -> IPv4Address | None:
+        """Return the IPv4 mesh address of a VM or node, from the final state; None if it has none."""
+        held = self._state.addresses.assigned.get(owner_id)
+        return None if held is None else held.address
+
+    def guest_ipv4_address(self, vm_id: str) -> IPv4Address | None:
+        """Return a VM's IPv4 address if traffic may be sent to it: None while its guest runs without the address."""
+        held = self._state.addresses.assigned.get(vm_id)
+        return held.address if held is not None and held.is_configured else None
+
+    def ipv4_range(self) -> IPv4Network | None:
+        """Return the range of all IPv4 mesh addresses; None until the voters have agreed on one."""
+        return self._state.addresses.range
+
+    def ipv4_votes(self) -> Mapping[str, str]:
+        """Return the range that each voter wants, by node id."""
+        return self._state.addresses.votes
+
+    def voter_ids(self) -> tuple[str, ...]:
+        """Return the ids of the current voters."""
+        return self._state.committee.committee.node_ids
+
+    def member_ids(self) -> tuple[str, ...]:
+        """Return the ids of the voters and admitted nodes, including those that have not advertised themselves."""
+        return (*self.voter_ids(), *map(node_id_of, self._state.admitted))
 
     def trace_id(self, vm_id: str) -> str:
         """Return the trace id of the intent that created the VM, at the observed level; empty if unknown."""

@@ -37,6 +37,8 @@ from formation.core.event import (
     ImageDropped,
     ImageHeld,
     ImageReady,
+    Ipv4Configured,
+    Ipv4RangeProposed,
     NetLeased,
     NetworkAttached,
     NetworkDetached,
@@ -256,6 +258,8 @@ EVENTS: tuple[Event, ...] = (
     VmFailoverSet(policy=FailoverPolicy(failover_s=60, when_cut_off=WhenCutOff.RUN)),
     VmFailoverConfirmed(policy=FailoverPolicy(failover_s=60, when_cut_off=WhenCutOff.RUN)),
     VmRecovered(),
+    Ipv4RangeProposed(range="10.213.0.0/16"),
+    Ipv4Configured(address="10.213.0.7", is_configured=True),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 

@@ -60,6 +60,8 @@ from formation.core.event.state import (
     DelegationRevoked,
     GrantGiven,
     GrantRevoked,
+    Ipv4Configured,
+    Ipv4RangeProposed,
     NodeAdmitted,
     NodeDismissed,
     OwnershipTransferred,
@@ -490,6 +492,8 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmFailoverSet,
     VmFailoverConfirmed,
     VmRecovered,
+    Ipv4RangeProposed,
+    Ipv4Configured,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

@@ -281,3 +281,26 @@ class NodeDismissed(Event, frozen=True, kw_only=True):
 
     verb, topic, record, op_class = "node.dismissed", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
     effect, writer = Effect.ORDERED, Writer.VOTER
+
+
+# ── IPv4 addresses on the mesh ──
+
+
+class Ipv4RangeProposed(Event, frozen=True, kw_only=True):
+    """A voter votes for the mesh's IPv4 range. It takes effect with 2f+1 identical votes. Object id: `ipv4-range`."""
+
+    verb, topic, record, op_class = "ipv4.range_proposed", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
+    effect, writer, since = Effect.ORDERED, Writer.VOTER, "0.2.0"
+
+    range: Annotated[str, msgspec.Meta(max_length=18)]
+    """In CIDR notation."""
+
+
+class Ipv4Configured(Event, frozen=True, kw_only=True):
+    """The lease holder reports whether a guest that booted without its IPv4 address has it now. Object id: the VM."""
+
+    verb, topic, record, op_class = "ipv4.configured", Topic.VM, RecordKind.VM, OpClass.ORDERED
+    effect, writer, since = Effect.ORDERED, Writer.NODE, "0.2.0"
+
+    address: Annotated[str, msgspec.Meta(max_length=15)]
+    is_configured: bool

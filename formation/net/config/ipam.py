@@ -7,6 +7,8 @@
 
 A VM's address is independent of its node, so it survives migration and restarts elsewhere. An address proves nothing by itself:
 the replicated state determines which node may use it.
+
+IPv4 addresses are too short to derive, so the replicated state assigns them (`formation.state.machine.addresses`).
 """
 
 from __future__ import annotations
@@ -14,9 +16,14 @@ from __future__ import annotations
 import base64
 from functools import cache, lru_cache
 from hashlib import blake2b
-from ipaddress import IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv6Address, IPv6Network
 
 from formation.core.ids import NetworkId, is_vm_id, public_key_of_node
+
+GATEWAY_IPV4 = IPv4Address("169.254.1.1")
+"""The guests' next hop on every tap. It is the same on every node, so that it survives migration."""
+NAME_SERVER_IPV4 = IPv4Address("169.254.1.53")
+"""The DNS server for VMs, on every node."""
 
 _PREFIX_LENGTH = 48
 _HOST_SIZE_BYTES = 10

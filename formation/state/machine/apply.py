@@ -29,7 +29,10 @@ from formation.core.event import (
     Effect,
     Event,
     ImageBuilt,
+    Ipv4Configured,
+    Ipv4RangeProposed,
     NodeAdmitted,
+    NodeAdvertised,
     NodeDismissed,
     OwnershipTransferred,
     RecordKind,
@@ -65,6 +68,7 @@ from formation.state.log.block import (
 )
 from formation.state.log.op import cell_name
 from formation.state.machine.accounts import OTHER_OBJECTS, Accounts, Actor, Intents
+from formation.state.machine.addresses import Addresses
 from formation.state.machine.cell_directory import NetworkCells
 from formation.state.machine.claims import Claims
 from formation.state.machine.federation import apply_cell_event, import_account
@@ -143,15 +147,6 @@ class State:
         self.quotas = Quotas()
         self.network_cells = NetworkCells()
         self.root_link = RootLink()
-        self._sections = (
-            self.accounts,
-            self.intents,
-            self.claims,
-            self.committee,
-            self.quotas,
-            self.network_cells,
-            self.root_link,
-        )
         self._intent_ms = 0
         """Time of the previous height. Intents expire by it, so those that waited through a consensus outage stay valid."""
         self.lanes: dict[LaneId, FinalBlock] = {}
@@ -164,7 +159,20 @@ class State:
         self._overlay = Overlay()
         self.objects = ObjectTable(read_item)
         self.writers = writers = Writers(committee, self._dirty)
-        self._vms = VmRules(self.objects, self.claims, self.accounts, self.quotas, writers, lambda: self.time_ms)
+        self.addresses = Addresses(self.objects, writers, committee)
+        self._sections = (
+            self.accounts,
+            self.intents,
+            self.claims,
+            self.committee,
+            self.quotas,
+            self.network_cells,
+            self.root_link,
+            self.addresses,
+        )
+        self._vms = VmRules(
+            self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, lambda: self.time_ms
+        )
         # Queries that callers make directly on the state.
         self.admitted, self.dismissed, self.banned = writers.admitted, writers.dismissed, writers.banned
         self.may_write, self.is_member, self.is_banned = writers.may_write, writers.is_member, writers.is_banned
@@ -353,6 +361,8 @@ class State:
                 return void
             cell = cells[op.object_id] = ObjectState()
             cell.charged = size_bytes
+            if isinstance(event, VmRequested):
+                self.addresses.assign(op.object_id, node_id=op.node_id)
         elif event.writer is _HOLDER_WRITER:
             if cell.placed is None or cell.placed[0] != op.node_id:
                 return "not the holder of the placement"
@@ -367,6 +377,8 @@ class State:
         if owner:
             # Only a transfer changes the owner.
             cell.owner = owner
+        if isinstance(event, NodeAdvertised):
+            self.addresses.assign_node(op.node_id)
         if cell.holders is not None and cell.holders.count > HOLDER_COUNT_MAX:
             cell.holders.keep(self.writers.may_hold)
         if isinstance(event, _REMOVERS) and (cell.has_tombstones or event.record_key == VM):
@@ -418,10 +430,20 @@ class State:
                     return BANNED_VOID
                 return self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height)
             case NodeAdmitted():
-                return self.writers.admit(op)
+                return self.writers.admit(op) or self._follow_membership(op.object_id)
             case NodeDismissed():
-                return self.writers.dismiss(op, self.height)
+                return self.writers.dismiss(op, self.height) or self._follow_membership(op.object_id)
+            case Ipv4RangeProposed():
+                return self.addresses.vote(op, event, is_upgraded=self._vms.is_upgraded)
+            case Ipv4Configured():
+                return self.addresses.report(op, event)
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
+
+    def _follow_membership(self, node_id: str) -> str:
+        """Free a dismissed node's address, or assign one to a readmitted node, which does not advertise itself again."""
+        if node_id in self.objects.cells[RecordKind.NODE.value]:
+            self.addresses.assign_node(node_id)
+        return ""
 
     def _want_checkpoint(self) -> str:
         since_ms = self.time_ms - self.checkpoint_time_ms
@@ -501,8 +523,9 @@ class State:
         return self.writers.ban(public_key, evidence, self.height)
 
     def note_checkpoint(self) -> None:
-        """Start a new checkpoint interval and collect tombstones."""
+        """Start a new checkpoint interval, collect tombstones and assign missing addresses."""
         self._collect_tombstones()
+        self.addresses.sweep()
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms
         self._dirty.add((_SPINE, ""))
 

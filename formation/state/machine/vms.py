@@ -22,6 +22,7 @@ from formation.core.spec import PLACEMENT_TTL_MS
 from formation.state.crdt import Fields
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
+from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
@@ -44,10 +45,11 @@ class VmRules:
         accounts: Accounts,
         quotas: Quotas,
         writers: Writers,
+        addresses: Addresses,
         time_ms: Callable[[], int],
     ) -> None:
         self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
-        self._time_ms = time_ms
+        self._addresses, self._time_ms = addresses, time_ms
 
     def placement(self, vm_id: str) -> Lease | None:
         """Return a VM's placement lease, if it has not expired by the spine's time."""
@@ -65,7 +67,7 @@ class VmRules:
             # Otherwise a Byzantine node could keep a VM for a month after its dismissal.
             return "the lease is longer than the vm's owner allows"
         if own is not None and self.placement(op.object_id) is None:
-            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self._is_upgraded)
+            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self.is_upgraded)
             if void:
                 return void
         return self._grant(op, cell, why=event.why, ttl_ms=event.ttl_ms, fence=fence)
@@ -78,6 +80,7 @@ class VmRules:
             return void
         lease = self.placement(op.object_id)
         assert lease is not None
+        self._addresses.assign(op.object_id, node_id=op.node_id, is_configured=cell.placed is None)
         if cell.placed is None or cell.placed[3:] != lease.fence:
             # A new grant gets a new fence even for the previous holder, so that fenced resources can tell the two apart.
             cell.placed = (op.node_id, why, op.hlc, *lease.fence)
@@ -85,7 +88,7 @@ class VmRules:
         self._objects.touch(VM, op.object_id, cell)
         return ""
 
-    def _is_upgraded(self) -> bool:
+    def is_upgraded(self) -> bool:
         """Whether no member advertises a version older than RULES_SINCE in the final state."""
         for node_id in self._objects.cells[RecordKind.NODE.value]:
             cell = self._objects.find(RecordKind.NODE.value, node_id)
@@ -137,7 +140,7 @@ class VmRules:
         own = cell.fields[""]
         before = read_spec(own)
         try:
-            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self._is_upgraded)
+            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
         except FormationError as exc:
             return exc.message
         growth = grown_by(before, after)
@@ -160,7 +163,7 @@ class VmRules:
         return ""
 
     def delete(self, op: ValidatedOp) -> str:
-        """Mark a VM as deleted and release its quota and placement."""
+        """Mark a VM as deleted and release its quota, address and placement."""
         cell = self._objects.find(VM, op.object_id)
         if cell is None:
             return "no such vm"
@@ -168,6 +171,7 @@ class VmRules:
             return "the vm is deleted"
         cell.is_deleted = True
         self._accounts.disown(op.object_id)
+        self._addresses.release(op.object_id)
         self._quotas.refund(cell.owner, objects=1, size_bytes=cell.charged)
         self._end_placement(op.object_id)
         self._objects.touch(VM, op.object_id, cell)
@@ -221,7 +225,7 @@ class VmRules:
         """Update the spec of a VM that has a new owner."""
         if own := held.fields.get(""):
             spec = read_spec(own)
-            after = with_default_policy(spec, handed_over(spec), is_upgraded=self._is_upgraded)
+            after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)
             write_spec(own, spec, after, op.stamp)
         self._objects.touch(VM, op.object_id, held)
 
