@@ -93,6 +93,7 @@ class IngressService:
         )
         self._acme: Acme | None = None
         self._challenges: dict[str, str] = {}
+        self._drained: frozenset[str] = frozenset()
         self._table = Table()
         """The routing table last sent to the proxy."""
         self._streams = IngressStreams(
@@ -102,6 +103,20 @@ class IngressService:
     def problems(self) -> dict[str, str]:
         """Return the failed listeners and certificates, with the reason."""
         return self.report.lacks | (self._acme.errors() if self._acme is not None else {})
+
+    async def drain(self, vm_id: str) -> None:
+        """Take a VM out of this node's rotation until `resume`, and wait for its requests. The caller sets the timeout."""
+        self._drained |= {vm_id}
+        while self.settings.is_on and any(  # noqa: ASYNC110 - polls the table that the proxy has
+            backend.vm_id == vm_id
+            for route in (*self._table.hosts.values(), *self._table.ports.values())
+            for backend in (*route.backends, *route.tls_backends)
+        ):
+            await trio.sleep(LOOK_S)
+
+    def resume(self, vm_id: str) -> None:
+        """Undo `drain`. Idempotent."""
+        self._drained -= {vm_id}
 
     async def published(self) -> list[Published]:
         """Return the status of every published hostname and port."""
@@ -127,7 +142,7 @@ class IngressService:
         for count, each in enumerate(await self.published(), 1):
             put_route(
                 table,
-                each,
+                msgspec.structs.replace(each, machines=tuple(m for m in each.machines if m.identity not in self._drained)),
                 self._names,
                 node_id=self._node_id,
                 place_of=self._net.published_address,
@@ -227,7 +242,7 @@ class IngressService:
         while True:
             pause_s = LOOK_S
             # The name index's serial also covers node liveness and VM states.
-            if seen != (news := (self._names.serial, self._proofs.serial, self._challenges)):
+            if seen != (news := (self._names.serial, self._proofs.serial, self._challenges, self._drained)):
                 seen, began_s = news, trio.current_time()
                 orders = await self.orders()
                 pause_s = max(pause_s, _PAUSE_RATIO * (trio.current_time() - began_s))
