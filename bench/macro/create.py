@@ -14,31 +14,24 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
+from bench.macro.plain_qemu import copy_guest, running
 from bench.macro.state_network import cpu_s, formation_network
 from bench.results import LIMIT
 from bench.sheet import Sheet, require
 from formation.cli.actions.signing import run_in_guest
 from formation.cli.demo.local_network import LocalCluster
 from formation.cli.framework.context import Cli
-from formation.core.ids import Digest
 from formation.core.model.guest_exec import Kind, Program
-from formation.pack.guest import VmGuestConfig, vm_config_cpio
-from formation.pack.manifest import parse_manifest
-from formation.pack.store.blobs import BlobStore
-from formation.vmm.guard import NICE
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, AgentDecoder, greeting
-from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, RUN_FOLDER
+from formation.vmm.hypervisor.process.layout import AGENT_SOCKET
 
 EXEC_ROUNDS = 10
 ROOT = Path(__file__).parents[2]
 READY_TIMEOUT_S = 120.0
-DISK_GIB = 1
 # Consecutive events of one create, as `formation events` shows them.
 STEPS = ("vm.requested", "vm.claimed", "vm.scheduled", "image.ready", "net.leased", "vm.created", "vm.booted", "vm.ready")
 
@@ -68,9 +61,9 @@ def record(plan: Plan, sheet: Sheet) -> None:
             for step, took_s in _split(network, vm["trace_id"]).items():
                 sheet.add("time per step", took_s, "s", system=f"until {step}")
             sheet.add("exec of `true` in the guest", [_time_exec(network, vm["vm_id"]) for _ in range(EXEC_ROUNDS)], "s")
-            command, kept = _copy_of(vm, Path(folder) / name)
+            command = copy_guest(vm, Path(folder, name))
             _formation(network, "vm", "delete", name, "--yes")
-            took_s, used_s = _time_by_hand(command, kept)
+            took_s, used_s = _time_by_hand(command, Path(folder, name))
             sheet.add("command to ready", took_s, "s", system="plain QEMU")
             sheet.add("command to ready", used_s, "s", system=f"{LIMIT}QEMU's CPU time")
             sheet.notes.append("Guests were emulated" if re.search(r"\btcg\b", " ".join(command)) else "Guests ran with KVM")
@@ -101,53 +94,13 @@ def _split(network: LocalCluster, trace_id: str) -> dict[str, float]:
     return {later: (at_ms[later] - at_ms[earlier]) / 1000 for earlier, later in pairwise(seen)}
 
 
-def _copy_of(vm: dict[str, Any], folder: Path) -> tuple[list[str], Path]:
-    """Return the running guest's QEMU command line, and a directory with a copy of its initrd."""
-    vm_id = vm["vm_id"]
-    for entry in Path("/proc").iterdir():
-        try:
-            arguments = (entry / "cmdline").read_bytes().split(b"\0")[:-1] if entry.name.isdigit() else []
-        except OSError:
-            continue
-        if arguments and b"qemu-system" in arguments[0] and vm_id.encode() in arguments:
-            command = [argument.decode() for argument in arguments]
-            store = BlobStore(Path(command[command.index("-kernel") + 1]).parents[2])
-            manifest = parse_manifest(store.path_of(Digest(vm["spec"]["image"])).read_bytes())
-            parts = [store.path_of(Digest(blob.digest)).read_bytes() for blob in manifest.initramfs]
-            folder.mkdir()
-            config = vm_config_cpio(VmGuestConfig(vm_id=vm_id, hostname=vm["spec"]["name"], env={}), manifest)
-            (folder / "initrd.cpio").write_bytes(b"".join(parts) + config)
-            return command, folder
-    raise RuntimeError(f"no hypervisor process found for {vm_id}")
-
-
 def _time_by_hand(command: list[str], folder: Path) -> tuple[float, float]:
     """Boot the guest directly in QEMU; return (elapsed seconds, CPU seconds)."""
-    (folder / RUN_FOLDER).mkdir()
-    disk = folder / "disk.raw"
-    with disk.open("wb") as file:
-        file.truncate(DISK_GIB << 30)
-    subprocess.run(["mke2fs", "-q", "-t", "ext4", "-F", str(disk)], check=True)
-    arguments = [_standalone(argument) for argument in command if argument != "-S"]
+    arguments = [_standalone(argument) for argument in command]
     started = time.monotonic()
-    process = subprocess.Popen(
-        arguments, cwd=folder, stdin=subprocess.DEVNULL, start_new_session=True, preexec_fn=_lower_priority
-    )
-    try:
+    with running(arguments, folder) as process:
         _await_ready(folder / AGENT_SOCKET)
         return time.monotonic() - started, cpu_s(process.pid)
-    finally:
-        process.kill()
-        process.wait()
-
-
-def _lower_priority() -> None:
-    """Lower the priority as a node does for its guests. On a busy machine, priority alone changes the time by a
-    factor of two.
-    """
-    os.nice(NICE)
-    with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(NICE))
 
 
 def _standalone(argument: str) -> str:
