@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import trio
 
 from formation.core.model.guest_exec import PAYLOAD_SIZE_MAX_BYTES, Frame, FrameDecoder, Kind, Program, parse_start
-from formation.pack.guest import AGENT_PROGRAM
+from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.guest.agent import READ_SIZE_BYTES, Port
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, OUTPUT_WINDOW_BYTES
 
@@ -81,11 +81,17 @@ async def _manage_volumes(_run: FakeProgram) -> int:
     return 0
 
 
+async def _busybox(run: FakeProgram) -> int:
+    """Fake the runtime's busybox, which has only the shell that configures IPv4."""
+    return 0 if run.program.arguments[1] == "sh" else 127
+
+
 class FakeGuestAgent:
     """A guest agent that runs the functions in `programs` by name."""
 
     def __init__(self) -> None:
         self.programs: dict[str, Run] = {"echo": _echo, "cat": _cat, "sleep": _sleep, AGENT_PROGRAM: _manage_volumes}
+        self.programs[BUSYBOX_PROGRAM] = _busybox
         self.running: dict[int, FakeProgram] = {}
         self.shutdown_requested = False
         self._port: Port | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -37,6 +38,18 @@ class StateView(Protocol):
 
     def deleted_at(self, node_id: str) -> tuple[str, ...]:
         """Return the deleted VMs that this node held last, and has not yet reported as gone."""
+        ...
+
+    def ipv4_address(self, owner_id: str) -> IPv4Address | None:
+        """Return the IPv4 mesh address of a VM or node, if it has one."""
+        ...
+
+    def guest_ipv4_address(self, vm_id: str) -> IPv4Address | None:
+        """Return a VM's IPv4 address, unless its guest is recorded as running without it."""
+        ...
+
+    def ipv4_range(self) -> IPv4Network | None:
+        """Return the range of all IPv4 mesh addresses, if the cluster has one."""
         ...
 
     def may_write(self, node_id: str) -> bool:

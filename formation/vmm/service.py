@@ -201,6 +201,7 @@ class VmmService:
         self._processes = ProcessSupervisor(
             node_id=node_id,
             state=state,
+            net=net,
             hypervisor=hypervisor,
             observer=self._observer,
             reporter=reporter,

@@ -18,7 +18,7 @@ from formation.pack.host_tools import run_tool
 
 AGENT_SOURCES = (
     *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c", "connect.c"),
-    *("supervisor.c", "service.c", "ready.c", "prepare.c", "button.c", "volumes.c", "volume_fill.c"),
+    *("supervisor.c", "service.c", "ready.c", "prepare.c", "mesh.c", "button.c", "volumes.c", "volume_fill.c"),
 )
 # The output does not depend on the build directory or the time.
 _FLAGS = ("-std=gnu11", "-Os", "-static", "-s")

@@ -59,7 +59,7 @@ MODULES_LATER = ("vmw_vsock_virtio_transport", "virtio_rng", "virtio_balloon", "
 # Loaded only for a guest with host shares.
 MODULES_SHARES = ("virtiofs",)
 # Included in the base unchanged, and part of its key.
-GUEST_FILES = (*SCRIPTS, "serve-ssh", "serve-sftp")
+GUEST_FILES = (*SCRIPTS, "ssh/serve-ssh", "ssh/serve-sftp")
 UNPACK_TIMEOUT_S = 120
 _CACHE_HINT = "clear the cache directory, then try again"
 

@@ -32,7 +32,7 @@ _SCRIPTS = ("serve-ssh", "serve-sftp")
 def ssh_entries(tree: Path, read_guest_file: Callable[[str], bytes]) -> Iterator[CpioEntry]:
     """Yield the extra initramfs entries from `tree`, where `PACKAGES` are unpacked. Raises HostError if a file is missing."""
     for name in _SCRIPTS:
-        yield regular_file(f"ssh/{name}", read_guest_file(name), 0o755)
+        yield regular_file(f"ssh/{name}", read_guest_file(f"ssh/{name}"), 0o755)
     yield regular_file("ssh/server.tar.gz", _packed(tree))
 
 

@@ -6,6 +6,7 @@
 | `mounts.early`, `mounts` | the filesystems that `init` mounts |
 | `main.c`, `home.c`, `agent.h` | the agent's subcommands and shared code; see `compile_agent` |
 | `prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
+| `mesh.c` | the addresses, routes and routing rules of the mesh interface |
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
 | `ready.c` | decides when the service is ready |
@@ -21,7 +22,8 @@ The initramfs is the image's archives followed by one small archive per VM (`vm_
 | `/base` | image | busybox and its applets: the lowest layer of `FROM busybox` |
 | `/init`, `/formation/agent` | image | the runtime; a newer node replaces it (`runtime_upgrade`) |
 | `/formation/image/{name,layers,entrypoint,env,workdir,user,expose,own_init}` | per VM | how the image runs |
-| `/formation/vm/{id,hostname,env,address,netmask,gateway,dns,mesh,expose,volumes,shares}` | per VM | this VM's configuration |
+| `/formation/vm/{id,hostname,env,address,netmask,gateway,dns,expose,volumes,shares}` | per VM | this VM's configuration |
+| `/formation/vm/{mesh,mesh_ipv4,mesh_udp}` | per VM | IPv6 and IPv4 `ADDRESS PREFIX` on the mesh; the published UDP ports |
 | `/formation/vm/stop_timeout_s` | per VM | seconds between the stop signal and SIGKILL, if not the default |
 | `/run/secrets/NAME`, `/formation/vm/secret_env` | per VM | secrets, as files of the service's user and as variables |
 | `/run/systemd`, `/formation/vm/seed` | per VM | for an image with its own init; see `own_init` |
@@ -62,9 +64,10 @@ from formation.pack.service_options import apply_process
 
 AGENT_PROGRAM = "/run/formation/formation/agent"
 """The agent's path in a guest. The host also runs it, as `agent volumes`."""
-SYNC_PROGRAM = ("/run/formation/base/bin/busybox", "sync")
+BUSYBOX_PROGRAM = "/run/formation/base/bin/busybox"
+SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sync")
 """Flushes the guest's page cache."""
-OVERDUE_PROGRAM = ("/run/formation/base/bin/busybox", "touch", "/run/formation/formation/overdue")
+OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
 AGENT_PORT_NAME = "org.formation.agent.0"
 # `quiet` and `cryptomgr.notests`: under emulation, each console line costs milliseconds and the cipher self-tests half a
@@ -78,6 +81,36 @@ KERNEL_ARGUMENTS = (
 )
 NAME_SERVER = "10.0.2.3"
 """libslirp's resolver, which forwards to the host's."""
+# The IPv4 steps of mesh.c for a running guest, whose agent may be that of version 0.1.0. The file `ipv4` holds what was last
+# applied. A service that has bound eth0's address (0F02000A in /proc/net/tcp) stays reachable only there, until it restarts.
+CONFIGURE_IPV4 = r"""
+set -e
+busybox=$0 address=$1 range=$2 home=/run/formation/formation old_address= old_range=
+via="via 169.254.1.1 dev eth1 onlink"
+[ ! -f $home/ipv4 ] || read -r old_address old_range <$home/ipv4
+if [ "$old_address $old_range" != "$address $range" ]; then
+    [ -n "$old_address" ] || : >$home/ipv4_late
+    [ -z "$old_range" ] || $busybox ip route del "$old_range" dev eth1 || :
+    if [ "$old_address" != "$address" ]; then
+        $busybox ip -4 addr flush dev eth1
+        $busybox ip addr add "$address/32" dev eth1
+        $busybox ip rule add from "$address" lookup 100 pref 1000
+        if [ -n "$old_address" ]; then
+            $busybox ip rule del from "$old_address" lookup 100 || :
+            $busybox sed -i "s/^$old_address\t/$address\t/" /etc/hosts || :
+        fi
+    fi
+    $busybox ip route replace "$range" $via
+    $busybox ip route replace 169.254.1.0/24 $via
+    $busybox ip route replace default $via table 100
+    echo "$address $range" >$home/ipv4
+    echo 1 >/proc/sys/net/ipv4/conf/eth0/rp_filter || :
+fi
+if [ -f $home/ipv4_late ] && $busybox grep -q ' 0F02000A:.... 00000000:0000 0A ' /proc/net/tcp; then
+    echo "a service listens only on 10.0.2.15"
+    exit 1
+fi
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +132,10 @@ class VmGuestConfig:
     dns: tuple[str, ...] = (NAME_SERVER,)
     mesh: tuple[str, str] | None = None
     """(IPv6 address, prefix of all VMs) for the mesh interface; None: no mesh."""
+    mesh_ipv4: tuple[str, str] | None = None
+    """(IPv4 address, range of all VMs) for the mesh interface; None: IPv6 only."""
+    mesh_udp: tuple[int, ...] = ()
+    """The published UDP ports, whose IPv6 replies leave through the mesh interface."""
     expose: tuple[tuple[int, str], ...] | None = None
     """(port, transport) that readiness waits for; None: the image's own."""
     volumes: tuple[tuple[str, str, bool], ...] = ()
@@ -122,6 +159,11 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
         files = own_init.run_files(image.config, config.env)
         entries += [regular_file(f"run/systemd/{name}", data) for name, data in files.items()]
     return write_cpio(with_parents([directory("formation", 0o700), *entries]))
+
+
+def configure_ipv4_program(address: str, ipv4_range: str) -> tuple[str, ...]:
+    """Return the program that gives a running guest its IPv4 mesh address. It changes nothing if the guest has it."""
+    return (BUSYBOX_PROGRAM, "sh", "-c", CONFIGURE_IPV4, BUSYBOX_PROGRAM, address, ipv4_range)
 
 
 def layer_serial(index: int) -> str:
@@ -195,6 +237,10 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["dns"] = "".join(f"nameserver {server}\n" for server in servers).encode()
     if config.mesh is not None:
         values["mesh"] = "{}/128 {}\n".format(*config.mesh).encode()
+        if config.mesh_ipv4 is not None:
+            values["mesh_ipv4"] = "{} {}\n".format(*config.mesh_ipv4).encode()
+        if config.mesh_udp:
+            values["mesh_udp"] = b"".join(b"%d\n" % port for port in config.mesh_udp)
     if config.volumes:
         # Sort by path, so that a parent is mounted before a volume inside it.
         listed = sorted(config.volumes, key=lambda volume: volume[1])

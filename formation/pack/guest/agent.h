@@ -87,6 +87,8 @@ int supervise(void);
 int await_ready(void);
 /* prepare.c: `agent prepare HOME` sets up /dev, kernel settings and /etc/hosts. */
 int prepare_root(void);
+/* mesh.c: `agent mesh HOME` configures the mesh interface. */
+int join_mesh(void);
 /* button.c: `agent button` sends SIGTERM to its parent when the power button is pressed. */
 int watch_power_button(void);
 /* refresh.c: set the clock and reseed the random generator from the host's message. */

@@ -13,6 +13,7 @@ int main(int count, char **arguments) {
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3]);
         home = arguments[2];
         if (!strcmp(command, "prepare")) return prepare_root();
+        if (!strcmp(command, "mesh")) return join_mesh();
         if (!strcmp(command, "supervise")) return supervise();
         if (!strcmp(command, "service")) return begin_service();
         if (!strcmp(command, "ready")) return await_ready();

@@ -10,6 +10,7 @@ configure it for this boot:
 | `systemd/system/serial-getty@ttyS0.service.d/formation.conf` | a root shell on the console, unless `disable_root` is set |
 | `systemd/system.conf.d/formation.conf` | ENV for every service |
 | `systemd/journald.conf.d/formation.conf` | forwards the journal to the console, for `formation vm logs` |
+| `systemd/networkd.conf.d/formation.conf` | keeps systemd-networkd from deleting the mesh's routing rules |
 | `formation/formation/vm/seed/` | the three NoCloud files, linked to where cloud-init reads them |
 
 Sources: systemd.unit(5), systemd-system.conf(5), journald.conf(5); cloud-init, "NoCloud" and "Network configuration".
@@ -75,6 +76,7 @@ def run_files(config: ImageConfig, env: Mapping[str, str]) -> dict[str, bytes]:
         "system/multi-user.target.d/formation.conf": "[Unit]\nWants=formation-booted.service\n",
         "system.conf.d/formation.conf": f"[Manager]\nDefaultEnvironment={' '.join(_assignments(variables))}\n",
         "journald.conf.d/formation.conf": _JOURNAL,
+        "networkd.conf.d/formation.conf": "[Network]\nManageForeignRoutingPolicyRules=no\n",
     }
     if not config.disable_root:
         texts["system/serial-getty@ttyS0.service.d/formation.conf"] = _CONSOLE

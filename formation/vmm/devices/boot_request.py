@@ -60,6 +60,8 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         secrets={secret.name: secret.value for secret in known},
         secret_env=tuple(secret.name for secret in known if secret.is_variable),
         mesh=(mesh.address, mesh.prefix) if mesh is not None else None,
+        mesh_ipv4=(mesh.ipv4, mesh.ipv4_prefix) if mesh is not None and mesh.ipv4 else None,
+        mesh_udp=tuple(sorted({port.guest_port for port in spec.publish if port.transport == "udp"})),
         # The second server responds while the node is down.
         dns=(mesh.name_server, NAME_SERVER) if mesh is not None and mesh.name_server else (NAME_SERVER,),
         volumes=volumes,

@@ -14,12 +14,14 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import FormationError, HostError
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, VmRecord
+from formation.net.service import NetService
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.guest.exit_reason import printable
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.lifecycle.health_monitor import watch_health
+from formation.vmm.lifecycle.ipv4_monitor import watch_ipv4
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.problem_monitor import watch_problems
 from formation.vmm.lifecycle.reporter import StatusReporter
@@ -58,6 +60,7 @@ class ProcessSupervisor:
         *,
         node_id: NodeId,
         state: State,
+        net: NetService,
         hypervisor: Hypervisor,
         observer: VmObserver,
         reporter: StatusReporter,
@@ -67,6 +70,7 @@ class ProcessSupervisor:
     ) -> None:
         self._node_id = node_id
         self._state = state
+        self._net = net
         self._hypervisor = hypervisor
         self._observer = observer
         self._reporter = reporter
@@ -149,6 +153,7 @@ class ProcessSupervisor:
         shown = partial(self._state.view.vm, vm_id, Level.OBSERVED)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(watch_problems, vm, runtime, shown=shown, schedule=schedule))
+            nursery.start_soon(partial(watch_ipv4, vm, self._state, is_on_mesh=partial(self._is_on_mesh, vm_id)))
             unhealthy_reason = await watch_health(
                 vm, record.spec, runtime, is_known_healthy=is_known, schedule=schedule, report_late=report_late
             )
@@ -159,6 +164,11 @@ class ProcessSupervisor:
             except HostError as exc:
                 log.error("vm.process_stays", vm_id=vm_id, error=exc.message)
         return unhealthy_reason
+
+    def _is_on_mesh(self, vm_id: str) -> bool:
+        """Whether the VM has a mesh interface, or other nodes assume so because this node is on the mesh."""
+        lease, node = self._net.lease(vm_id), self._state.view.node(self._node_id)
+        return (lease is not None and lease.mesh is not None) or (node is not None and node.mesh is not None)
 
     async def _note_end(self, record: VmRecord, reason: str, *, ran_s: float, was_ready: bool) -> None:
         """Apply the restart policy after an unexpected exit."""

@@ -148,6 +148,15 @@ class FakeView:
     def deleted_at(self, node_id: str) -> tuple[str, ...]:
         return ()
 
+    def ipv4_address(self, owner_id: str) -> None:
+        return None
+
+    def guest_ipv4_address(self, vm_id: str) -> None:
+        return None
+
+    def ipv4_range(self) -> None:
+        return None
+
     def may_write(self, node_id: str) -> bool:
         return node_id not in self.dismissed
 

@@ -1,0 +1,66 @@
+"""Gives a running guest its IPv4 mesh address if it lacks it, and publishes whether it has it.
+
+A guest normally gets the address at boot, and then nothing is published. It lacks the address if it booted before the cluster
+had one for it, was restored from such a snapshot, or the range has changed. Its agent is therefore asked once per process and
+address. Other nodes send no IPv4 traffic to a guest that the state lists as unconfigured (`View.guest_ipv4_address`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from ipaddress import IPv4Address, IPv4Network
+
+import structlog
+import trio
+
+from formation.core.errors import ConflictError, FormationError
+from formation.core.event import Ipv4Configured
+from formation.pack.guest import configure_ipv4_program
+from formation.state.change_feed import Level
+from formation.vmm.dependencies import State
+from formation.vmm.guest.exit_reason import printable
+from formation.vmm.hypervisor.interface import BootedVm
+
+log = structlog.get_logger(__name__)
+
+# Addresses change only with an upgrade or a new range.
+POLL_S = 2.0
+# The pause doubles up to this while a guest cannot be configured.
+RETRY_S_MAX = 300.0
+# A dozen processes in an emulated guest on a busy host.
+CONFIGURE_TIMEOUT_S = 60.0
+
+
+async def watch_ipv4(vm: BootedVm, state: State, *, is_on_mesh: Callable[[], bool]) -> None:
+    """Keep a ready guest's IPv4 address and the state's record of it current, until cancelled."""
+    applied: tuple[IPv4Address, IPv4Network] | None = None
+    retry_s = POLL_S
+    while True:
+        address, network = state.view.ipv4_address(vm.vm_id), state.view.ipv4_range()
+        if address is None or network is None or vm.is_paused or not is_on_mesh():
+            await trio.sleep(POLL_S)
+            continue
+        try:
+            if applied != (address, network):
+                applied = (address, network) if await _configure(vm, address, network) else None
+            is_configured = applied is not None
+            if (state.view.guest_ipv4_address(vm.vm_id) is not None) != is_configured:
+                event = Ipv4Configured(address=str(address), is_configured=is_configured)
+                await state.append_event(event, vm.vm_id, level=Level.FINAL)
+        except (FormationError, trio.TooSlowError) as exc:
+            # A busy guest is not evidence of a missing address, so the record stays.
+            log.debug("vm.ipv4_unchecked", vm_id=vm.vm_id, error=str(exc))
+            is_configured = False
+        retry_s = POLL_S if is_configured else min(retry_s * 2, RETRY_S_MAX)
+        await trio.sleep(retry_s)
+
+
+async def _configure(vm: BootedVm, address: IPv4Address, network: IPv4Network) -> bool:
+    """Return whether the guest now serves on this address."""
+    try:
+        status, output = await vm.agent.run(configure_ipv4_program(str(address), str(network)), timeout_s=CONFIGURE_TIMEOUT_S)
+    except ConflictError as exc:
+        status, output = 1, exc.message.encode()
+    if status:
+        log.warning("vm.no_ipv4", vm_id=vm.vm_id, reason=printable(output), hint="formation vm restart")
+    return status == 0
