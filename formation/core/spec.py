@@ -348,6 +348,10 @@ class MeshEnd(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The UDP port."""
 
 
+LOCAL_MESH_LABELS = {"mesh-scope": "node"}
+"""The automatic labels of a node that has the mesh but no WireGuard."""
+
+
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A node's self-reported description."""
 
@@ -366,7 +370,12 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     labels: dict[str, str] = {}
     """Labels set by the operator, and automatic ones such as `arch`."""
     mesh: MeshEnd | None = None
-    """None: the node is not on the mesh."""
+    """None: the node has no tunnels."""
+
+    @property
+    def has_vm_mesh(self) -> bool:
+        """Whether its VMs have a mesh interface. Without `mesh`, they reach only each other."""
+        return self.mesh is not None or LOCAL_MESH_LABELS.items() <= self.labels.items()
 
 
 class ImageRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -2,7 +2,7 @@
 
 Rules: (1) a state change only triggers a reconciliation, and a missed one is caught within `SWEEP_S`; (2) the mesh outlives
 this process as guests do, and is removed only on a clean exit without VMs; (3) a machine that cannot join still runs VMs with
-user-mode networking, and reports the reason.
+user-mode networking, and reports the reason; (4) a machine without WireGuard connects its own VMs, and advertises no tunnel.
 
 Key rotation: the new key is written to disk before it is announced, and the old one is kept until the state has the new one, so
 after any crash the node has the key that its peers expect. The device switches just before the announcement. WireGuard still
@@ -29,18 +29,19 @@ from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NetworkId, NodeId
-from formation.core.spec import MeshEnd, NodeRecord, VmRecord
+from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.external_peers import Devices, as_vm
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import tap_of
 from formation.net.config.ipam import name_server_address, node_address, vm_address_text, vm_prefix
-from formation.net.config.plan import derive, plan, tunnel_endpoint_of, tunnel_of
+from formation.net.config.plan import SILENT_MS, derive, plan, tunnel_endpoint_of, tunnel_of
 from formation.net.linux.icmp import ping_through
 from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
 from formation.net.wireguard.device import Peer, PortTakenError
 from formation.p2p.transport import TaskStatus
+from formation.state.machine.versions import release_of
 
 log = structlog.get_logger(__name__)
 
@@ -55,6 +56,8 @@ SWEEP_S = 20.0
 # The delay after a failure, which usually means a busy machine.
 RETRY_S = 2.0
 _REMOVE_DEADLINE_S = 4.0
+# The first release whose firewall admits the ingress of other nodes.
+_INGRESS_RELEASE = (0, 2, 0)
 _KEY_FILE, _NEXT_KEY_FILE, _PORT_FILE = "tunnel.key", "tunnel-next.key", "tunnel.port"
 
 
@@ -92,6 +95,7 @@ class MeshService:
       devices: the devices of this gateway; call `look_nowait` after changing them.
       ipv4_of: returns the IPv4 address of a VM or node, if it has one.
       ipv4_range: returns the range of those addresses, if the cluster has one.
+      published: given the attached VMs, returns the ports to open to the ingress by VM id.
     """
 
     def __init__(
@@ -111,6 +115,7 @@ class MeshService:
         devices: Devices | None = None,
         ipv4_of: Callable[[str], IPv4Address | None] = lambda _owner_id: None,
         ipv4_range: Callable[[], IPv4Network | None] = lambda: None,
+        published: Callable[[Collection[str]], Mapping[str, frozenset[int]]] = lambda _attached: {},
     ) -> None:
         self._data_dir = data_dir
         self._network_id = network_id
@@ -127,6 +132,7 @@ class MeshService:
         self.ipv4_address = ipv4_of
         """Returns the IPv4 address of a VM or node, if it has one."""
         self.ipv4_range = ipv4_range
+        self._published = published
         self._secret = b""
         """The key that the WireGuard device currently uses."""
         self._keys: list[KeyPair] = []
@@ -142,9 +148,15 @@ class MeshService:
         self._lock = trio.Lock()
         self._changed = trio.Event()
         self.end: MeshEnd | None = None
-        """The key and port to publish to peers; None if this node is not on the mesh."""
-        self.lack: FormationError | None = None
-        """The error that prevented joining or failed the last reconciliation; None if healthy."""
+        """The key and port to publish to peers; None if this node has no tunnels."""
+        self.is_held = False
+        """Whether a process that outlives the node uses the namespace, so that it must not be removed on exit."""
+        self._error: FormationError | None = None
+
+    @property
+    def lack(self) -> FormationError | None:
+        """The error that prevented joining, failed the last reconciliation or prevents tunnels; None if healthy."""
+        return self._error or (self._fabric.tunnel_error if self._fabric is not None else None)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Join the mesh and reconcile until cancelled."""
@@ -155,7 +167,7 @@ class MeshService:
             with _host_errors():
                 self._fabric = await self._start(self._make_fabric)
         except FormationError as exc:
-            self.lack = exc
+            self._error = exc
             log.warning("mesh.not_joined", reason=exc.message, hint=exc.hint)
             task_status.started(None)
             return
@@ -168,7 +180,7 @@ class MeshService:
                     nursery.start_soon(partial(self.paths.run, self._fabric, secret=self._secret, port=self.end.port))
                 await self._follow()
         finally:
-            if not self._attached:
+            if not self._attached and not self.is_held:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + _REMOVE_DEADLINE_S):
                     await self._remove(self._fabric)
 
@@ -259,10 +271,27 @@ class MeshService:
         with _host_errors():
             return (await self._fabric.read_device()).peers if self._fabric is not None else {}
 
+    async def ingress_peers(self) -> frozenset[str]:
+        """Return the ids of the nodes, including this one, whose guests the ingress can now reach over the mesh."""
+        if self._fabric is None:
+            return frozenset()
+        try:
+            peers = await self.peers()
+        except FormationError:
+            peers = []
+        heard_ms_min = self._clock.now_ns() // NS_PER_MS - SILENT_MS
+        live = (node for node, peer in peers if peer is not None and peer.heard_ms > heard_ms_min)
+        return frozenset((self._node_id, *(node.node_id for node in live if release_of(node.version) >= _INGRESS_RELEASE)))
+
     @property
     def namespace(self) -> Path | None:
         """The mesh's network namespace; None if this node is not on the mesh."""
         return self._fabric.namespace if self._fabric is not None else None
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        """The node labels that advertise a mesh without tunnels."""
+        return LOCAL_MESH_LABELS if self._fabric is not None and self.end is None else {}
 
     @property
     def tunnel_key(self) -> bytes:
@@ -275,7 +304,7 @@ class MeshService:
         Raises:
           HostError: this node is not on the mesh, or the packet cannot be sent.
         """
-        if self._fabric is None:
+        if self._fabric is None or self.end is None:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
         return await ping_through(self._fabric.namespace, node_address(self._network_id, node_id))
 
@@ -302,6 +331,9 @@ class MeshService:
                 log.info("mesh.port_taken", port=port)
         else:
             raise HostError(f"UDP port {first} is already in use", hint="choose another port with node.mesh_port")
+        if (error := fabric.tunnel_error) is not None:
+            log.warning("mesh.local_only", reason=error.message, hint=error.hint)
+            return fabric
         await trio.to_thread.run_sync(_write_port, self._data_dir / _PORT_FILE, port)
         self.end = self._end_at(port)
         log.info("mesh.joined", address=self.node_address(self._node_id), port=port)
@@ -325,7 +357,7 @@ class MeshService:
 
     async def _follow(self) -> None:
         while True:
-            with trio.move_on_after(SWEEP_S if self.lack is None else RETRY_S):
+            with trio.move_on_after(SWEEP_S if self._error is None else RETRY_S):
                 await self._changed.wait()
                 await trio.sleep(PAUSE_S)
             self._changed = trio.Event()
@@ -348,24 +380,25 @@ class MeshService:
         try:
             await self._reconcile(self._fabric)
         except FormationError as exc:
-            self.lack = exc
+            self._error = exc
             log.warning("mesh.not_as_wanted", reason=exc.message)
 
     async def _reconcile(self, fabric: Fabric) -> None:
         async with self._lock:
             with _host_errors():
                 await self._make_as_wanted(fabric)
-            self.lack = None
+            self._error = None
 
     async def _make_as_wanted(self, fabric: Fabric) -> None:
-        nodes = tuple(self._nodes())
+        nodes = tuple(self._nodes()) if fabric.tunnel_error is None else ()
         self._choose_key(fabric, nodes)
         await fabric.start()
         if self.paths is not None:
             self.paths.set_peers(self._ends(nodes))
         devices = self._joined()
-        # A node without VMs or devices does not need to read the cluster's VMs.
-        is_needed = bool(self._attached or devices)
+        published = self._published(self._attached)
+        # A node without VMs, devices or ingress backends does not need to read the cluster's VMs.
+        is_needed = bool(self._attached or devices or published)
         vms = (*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else ()
         here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
         self._owners = {self.vm_address(vm.vm_id): vm.owner for vm in here}
@@ -379,6 +412,9 @@ class MeshService:
             networks=self._networks,
             endpoints=self.paths.endpoints() if self.paths is not None else {},
             devices=devices,
+            ipv4_of=self.ipv4_address,
+            ipv4_range=self.ipv4_range() if fabric.tunnel_error is None else None,
+            published=published,
         )
         changes = plan(wanted, await fabric.observe(), now_ms=self._clock.now_ns() // NS_PER_MS)
         if changes:
@@ -386,7 +422,7 @@ class MeshService:
             await fabric.apply(changes)
 
     def _joined(self) -> Mapping[str, bytes]:
-        if self._devices is None:
+        if self._devices is None or self.end is None:
             return {}
         # WireGuard cannot have itself as a peer, so a device that claims this node's key gets no tunnel.
         return {vm_id: key for vm_id, key in self._devices.tunnels().items() if key != self.tunnel_key}

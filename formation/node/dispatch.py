@@ -8,6 +8,7 @@ harmless, and each service's periodic sweep covers lost ones.
 | a VM was requested, started or stopped (certified), or that intent became void | the VM and the mesh |
 | a VM was claimed, changed or deleted, or its placement transferred (final) | the VM and the mesh |
 | a VM's networks, owner or IPv4 address changed (final), or a node's record changed | the mesh |
+| an ingress claim, or a handle or name that entitles to one, changed | the mesh |
 | a node's record changed, or a node connected or disconnected | unplaced VMs |
 | a local image was added or removed, or this node started or was admitted | this node's published image list |
 
@@ -45,6 +46,8 @@ _NETWORK_VERBS = frozenset({"network.attached", "network.detached", "owner.trans
 # Changes that assign IPv4 addresses when they become final.
 _ADDRESS_VERBS = frozenset({"ipv4.range_proposed", "ipv4.configured", "node.admitted", "node.dismissed"})
 _PLACEMENT_PREFIX = "placement/"
+# The claims that decide which guest ports are open to the ingress.
+_INGRESS_PREFIXES = ("ingress/", "handle/", "name/")
 # Subscribe only to the topics of these verbs: no service needs a busy cluster's value writes.
 _WANTED = ChangeFilter(topics=frozenset({Topic.NODE, Topic.IMAGE, Topic.VM, Topic.CLAIM, Topic.ACCOUNT, Topic.COMMITTEE}))
 
@@ -91,7 +94,8 @@ class Dispatch:
     async def _on_change(self, change: Change) -> None:
         vm_id = vm_to_reconcile(change)
         is_attached = change.verb in _NETWORK_VERBS | _ADDRESS_VERBS and change.level is Level.FINAL
-        if vm_id is not None or ((change.record is RecordKind.NODE or is_attached) and not change.void):
+        is_published = change.object_id.startswith(_INGRESS_PREFIXES)
+        if vm_id is not None or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
             self._mesh.reconcile_nowait()
         if vm_id is not None:
             await self._vmm.reconcile_vm(vm_id)

@@ -28,12 +28,12 @@ MakeFabric = Callable[[bytes, int], Fabric]
 
 
 def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: NetworkId, node_id: NodeId) -> MakeFabric | None:
-    """Return the factory for this host's fabric, or None if the mesh is disabled or there is no hypervisor."""
-    if not settings.mesh or not can.name:
+    """Return the factory for this host's fabric, or None if the mesh is disabled or the node has neither VMs nor an ingress."""
+    if not settings.mesh or not (can.name or settings.ingress.is_on):
         return None
 
     def make(secret: bytes, port: int) -> Fabric:
-        if Feature.JOIN_MESH not in can.features:
+        if can.name and Feature.JOIN_MESH not in can.features:
             raise HostError("this node's hypervisor cannot attach VMs to the mesh", hint="set node.hypervisor to qemu")
         if (jail := find_jail()).kind is Kind.NONE:
             hint = f"{jail.fix}; published ports work without the mesh"
@@ -47,6 +47,7 @@ def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: Netw
                 node_id=node_id,
                 secret=secret,
                 port=port,
+                vm_mbit=settings.vm_mbit,
             )
         return HostFabric(
             interface_of(node_id),

@@ -131,11 +131,11 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     log.info("p2p.listening", addresses=list(addresses))
     await services.start(node.state.run)
     await services.start(node.pack.run)
-    # Load the rules before starting the mesh, or it would briefly allow traffic that they deny.
+    # Load the rules before starting the mesh, or it would briefly allow what they deny and cut off the ingress.
     await services.start(node.networks_feed.run)
+    await services.start(node.names_feed.run)
     await services.start(node.mesh.run)
     await services.start(node.vmm.run)
-    await services.start(node.names_feed.run)
     await services.start(node.dns.run)
     await services.start(node.host_dns.run, node.dns.places)
     services.start_soon(_serve_mesh_dns, node)
@@ -176,7 +176,7 @@ async def _advertise(node: Node, addresses: tuple[str, ...]) -> None:
         hypervisor=node.vmm.hypervisor_name,
         version=__version__,
         cordon=node.vmm.cordon,
-        labels={"arch": platform.machine(), **settings.labels, **node.vmm.labels},
+        labels={"arch": platform.machine(), **settings.labels, **node.vmm.labels, **node.mesh.labels},
         mesh=node.mesh.end,
     )
     known = node.state.view.node(node.key.node_id)

@@ -23,6 +23,7 @@ from formation.net.dns.index_feed import NamesFeed
 from formation.net.dns.server import DnsService
 from formation.net.dns.zone import Zone
 from formation.net.host.resolved import HostDns
+from formation.net.ingress.open_ports import OpenPorts
 from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.nat.relay_server import RelayService
@@ -200,6 +201,12 @@ def assemble(
         now_s=lambda: clock.now_ns() // NS_PER_S,
         on_change=lambda: mesh.reconcile_nowait(),
     )
+    # The serial keeps rising across restarts, because the zone changes far less than once per second.
+    names = Names(
+        founders={voter.name: voter.node_id for voter in manifest.voters},
+        mesh_address=partial(vm_address, manifest.network_id),
+        serial=clock.now_ns() // NS_PER_S,
+    )
     mesh = MeshService(
         data_dir=settings.data_dir / "net",
         network_id=manifest.network_id,
@@ -215,6 +222,7 @@ def assemble(
         devices=devices,
         ipv4_of=lambda owner_id: state.view.ipv4_address(owner_id),
         ipv4_range=lambda: state.view.ipv4_range(),
+        published=OpenPorts(names, suffix=settings.dns.suffix, is_ingress=settings.ingress.is_on),
     )
     net.use_mesh(mesh)
     vmm = VmmService(
@@ -233,12 +241,6 @@ def assemble(
     )
     # Read `state.view` on each call, because loading the state replaces it.
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))
-    # The serial keeps rising across restarts, because the zone changes far less than once per second.
-    names = Names(
-        founders={voter.name: voter.node_id for voter in manifest.voters},
-        mesh_address=partial(vm_address, manifest.network_id),
-        serial=clock.now_ns() // NS_PER_S,
-    )
     names.set_live(key.node_id, True)
     names_feed = NamesFeed(names, state)
     dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=settings.public_address), settings.dns)

@@ -7,7 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from formation.core.crypto.wireguard_key import public_of
-from formation.net.config.plan import Change, ChangePolicy, ObservedMesh, SetPeers, SetPolicy, SetRoute, SetTap
+from formation.core.errors import HostError
+from formation.net.config.plan import (
+    Change,
+    ChangePolicy,
+    ObservedMesh,
+    SetAddress,
+    SetPeers,
+    SetPolicy,
+    SetRange,
+    SetRoute,
+    SetTap,
+)
 from formation.net.wireguard.device import Device, Peer, PeerChange
 
 
@@ -15,6 +26,7 @@ class FakeFabric:
     """An in-memory `Fabric` for tests."""
 
     namespace = Path("/run/netns/fake")
+    tunnel_error: HostError | None = None
 
     def __init__(self) -> None:
         self._seen = ObservedMesh()
@@ -59,7 +71,7 @@ class FakeFabric:
         self._seen, self._wireguard = ObservedMesh(), FakeWireGuard()
 
 
-def _after(seen: ObservedMesh, change: SetPolicy | ChangePolicy | SetTap | SetRoute) -> ObservedMesh:
+def _after(seen: ObservedMesh, change: SetPolicy | ChangePolicy | SetTap | SetRoute | SetAddress | SetRange) -> ObservedMesh:
     match change:
         case SetPolicy(policy):
             return replace(seen, policy=policy)
@@ -79,6 +91,10 @@ def _after(seen: ObservedMesh, change: SetPolicy | ChangePolicy | SetTap | SetRo
             return replace(seen, routes=frozenset(other for other in seen.routes if other[1] != route[1]) | {route})
         case SetRoute(route):
             return replace(seen, routes=seen.routes - {route})
+        case SetAddress(address, is_wanted):
+            return replace(seen, addresses=seen.addresses | {address} if is_wanted else seen.addresses - {address})
+        case SetRange(prefix, is_wanted):
+            return replace(seen, ranges=seen.ranges | {prefix} if is_wanted else seen.ranges - {prefix})
 
 
 class FakeWireGuard:

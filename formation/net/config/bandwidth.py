@@ -1,4 +1,4 @@
-"""nftables rules that limit each VM's mesh bandwidth in both directions. No I/O.
+"""nftables rules that limit the bandwidth of each VM's tap in both directions, for IPv4 and IPv6 together. No I/O.
 
 A VM's other traffic passes through its hypervisor's sockets and is limited there.
 """
@@ -29,9 +29,12 @@ def write_rates(mbit: int) -> str:
 table inet {TABLE} {{
   set sent {{ {kind} }}
   set received {{ {kind} }}
-  chain hold {{
-    type filter hook forward priority filter - 10
+  chain from_vm {{
+    type filter hook prerouting priority filter
     iifname "{TAP_PREFIX}*" update @sent {{ iifname {limit} }} drop
+  }}
+  chain to_vm {{
+    type filter hook postrouting priority filter
     oifname "{TAP_PREFIX}*" update @received {{ oifname {limit} }} drop
   }}
 }}

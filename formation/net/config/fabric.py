@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
+from formation.core.errors import HostError
 from formation.net.config.plan import Change, ObservedMesh
 from formation.net.wireguard.device import Device
 
@@ -16,6 +17,11 @@ class Fabric(Protocol):
     @property
     def namespace(self) -> Path:
         """The network namespace that holds the VMs' interfaces."""
+        ...
+
+    @property
+    def tunnel_error(self) -> HostError | None:
+        """Why the started fabric has no WireGuard device and connects only this node's VMs; None if it has one."""
         ...
 
     async def start(self) -> None:

@@ -1,8 +1,10 @@
 """One node's mesh firewall: fixed nftables rules, and the set elements that encode the policy. No I/O.
 
-Rules: (1) everything that `Networks` does not allow is dropped; (2) a VM may send only from its own address, and WireGuard
+Rules: (1) everything that `Networks` does not allow is dropped; (2) a VM may send only from its own addresses, and WireGuard
 limits a node to its own VMs' addresses; (3) the mesh cannot reach the host: the namespace has no route out, and the node
-answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarded between tunnels only for this node's devices.
+answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarded between tunnels only for this node's devices;
+(5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
+the namespace; (6) IPv4 and IPv6 have separate sets and chains, which are generated from one text.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -24,13 +26,16 @@ from hashlib import blake2b
 from formation.core.model.vm_networks import Port
 from formation.core.spec import VmRecord
 from formation.net.config.acl import EVERYTHING, NOTHING, Access, Group, Networks
+from formation.net.linux.netns_client import ALIAS_PORT, PROBE_PORT, TUNNEL_PORT
 
 TABLE = "formation"
 TAP_PREFIX = "vm"
 # IFNAMSIZ without the terminating NUL.
 _INTERFACE_NAME_LENGTH_MAX = 15
-# 0 is reserved for senders that are in no group.
-_NUMBER_COUNT = (1 << 32) - 1
+TRUSTED_MARK = 0x7FFF_FFFF
+"""Packets with this mark bypass the policy. Setting it needs a capability in the namespace, and arriving packets lose it."""
+# Group numbers start at 1, because 0 marks senders that are in no group, and end below the marks that have other uses.
+_NUMBER_COUNT = 0x7FFF_0000
 # UDP between networks: the reply timeout (as in conntrack), the flows tracked per node, and new flows per second per VM. One VM
 # can fill only an eighth of the table, so a flood harms only its sender.
 ASKED_S = 30
@@ -42,6 +47,37 @@ Element = tuple[str, str, str]
 """(set or map name, key, value) in nft(8) syntax. The value is empty for a set."""
 Policy = frozenset[Element]
 """One node's firewall policy."""
+Addresses = Callable[[str], tuple[str, ...]]
+"""Returns the mesh addresses of a VM or node by id."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Family:
+    """The words in which the rules for IPv4 and IPv6 differ."""
+
+    suffix: str
+    """Appended to the names of sets and chains."""
+    ip: str
+    address_type: str
+    icmp: str
+    icmp_replies: str
+    """The ICMP types that count as replies."""
+
+
+_IPV6 = _Family(
+    suffix="",
+    ip="ip6",
+    address_type="ipv6_addr",
+    icmp="icmpv6",
+    icmp_replies="echo-reply, destination-unreachable, packet-too-big, time-exceeded",
+)
+_IPV4 = _Family(
+    suffix="4",
+    ip="ip",
+    address_type="ipv4_addr",
+    icmp="icmp",
+    icmp_replies="echo-reply, destination-unreachable, time-exceeded",
+)
 
 
 def tap_of(vm_id: str) -> str:
@@ -54,7 +90,7 @@ def make_policy(
     *,
     here: Set[str],
     networks: Networks,
-    address: Callable[[str], str],
+    addresses: Addresses,
     devices: Set[str] = frozenset(),
 ) -> tuple[Policy, frozenset[str]]:
     """Build a node's firewall policy.
@@ -62,14 +98,13 @@ def make_policy(
     Args:
       vms: the VMs of all accounts that may communicate with a local VM.
       here: the ids of the VMs with an interface on this node, including any that the state does not know.
-      address: returns a VM's address by id.
       devices: the ids of the entries in `vms` that are devices of this gateway.
 
     Returns:
       The policy, and the ids of the VMs that may communicate with a local one.
     """
-    elements = {("sources", f'"{tap_of(vm_id)}" . {address(vm_id)}', "") for vm_id in here}
-    elements |= {("laptops", address(vm_id), "") for vm_id in devices}
+    elements = {(_set("sources", ip), f'"{tap_of(vm_id)}" . {ip}', "") for vm_id in here for ip in addresses(vm_id)}
+    elements |= {(_set("laptops", ip), ip, "") for vm_id in devices for ip in addresses(vm_id)}
     here |= devices
     near: set[_Members] = set()
     members = _gather(vms, here, networks)
@@ -83,10 +118,30 @@ def make_policy(
                 near |= {source, target}
                 is_whole = access == EVERYTHING and _is_open(target, source, networks)
                 for vm_id in vm_ids if source.is_here else here & set(vm_ids):
-                    elements |= _elements(f"0x{source.number:08x} . {address(vm_id)}", access, is_whole=is_whole)
+                    for ip in addresses(vm_id):
+                        elements |= _elements(source.number, ip, access, is_whole=is_whole)
     numbers = {vm_id: each.number for each in near for vm_ids in each.by_exposed.values() for vm_id in vm_ids}
-    elements |= {("groups", address(vm_id), f"0x{number:08x}") for vm_id, number in numbers.items()}
+    elements |= {(_set("groups", ip), ip, f"0x{number:08x}") for vm_id, number in numbers.items() for ip in addresses(vm_id)}
     return frozenset(elements), frozenset(numbers)
+
+
+def make_ingress_policy(ports: Mapping[str, Set[int]], *, own_id: str, node_ids: Iterable[str], addresses: Addresses) -> Policy:
+    """Build the part of a node's policy that opens guest ports to the ingress.
+
+    Args:
+      ports: the TCP ports that are published for ingress, by VM id.
+      node_ids: the other nodes that may reach those of local VMs.
+    """
+    elements = {(_set("own", ip), ip, "") for ip in addresses(own_id)}
+    elements |= {(_set("nodes", ip), ip, "") for node_id in node_ids for ip in addresses(node_id)}
+    for vm_id, numbers in ports.items():
+        elements |= {(_set("published", ip), f"{ip} . {number}", "") for ip in addresses(vm_id) for number in numbers}
+    return frozenset(elements)
+
+
+def _set(name: str, address: str) -> str:
+    """Return the name of a set for the family of an address."""
+    return name + (_IPV6 if ":" in address else _IPV4).suffix
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -116,13 +171,14 @@ def _is_open(source: _Members, target: _Members, networks: Networks) -> bool:
     return all(networks.access(source.group, target.group, exposed) == EVERYTHING for exposed in target.by_exposed)
 
 
-def _elements(way: str, access: Access, *, is_whole: bool) -> set[Element]:
-    """Return the elements for one pair of a sender's mark and a destination address."""
+def _elements(number: int, address: str, access: Access, *, is_whole: bool) -> set[Element]:
+    """Return the elements for one pair of a sender's group number and a destination address."""
+    key = f"0x{number:08x} . {address}"
     if is_whole:
-        return {("whole", way, "")}
-    name = "closed" if access.is_rest_open else "opened"
-    ports = {(name, f"{way} . {port.transport} . {port.number}", "") for port in access.ports}
-    return ports | {("rest", way, "")} if access.is_rest_open else ports
+        return {(_set("whole", address), key, "")}
+    name = _set("closed" if access.is_rest_open else "opened", address)
+    ports = {(name, f"{key} . {port.transport} . {port.number}", "") for port in access.ports}
+    return ports | {(_set("rest", address), key, "")} if access.is_rest_open else ports
 
 
 @lru_cache(maxsize=1024)
@@ -143,7 +199,7 @@ def _number(groups: Iterable[Group]) -> Mapping[Group, int]:
 
 def in_parts(policy: Policy, count_max: int) -> list[Policy]:
     """Split a policy into parts to add in order. Groups come last, because senders without a group are blocked."""
-    ordered = sorted(policy, key=lambda element: element[0] == "groups")
+    ordered = sorted(policy, key=lambda element: element[0].startswith("groups"))
     return [frozenset(ordered[at : at + count_max]) for at in range(0, max(len(ordered), 1), count_max)]
 
 
@@ -163,102 +219,131 @@ def write_table(policy: Policy, *, tunnel: str) -> str:
     Args:
       tunnel: the interface that leads to other nodes.
     """
+
+    def by_family(chain: str) -> str:
+        return f"meta nfproto vmap {{ ipv4 : goto {chain}{_IPV4.suffix}, ipv6 : goto {chain}{_IPV6.suffix} }}"
+
     return f"""
 table inet {TABLE} {{
 }}
 delete table inet {TABLE}
 table inet {TABLE} {{
-  map groups {{
-    type ipv6_addr : mark
+{_write_family(_IPV6, tunnel=tunnel)}
+{_write_family(_IPV4, tunnel=tunnel)}
+  # Before defragmentation (-400), which would join a spoofed fragment to another VM's datagram.
+  chain on_tap {{
+    type filter hook prerouting priority -450
+    iifname != "{TAP_PREFIX}*" accept
+    ip6 saddr fe80::/10 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
+    {by_family("from_vm")}
   }}
-  set whole {{
-    type mark . ipv6_addr
-  }}
-  set rest {{
-    type mark . ipv6_addr
-  }}
-  set opened {{
-    type mark . ipv6_addr . inet_proto . inet_service
-  }}
-  set closed {{
-    type mark . ipv6_addr . inet_proto . inet_service
-  }}
-  set sources {{
-    type ifname . ipv6_addr
-  }}
-  # External devices; `devices` is an nft keyword.
-  set laptops {{
-    type ipv6_addr
-  }}
-  set asked {{
-    type ipv6_addr . inet_service . ipv6_addr . inet_service
-    size {ASKED_COUNT_MAX}
-    flags dynamic, timeout
-    timeout {ASKED_S}s
-  }}
-  set asking {{
-    type ipv6_addr
-    size {ASKED_COUNT_MAX}
-    flags dynamic, timeout
-    timeout {ASKED_S}s
-  }}
-  chain from_vm {{
-    meta nfproto != ipv6 drop
-    ip6 saddr fe80::/10 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} return
-    iifname . ip6 saddr @sources return
-    drop
-  }}
-  chain arriving {{
+  chain on_arrival {{
     type filter hook prerouting priority raw
-    iifname "{TAP_PREFIX}*" jump from_vm
     meta mark set 0
-    meta mark set ip6 saddr map @groups
     notrack
+    {by_family("arriving")}
   }}
-  chain through {{
+  chain on_forward {{
     type filter hook forward priority filter; policy drop
-    iifname "{tunnel}" oifname "{tunnel}" ip6 saddr != @laptops ip6 daddr != @laptops drop
-    meta mark . ip6 daddr @whole accept
-    # Never matches, but a ct rule enables defragmentation, and only the first fragment has ports.
-    ct state invalid drop
-    jump questions
-    jump answers
+    # Published ports, which their own table filters.
+    ct status dnat accept
+    meta mark {TRUSTED_MARK} accept
+    {by_family("through")}
   }}
-  chain questions {{
-    meta mark . ip6 daddr . meta l4proto . th dport @opened goto question
-    meta mark . ip6 daddr . meta l4proto . th dport @closed return
-    meta mark . ip6 daddr @rest goto question
-  }}
-  chain question {{
-    meta l4proto != udp accept
-    ip6 saddr . udp sport . ip6 daddr . udp dport != @asked jump new_question
-    update @asked {{ ip6 saddr . udp sport . ip6 daddr . udp dport }}
-    accept
-  }}
-  chain new_question {{
-    update @asking {{ ip6 saddr limit rate over {ASKED_RATE}/second burst {ASKED_RATE} packets }} drop
-  }}
-  chain answers {{
-    meta l4proto != {{ tcp, udp, icmpv6 }} drop
-    tcp flags & (syn | ack) == syn drop
-    icmpv6 type != {{ echo-reply, destination-unreachable, packet-too-big, time-exceeded }} drop
-    meta l4proto udp ip6 daddr . udp dport . ip6 saddr . udp sport != @asked drop
-    meta mark set 0
-    meta mark set ip6 daddr map @groups
-    meta mark . ip6 saddr . meta l4proto . th sport @opened accept
-    meta mark . ip6 saddr . meta l4proto . th sport @closed drop
-    meta mark . ip6 saddr @rest accept
-  }}
-  chain to_node {{
+  chain on_input {{
     type filter hook input priority filter; policy drop
-    icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert, echo-request, echo-reply, destination-unreachable }} accept
+    meta mark {TRUSTED_MARK} accept
     iifname "lo" accept
+    icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
     iifname "{TAP_PREFIX}*" meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
-    ip6 saddr @laptops meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
+    {by_family("to_node")}
+  }}
+  chain on_output {{
+    type filter hook output priority filter; policy drop
+    meta mark {TRUSTED_MARK} accept
+    # Sending ICMP, or from the DNS port, needs a capability.
+    meta l4proto {{ icmp, icmpv6 }} accept
+    meta l4proto {{ tcp, udp }} th sport {DNS_PORT} accept
+    # Without root, tunnels and probes pass through the namespace helper. Their source ports are already bound.
+    oifname "lo" udp sport {TUNNEL_PORT} udp dport {ALIAS_PORT} meta nfproto ipv6 accept
+    oifname "lo" udp sport {PROBE_PORT} udp dport {ALIAS_PORT} ip6 saddr ::1 accept
+    oifname "lo" udp sport {ALIAS_PORT} udp dport {{ {TUNNEL_PORT}, {PROBE_PORT} }} accept
+    {by_family("from_node")}
   }}
 }}
 {write_changes(policy, ())}
 """
+
+
+def _write_family(family: _Family, *, tunnel: str) -> str:
+    """Return the sets and chains of one address family."""
+    v, address, icmp = family.suffix, family.address_type, family.icmp
+    saddr, daddr = f"{family.ip} saddr", f"{family.ip} daddr"
+    expiring = f"size {ASKED_COUNT_MAX}; flags dynamic, timeout; timeout {ASKED_S}s;"
+    return f"""
+  map groups{v} {{ type {address} : mark; }}
+  set whole{v} {{ type mark . {address}; }}
+  set rest{v} {{ type mark . {address}; }}
+  set opened{v} {{ type mark . {address} . inet_proto . inet_service; }}
+  set closed{v} {{ type mark . {address} . inet_proto . inet_service; }}
+  set sources{v} {{ type ifname . {address}; }}
+  # External devices; `devices` is an nft keyword.
+  set laptops{v} {{ type {address}; }}
+  set own{v} {{ type {address}; }}
+  set nodes{v} {{ type {address}; }}
+  set published{v} {{ type {address} . inet_service; }}
+  set asked{v} {{ type {address} . inet_service . {address} . inet_service; {expiring} }}
+  set asking{v} {{ type {address}; {expiring} }}
+  chain from_vm{v} {{
+    iifname . {saddr} @sources{v} accept
+    drop
+  }}
+  chain arriving{v} {{
+    meta mark set {saddr} map @groups{v}
+  }}
+  chain through{v} {{
+    iifname "{tunnel}" oifname "{tunnel}" {saddr} != @laptops{v} {daddr} != @laptops{v} drop
+    meta mark . {daddr} @whole{v} accept
+    {saddr} @nodes{v} {daddr} . tcp dport @published{v} accept
+    {daddr} @nodes{v} {saddr} . tcp sport @published{v} tcp flags & (syn | ack) != syn accept
+    # Never matches, but a ct rule enables defragmentation, and only the first fragment has ports.
+    ct state invalid drop
+    jump questions{v}
+    jump answers{v}
+  }}
+  chain questions{v} {{
+    meta mark . {daddr} . meta l4proto . th dport @opened{v} goto question{v}
+    meta mark . {daddr} . meta l4proto . th dport @closed{v} return
+    meta mark . {daddr} @rest{v} goto question{v}
+  }}
+  chain question{v} {{
+    meta l4proto != udp accept
+    {saddr} . udp sport . {daddr} . udp dport != @asked{v} jump new_question{v}
+    update @asked{v} {{ {saddr} . udp sport . {daddr} . udp dport }}
+    accept
+  }}
+  chain new_question{v} {{
+    update @asking{v} {{ {saddr} limit rate over {ASKED_RATE}/second burst {ASKED_RATE} packets }} drop
+  }}
+  chain answers{v} {{
+    meta l4proto != {{ tcp, udp, {icmp} }} drop
+    tcp flags & (syn | ack) == syn drop
+    {icmp} type != {{ {family.icmp_replies} }} drop
+    meta l4proto udp {daddr} . udp dport . {saddr} . udp sport != @asked{v} drop
+    meta mark set 0
+    meta mark set {daddr} map @groups{v}
+    meta mark . {saddr} . meta l4proto . th sport @opened{v} accept
+    meta mark . {saddr} . meta l4proto . th sport @closed{v} drop
+    meta mark . {saddr} @rest{v} accept
+  }}
+  chain to_node{v} {{
+    {saddr} . tcp sport @published{v} tcp flags & (syn | ack) != syn accept
+    {icmp} type {{ echo-request, echo-reply, destination-unreachable }} accept
+    {saddr} @laptops{v} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
+  }}
+  chain from_node{v} {{
+    {saddr} @own{v} {daddr} . tcp dport @published{v} accept
+  }}"""
 
 
 def _by_set(elements: Iterable[Element], *, with_values: bool) -> Mapping[str, list[str]]:

@@ -2,33 +2,35 @@
 
 Rules: (1) a node's tunnel key is accepted only with a proof made with that key; (2) a VM's address is routed to the node that
 the VM is placed on, so no node can impersonate another's VMs and the address follows a migration; (3) a node learns only the
-addresses of VMs that can talk to its own; (4) `plan` returns only differences, and nothing once they are applied; (5) the
-firewall is updated before any new path opens.
+addresses of VMs that can talk to its own or that its ingress serves; (4) `plan` returns only differences, and nothing once they
+are applied; (5) the firewall is updated before any new path opens.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
-from ipaddress import IPv6Address
+from functools import cache, lru_cache
+from ipaddress import IPv4Address, IPv4Network
 from types import MappingProxyType
 
 from formation.core.crypto.wireguard_key import proven_tunnel
-from formation.core.ids import NetworkId
+from formation.core.ids import NetworkId, is_vm_id
 from formation.core.spec import NodeRecord, VmRecord
 from formation.net.config.acl import Networks
-from formation.net.config.firewall import Element, Policy, make_policy, tap_of
-from formation.net.config.ipam import node_address, vm_address, vm_address_text
-from formation.net.wireguard.device import Endpoint, Peer, PeerChange
+from formation.net.config.firewall import Element, Policy, make_ingress_policy, make_policy, tap_of
+from formation.net.config.ipam import node_address, vm_address
+from formation.net.wireguard.device import Address, Endpoint, Peer, PeerChange
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
 
 # The IPv6 minimum, which fits even through nested tunnels. Guests use segmentation offload, so a larger MTU would gain little.
 MTU = 1280
 # WireGuard drops a session after this long. An active peer handshakes every two minutes.
 SILENT_MS = 180_000
+# Covers both addresses of all VMs of a large cell, because each reconciliation formats them.
+_ADDRESS_CACHE_COUNT_MAX = 32_768
 
-Route = tuple[str, IPv6Address]
+Route = tuple[str, Address]
 """(tap, address): traffic for the address goes to that tap."""
 
 
@@ -41,6 +43,10 @@ class DesiredMesh:
     taps: frozenset[str] = frozenset()
     routes: frozenset[Route] = frozenset()
     policy: Policy = frozenset()
+    addresses: frozenset[IPv4Address] = frozenset()
+    """The node's own IPv4 address, once it is allocated."""
+    ranges: frozenset[IPv4Network] = frozenset()
+    """The cluster's IPv4 range, which is routed into the tunnel."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +58,8 @@ class ObservedMesh:
     routes: frozenset[Route] = frozenset()
     policy: Policy | None = None
     """None if there is no policy, or if something else has modified it."""
+    addresses: frozenset[IPv4Address] = frozenset()
+    ranges: frozenset[IPv4Network] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,13 +94,29 @@ class SetRoute:
 
 
 @dataclass(frozen=True, slots=True)
+class SetAddress:
+    """Add or remove the node's own IPv4 address."""
+
+    address: IPv4Address
+    is_wanted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SetRange:
+    """Add or remove the route of an IPv4 range into the tunnel."""
+
+    prefix: IPv4Network
+    is_wanted: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SetPeers:
     """Change several WireGuard peers at once."""
 
     changes: tuple[PeerChange, ...]
 
 
-Change = SetPolicy | ChangePolicy | SetTap | SetRoute | SetPeers
+Change = SetPolicy | ChangePolicy | SetTap | SetRoute | SetAddress | SetRange | SetPeers
 
 
 def derive(
@@ -105,6 +129,9 @@ def derive(
     networks: Networks,
     endpoints: Mapping[bytes, Endpoint] = MappingProxyType({}),
     devices: Mapping[str, bytes] = MappingProxyType({}),
+    ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None,
+    ipv4_range: IPv4Network | None = None,
+    published: Mapping[str, frozenset[int]] = MappingProxyType({}),
 ) -> DesiredMesh:
     """Return a node's desired mesh state.
 
@@ -115,41 +142,70 @@ def derive(
       networks: the owners' network settings.
       endpoints: discovered endpoints by public key; other peers use the address in their node record.
       devices: the public keys of the entries in `vms` that are devices of this gateway, by id.
+      ipv4_of: returns the IPv4 address of a VM or node by id, if it has one.
+      ipv4_range: the range to route into the tunnel, if there is one.
+      published: the TCP ports that are published for ingress, by VM id: of local VMs, and on an ingress node of all VMs.
     """
-    vms = tuple(vms)
-    accounts = networks.associated_accounts(vm.owner for vm in vms if vm.vm_id in attached or vm.vm_id in devices)
-    known = {vm.vm_id: vm for vm in vms if vm.owner in accounts}
-    addresses = {vm_id: vm_address(network_id, vm_id) for vm_id in {*known, *attached}}
-    address = partial(vm_address_text, network_id)
-    policy, near = make_policy(
-        known.values(), here=frozenset(attached), networks=networks, address=address, devices=devices.keys()
-    )
-    by_holder: dict[str, set[IPv6Address]] = {}
-    for vm_id in near:
-        by_holder.setdefault(holder_of(known[vm_id]), set()).add(addresses[vm_id])
+
+    @cache
+    def addresses(identity: str) -> tuple[Address, ...]:
+        ipv6 = (vm_address if is_vm_id(identity) else node_address)(network_id, identity)
+        return (ipv6,) if (ipv4 := ipv4_of(identity)) is None else (ipv6, ipv4)
+
+    @cache
+    def texts(identity: str) -> tuple[str, ...]:
+        return tuple(map(_text_of, addresses(identity)))
+
+    known = {vm.vm_id: vm for vm in vms}
+    accounts = networks.associated_accounts(known[vm_id].owner for vm_id in (*attached, *devices) if vm_id in known)
+    associated = (vm for vm in known.values() if vm.owner in accounts)
+    policy, near = make_policy(associated, here=frozenset(attached), networks=networks, addresses=texts, devices=devices.keys())
+    ports = {vm_id: found for vm_id in published if vm_id in known and (found := published[vm_id] & _tcp_ports(known[vm_id]))}
+    by_holder: dict[str, set[Address]] = {}
+    for vm_id in near | ports.keys():
+        by_holder.setdefault(holder_of(known[vm_id]), set()).update(addresses(vm_id))
     peers: dict[bytes, Peer] = {}
+    peer_ids = []
     for node in sorted(nodes, key=lambda node: node.node_id):
         key = tunnel_of(node)
         if key is not None and node.node_id != own_id:
-            own = {node_address(network_id, node.node_id), *by_holder.get(node.node_id, ())}
-            peers[key] = Peer(endpoint=endpoints.get(key) or tunnel_endpoint_of(node), addresses=frozenset(own))
+            allowed = frozenset((*addresses(node.node_id), *by_holder.get(node.node_id, ())))
+            peers[key] = Peer(endpoint=endpoints.get(key) or tunnel_endpoint_of(node), addresses=allowed)
+            peer_ids.append(node.node_id)
     for vm_id, key in devices.items():
         # A device that claims another peer's key only adds an address to that peer and removes none.
         there = peers.get(key, Peer())
-        peers[key] = replace(there, addresses=there.addresses | {addresses[vm_id]})
+        peers[key] = replace(there, addresses=there.addresses.union(addresses(vm_id)))
+    if ports:
+        policy |= make_ingress_policy(ports, own_id=own_id, node_ids=peer_ids, addresses=texts)
+    held = (vm_id for vm_id in attached if vm_id in known and holder_of(known[vm_id]) == own_id)
     return DesiredMesh(
         peers=peers,
         taps=frozenset(map(tap_of, attached)),
-        routes=frozenset(
-            (tap_of(vm_id), addresses[vm_id]) for vm_id in attached if vm_id in known and holder_of(known[vm_id]) == own_id
-        ),
+        routes=frozenset((tap_of(vm_id), address) for vm_id in held for address in addresses(vm_id)),
         policy=policy,
+        addresses=frozenset(() if (own := ipv4_of(own_id)) is None else (own,)),
+        ranges=frozenset(() if ipv4_range is None else (ipv4_range,)),
     )
 
 
+@lru_cache(maxsize=_ADDRESS_CACHE_COUNT_MAX)
+def _text_of(address: Address) -> str:
+    return str(address)
+
+
+def _tcp_ports(vm: VmRecord) -> set[int]:
+    """Return the guest ports that an ingress claim may lead to."""
+    return {port.guest_port for port in vm.spec.publish if port.transport == "tcp"}
+
+
 def holder_of(vm: VmRecord) -> str:
-    """Return the node that holds a VM's lease, or "" if there is none."""
-    return vm.placement.node_id if vm.placement is not None and vm.placement.expires_ms else ""
+    """Return the node that a VM is placed on, or "" if there is none.
+
+    An expired lease does not change the result: the guest may still be running, as when only its node's process is down, and
+    no other node can run it before it has claimed the placement.
+    """
+    return vm.placement.node_id if vm.placement is not None else ""
 
 
 def tunnel_of(node: NodeRecord) -> bytes | None:
@@ -193,13 +249,21 @@ def plan(wanted: DesiredMesh, seen: ObservedMesh, *, now_ms: int) -> tuple[Chang
         changes.append(SetPolicy(wanted.policy))
     elif wanted.policy != seen.policy:
         changes.append(ChangePolicy(added=wanted.policy - seen.policy, removed=seen.policy - wanted.policy))
-    changes += (SetRoute(route, False) for route in sorted(seen.routes - wanted.routes) if route[0] in wanted.taps)
+    changes += (SetRoute(route, False) for route in _sorted(seen.routes - wanted.routes) if route[0] in wanted.taps)
     changes += (SetTap(tap, False) for tap in sorted(seen.taps - wanted.taps))
     changes += (SetTap(tap, True) for tap in sorted(wanted.taps - seen.taps))
-    changes += (SetRoute(route, True) for route in sorted(wanted.routes - seen.routes))
+    changes += (SetRoute(route, True) for route in _sorted(wanted.routes - seen.routes))
+    changes += (SetAddress(address, False) for address in sorted(seen.addresses - wanted.addresses))
+    changes += (SetAddress(address, True) for address in sorted(wanted.addresses - seen.addresses))
+    changes += (SetRange(prefix, False) for prefix in sorted(seen.ranges - wanted.ranges))
+    changes += (SetRange(prefix, True) for prefix in sorted(wanted.ranges - seen.ranges))
     if peers := tuple(_plan_peers(wanted.peers, seen.peers, now_ms=now_ms)):
         changes.append(SetPeers(peers))
     return tuple(changes)
+
+
+def _sorted(routes: Iterable[Route]) -> list[Route]:
+    return sorted(routes, key=lambda route: (route[0], route[1].packed))
 
 
 def _plan_peers(wanted: Mapping[bytes, Peer], seen: Mapping[bytes, Peer], *, now_ms: int) -> Iterable[PeerChange]:

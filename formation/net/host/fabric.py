@@ -1,10 +1,11 @@
 """Implements `Fabric` with a network namespace that holds the WireGuard device, a tap per VM and the firewall.
 
 Rules: (1) the host's own network is untouched, except for WireGuard's UDP port; (2) taps are persistent, and the hypervisor
-receives an open descriptor; (3) every tap has the same MAC address and `GATEWAY`, so a migrated guest keeps its next hop.
+receives an open descriptor; (3) every tap has the same MAC and gateway addresses, so a migrated guest keeps its next hop;
+(4) without WireGuard everything else is still set up, so that the VMs of this node reach each other.
 
-A VM's packets are filtered and then routed, to a local tap or into the tunnel. Nothing is bridged, so nothing below IP can be
-spoofed.
+A VM's packets are filtered and then routed, to a local tap or into the tunnel. Nothing is bridged, so ARP and neighbour
+discovery affect only the sender's own tap.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable
-from ipaddress import IPv6Address, IPv6Interface, IPv6Network
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_network
 from pathlib import Path
 from typing import Protocol
 
@@ -22,21 +24,55 @@ from formation.core.errors import HostError
 from formation.core.ids import NetworkId
 from formation.net.config.bandwidth import write_rates
 from formation.net.config.firewall import TAP_PREFIX
-from formation.net.config.ipam import name_server_address, node_address, node_prefix, vm_prefix
-from formation.net.config.plan import MTU, Change, ChangePolicy, ObservedMesh, Route, SetPeers, SetPolicy, SetRoute, SetTap
+from formation.net.config.ipam import GATEWAY_IPV4, NAME_SERVER_IPV4, name_server_address, node_address, node_prefix, vm_prefix
+from formation.net.config.plan import (
+    MTU,
+    Change,
+    ChangePolicy,
+    ObservedMesh,
+    Route,
+    SetAddress,
+    SetPeers,
+    SetPolicy,
+    SetRange,
+    SetRoute,
+    SetTap,
+)
 from formation.net.host.cleanup import claim_end, remove_end, unused_ends
 from formation.net.host.nftables import PacketFilter, run_commands
 from formation.net.linux.namespace import NETNS_DIRECTORY, open_tap, remove_namespace, write_setting
 from formation.net.linux.netlink import KernelError, Link, Netlink
-from formation.net.wireguard.device import Device, WireGuard
+from formation.net.wireguard.device import Device, NoWireGuardError, WireGuard
 from formation.net.wireguard.kernel import WireGuardKernel
-from formation.net.wireguard.userspace import WireGuardGo
+from formation.net.wireguard.userspace import WireGuardGo, find_program
 
 GATEWAY = IPv6Interface("fe80::1/64")
-"""The guests' next hop, assigned to every tap."""
+"""The guests' IPv6 next hop, assigned to every tap."""
 _GATEWAY_MAC = bytes.fromhex("020000000001")
-# Forward packets, and ignore router advertisements and redirects.
-_SETTINGS = {"all/forwarding": "1", "default/accept_ra": "0", "default/accept_redirects": "0", "all/accept_redirects": "0"}
+LOOPBACK_INDEX = 1
+"""The same in every network namespace."""
+_FIXED_ADDRESSES = (IPv4Address("127.0.0.1"), NAME_SERVER_IPV4)
+# Forward packets, and ignore router advertisements, redirects and source routes. A new namespace inherits the host's IPv4
+# settings, so none can be left at its default. The DNS server may bind before its addresses are assigned.
+_SETTINGS = {
+    "ipv6/ip_nonlocal_bind": "1",
+    "ipv6/conf/all/forwarding": "1",
+    "ipv6/conf/default/accept_ra": "0",
+    "ipv4/ip_nonlocal_bind": "1",
+    "ipv4/ip_forward": "1",
+    **{
+        name.format(scope): "0"
+        for scope in ("all", "default")
+        for name in (
+            "ipv6/conf/{}/accept_redirects",
+            *("ipv4/conf/{}/accept_redirects", "ipv4/conf/{}/send_redirects", "ipv4/conf/{}/accept_source_route"),
+            *("ipv4/conf/{}/rp_filter", "ipv4/conf/{}/proxy_arp", "ipv4/conf/{}/arp_ignore", "ipv4/conf/{}/arp_filter"),
+        )
+    },
+}
+# ARP bypasses the firewall. A tap answers only for the gateway, and only to its VM's address, so that a guest cannot fill the
+# neighbour table, which all namespaces share. Its own requests always name the gateway.
+_TAP_SETTINGS = {"rp_filter": "1", "arp_ignore": "1", "arp_announce": "2"}
 
 
 class Tunnels(WireGuard, Protocol):
@@ -53,7 +89,11 @@ class Tunnels(WireGuard, Protocol):
 
 
 async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> Tunnels:
-    """Prefer the kernel's WireGuard, but keep a running wireguard-go, because switching would break all tunnels."""
+    """Prefer the kernel's WireGuard, but keep a running wireguard-go, because switching would break all tunnels.
+
+    Raises:
+      NoWireGuardError: neither is available.
+    """
     if await program.is_running():
         return program
     try:
@@ -61,6 +101,7 @@ async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> Tunne
     except KernelError as exc:
         if exc.number != errno.EOPNOTSUPP:
             raise
+        await trio.to_thread.run_sync(find_program)
         return program
     return kernel
 
@@ -96,6 +137,8 @@ class HostFabric:
         self._port = port
         self._vm_mbit = vm_mbit
         self._wireguard: Tunnels | None = None
+        self.tunnel_error: HostError | None = None
+        self._is_prepared = False
         self._filter = PacketFilter(self.namespace, tunnel=name)
         self._hold_fd = -1
 
@@ -103,22 +146,43 @@ class HostFabric:
         """Implements `Fabric`."""
         await self._claim()
         await trio.to_thread.run_sync(self._write_settings)
-        wireguard = self._wireguard = self._wireguard or await self._choose()
-        await wireguard.start()
         with Netlink(self.namespace) as inside:
-            links = {name: await _find(inside, name) for name in ("lo", self._name)}
-            for name in ("lo", self._name):
-                if not links[name].is_up or (name == self._name and links[name].mtu != MTU):
-                    await inside.raise_link(links[name].index, mtu=MTU if name == self._name else links[name].mtu)
-            # WireGuard listens only once its interface is up.
-            await wireguard.set_own(self._secret, self._port)
-            await inside.add_address(links["lo"].index, IPv6Interface((self._name_server, 128)))
-            index = links[self._name].index
-            routes = {to for device, to in await inside.routes() if device == index}
-            if not routes.issuperset(self._prefixes):
-                await inside.add_address(index, IPv6Interface((self._address, 128)))
-                for prefix in self._prefixes:
-                    await inside.add_route(index, prefix)
+            if not (loopback := await _find(inside, "lo")).is_up:
+                await inside.raise_link(loopback.index, mtu=loopback.mtu)
+            for address in (IPv6Interface(self._name_server), IPv4Interface(NAME_SERVER_IPV4), IPv6Interface(self._address)):
+                await inside.add_address(loopback.index, address)
+            if not self._is_prepared:
+                await self._prepare(inside)
+            if self._wireguard is not None:
+                await self._start_tunnels(inside, self._wireguard)
+
+    async def _prepare(self, inside: Netlink) -> None:
+        """Choose the WireGuard device, and update what an earlier run or version has left in the namespace."""
+        await trio.to_thread.run_sync(partial(run_commands, write_rates(self._vm_mbit), namespace=self.namespace))
+        for name, link in (await inside.links()).items():
+            if name.startswith(TAP_PREFIX):
+                await self._configure_tap(inside, link)
+        # The node advertises a tunnel only when it starts, so it does not look for WireGuard again.
+        if self.tunnel_error is None:
+            try:
+                self._wireguard = self._wireguard or await self._choose()
+            except NoWireGuardError as exc:
+                self.tunnel_error = HostError(exc.message, hint=f"{exc.hint}, then restart the node")
+        self._is_prepared = True
+
+    async def _start_tunnels(self, inside: Netlink, wireguard: Tunnels) -> None:
+        await wireguard.start()
+        link = await _find(inside, self._name)
+        if not link.is_up or link.mtu != MTU:
+            await inside.raise_link(link.index, mtu=MTU)
+        # WireGuard listens only once its interface is up.
+        await wireguard.set_own(self._secret, self._port)
+        routes = {to for index, to in await inside.routes() if index == link.index}
+        if not routes.issuperset(self._prefixes):
+            # This makes the address the default source of packets that enter the tunnel.
+            await inside.add_address(link.index, IPv6Interface(self._address))
+            for prefix in self._prefixes:
+                await inside.add_route(link.index, prefix)
 
     def use_key(self, secret: bytes) -> None:
         """Implements `Fabric`."""
@@ -135,10 +199,8 @@ class HostFabric:
         return self._wireguard
 
     def _write_settings(self) -> None:
-        # The DNS server may bind before its address is assigned.
-        write_setting(self.namespace, "/proc/sys/net/ipv6/ip_nonlocal_bind", "1")
         for name, value in _SETTINGS.items():
-            write_setting(self.namespace, f"/proc/sys/net/ipv6/conf/{name}", value)
+            write_setting(self.namespace, f"/proc/sys/net/{name}", value)
 
     async def _claim(self) -> None:
         """Create the namespace if necessary, and mark it as used by this node."""
@@ -149,33 +211,33 @@ class HostFabric:
         self._hold_fd = claim_end(self._name)
         for end in unused_ends():
             remove_end(end.name)
-        # The limits may have been different before a restart.
-        run_commands(write_rates(self._vm_mbit), namespace=self.namespace)
 
     async def ended(self) -> None:
         """Implements `Fabric`."""
-        if self._wireguard is not None:
-            await self._wireguard.ended()
+        if self._wireguard is None:
+            await trio.sleep_forever()
+        await self._wireguard.ended()
 
     async def read_device(self) -> Device:
         """Implements `Fabric`."""
-        return await self._device().read()
+        return await self._device().read() if self.tunnel_error is None else Device()
 
     async def observe(self) -> ObservedMesh:
         """Implements `Fabric`."""
-        device = await self._device().read()
+        device = await self.read_device()
         with Netlink(self.namespace) as inside:
-            taps = {
-                link.index: name for name, link in (await inside.links()).items() if name.startswith(TAP_PREFIX) and link.is_up
-            }
-            routes = await inside.routes()
+            links, routes, addresses = await inside.links(), await inside.routes(), await inside.ipv4_addresses()
+        taps = {link.index: name for name, link in links.items() if name.startswith(TAP_PREFIX) and link.is_up}
+        tunnel_index = links[self._name].index if self._name in links else None
         return ObservedMesh(
             peers=device.peers,
             taps=frozenset(taps.values()),
             routes=frozenset(
-                (taps[index], to.network_address) for index, to in routes if index in taps and to.prefixlen == 128
+                (taps[index], to.network_address) for index, to in routes if index in taps and to.num_addresses == 1
             ),
             policy=await self._filter.policy(),
+            addresses=frozenset(ip for index, ip in addresses if index == LOOPBACK_INDEX and ip not in _FIXED_ADDRESSES),
+            ranges=frozenset(to for index, to in routes if index == tunnel_index and isinstance(to, IPv4Network)),
         )
 
     async def apply(self, changes: Iterable[Change]) -> None:
@@ -193,6 +255,13 @@ class HostFabric:
                         await inside.remove_link(tap)
                     case SetRoute(route):
                         await _set_route(inside, route, is_wanted=change.is_wanted)
+                    case SetAddress(address):
+                        await (inside.add_address if change.is_wanted else inside.remove_address)(
+                            LOOPBACK_INDEX, IPv4Interface(address)
+                        )
+                    case SetRange(prefix):
+                        tunnel = await _find(inside, self._name)
+                        await (inside.add_route if change.is_wanted else inside.remove_route)(tunnel.index, prefix)
                     case SetPeers(peers):
                         await self._device().change_peers(peers)
 
@@ -201,13 +270,20 @@ class HostFabric:
             pass
         link = await _find(inside, tap)
         await inside.set_mac(link.index, _GATEWAY_MAC)
-        await inside.add_address(link.index, GATEWAY)
+        await self._configure_tap(inside, link)
         # Bring the tap up last, because `observe` counts only taps that are up.
         await inside.raise_link(link.index, mtu=MTU)
+
+    async def _configure_tap(self, inside: Netlink, tap: Link) -> None:
+        for name, value in _TAP_SETTINGS.items():
+            write_setting(self.namespace, f"/proc/sys/net/ipv4/conf/{tap.name}/{name}", value)
+        for address in (GATEWAY, IPv4Interface(GATEWAY_IPV4)):
+            await inside.add_address(tap.index, address)
 
     def let_go(self) -> None:
         """Release the namespace without removing it. Idempotent."""
         self._filter.close()
+        self._is_prepared = False
         if self._hold_fd >= 0:
             os.close(self._hold_fd)
             self._hold_fd = -1
@@ -230,5 +306,4 @@ async def _find(inside: Netlink, name: str) -> Link:
 async def _set_route(inside: Netlink, route: Route, *, is_wanted: bool) -> None:
     tap, address = route
     link = await _find(inside, tap)
-    to = IPv6Network((IPv6Address(address), 128))
-    await (inside.add_route if is_wanted else inside.remove_route)(link.index, to)
+    await (inside.add_route if is_wanted else inside.remove_route)(link.index, ip_network(address))

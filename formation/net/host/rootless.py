@@ -24,7 +24,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.ids import NetworkId
 from formation.core.linux.interfaces import TUN
-from formation.net.host.fabric import HostFabric, Tunnels, choose_tunnels
+from formation.net.host.fabric import LOOPBACK_INDEX, HostFabric, Tunnels, choose_tunnels
 from formation.net.linux.namespace import open_socket, serve_in
 from formation.net.linux.netlink import Netlink
 from formation.net.linux.netns_client import ALIAS_PORT, ALIAS_PREFIX, PROBE_PORT, TUNNEL_PORT, alias_of, behind, request_helper
@@ -40,8 +40,6 @@ HELPER_SOCKET_FILE = "keeper.sock"
 # The helper imports little, but the machine may be busy.
 _START_DEADLINE_S = 30.0
 _ALIASES = IPv6Network((ALIAS_PREFIX.ljust(16, b"\0"), 8 * len(ALIAS_PREFIX)))
-# The same in every network namespace.
-_LOOPBACK_INDEX = 1
 
 
 class RootlessFabric(HostFabric):
@@ -52,16 +50,26 @@ class RootlessFabric(HostFabric):
     """
 
     def __init__(
-        self, name: str, *, control_socket: Path, network_id: NetworkId, node_id: str, secret: bytes, port: int
+        self,
+        name: str,
+        *,
+        control_socket: Path,
+        network_id: NetworkId,
+        node_id: str,
+        secret: bytes,
+        port: int,
+        vm_mbit: int = 0,
     ) -> None:
-        super().__init__(name, network_id=network_id, node_id=node_id, secret=secret, port=port, namespace=control_socket)
+        super().__init__(
+            name, network_id=network_id, node_id=node_id, secret=secret, port=port, vm_mbit=vm_mbit, namespace=control_socket
+        )
         self._pid = 0
 
     async def _claim(self) -> None:
         pid = await trio.to_thread.run_sync(_ensure_helper, self.namespace)
         if self._pid not in (0, pid):
             log.error("mesh.keeper_lost", hint="running VMs are off the mesh until they restart: formation vm restart")
-            self._filter.close()
+            self.let_go()
             self._wireguard = None
         self._pid = pid
 
@@ -69,7 +77,7 @@ class RootlessFabric(HostFabric):
         control_socket = self.namespace
         program = _KeptProgram(self._name, control_socket, sockets=Path(f"/proc/{self._pid}/root/run/wireguard"))
         with Netlink(control_socket) as inside:
-            await inside.add_local_route(_LOOPBACK_INDEX, _ALIASES)
+            await inside.add_local_route(LOOPBACK_INDEX, _ALIASES)
         return _RootlessTunnels(
             await choose_tunnels(program, WireGuardKernel(self._name, control_socket, home=control_socket)), control_socket
         )

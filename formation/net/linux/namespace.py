@@ -4,7 +4,8 @@ The mesh lives in one, so its interfaces, routes and rules do not affect the hos
 is a property of a thread, so code inside `within` must never await. A socket stays in the namespace that it was created in.
 
 An unprivileged node's namespace has no name and cannot be entered, so its path is the namespace helper's control socket.
-`open_socket`, `open_tap`, `write_setting` and `serve_in` accept both kinds. Sources: network_namespaces(7), setns(2).
+`open_socket`, `open_tap`, `write_setting`, `enter_command` and `serve_in` accept both kinds. Sources: network_namespaces(7),
+setns(2).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import fcntl
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
@@ -121,6 +123,40 @@ def write_setting(namespace: Path, path: str, value: str) -> None:
         return
     with within(namespace):
         Path(path).write_text(value)
+
+
+def enter_command(namespace: Path) -> tuple[str, ...]:
+    """Return the prefix that runs a command in a namespace, with the same process id and descriptors.
+
+    The command has all capabilities over the namespace, even without root, and must drop them to be bound by its firewall.
+
+    Raises:
+      OSError: the namespace helper is not running.
+    """
+    if not namespace.is_socket():
+        return ("nsenter", f"--net={namespace}", "--")
+    return (
+        "nsenter",
+        f"--target={request_helper(namespace, 'about')['pid']}",
+        "--user",
+        "--net",
+        "--preserve-credentials",
+        "--",
+    )
+
+
+def hold_namespace(namespace: Path) -> int:
+    """Return a descriptor that marks a namespace as in use, even without a node or VMs, until its last copy is closed.
+
+    Raises:
+      OSError: the namespace does not exist.
+    """
+    if namespace.is_socket():
+        with connect(namespace) as line:
+            return line.detach()
+    fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
+    fcntl.flock(fd, fcntl.LOCK_SH)
+    return fd
 
 
 async def serve_in(namespace: Path, serve: Callable[..., Awaitable[None]]) -> None:

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Interface, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from itertools import count, islice
 from pathlib import Path
 from types import TracebackType
@@ -44,13 +44,18 @@ _CAPPED, _HAS_TEXT = 0x100, 0x200
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 _TYPE_MASK, _NESTED = 0x3FFF, 0x8000
-# Each reconciliation reads all interfaces and routes, five per VM, and pyroute2 takes 0.2 ms for each.
+# Each reconciliation reads all interfaces and routes, eight per VM, and pyroute2 takes 0.2 ms for each.
 _KNOWN_COUNT = 4096
 # struct ifinfomsg; IFLA_IFNAME and IFLA_MTU.
 _LINK_SIZE_BYTES, _NAME_AND_MTU = 16, (3, 4)
 _IS_UP = 1
 _NO_DUPLICATE_CHECK = 2
+_LINK_SCOPE = 253
 _MAIN_TABLE, _LOCAL_TABLE, _BOOT_PROTOCOL, _UNICAST, _LOCAL = 254, 255, 3, 1, 2
+_FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+
+Interface = IPv4Interface | IPv6Interface
+Prefix = IPv4Network | IPv6Network
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,19 +152,30 @@ class Netlink:
         body = _write(ifinfmsg, IFLA_IFNAME=name)
         await self.request(rtnl.RTM_DELLINK, body, what=f"remove {name}", passes=errno.ENODEV)
 
-    async def add_address(self, index: int, address: IPv6Interface) -> None:
+    async def add_address(self, index: int, address: Interface) -> None:
         """Add an address to an interface, without duplicate address detection. Idempotent.
 
         Raises:
           HostError: the kernel rejected the request.
         """
-        length, text = address.network.prefixlen, str(address.ip)
-        body = _write(
-            ifaddrmsg, family=socket.AF_INET6, prefixlen=length, flags=_NO_DUPLICATE_CHECK, index=index, IFA_ADDRESS=text
-        )
+        body = _address(index, address)
         await self.request(rtnl.RTM_NEWADDR, body, flags=_CREATE | _REPLACE, what=f"add the address {address}")
 
-    async def add_route(self, index: int, to: IPv6Network) -> None:
+    async def remove_address(self, index: int, address: Interface) -> None:
+        """Remove an address from an interface. Idempotent.
+
+        Raises:
+          HostError: the kernel rejected the request.
+        """
+        body = _address(index, address)
+        await self.request(rtnl.RTM_DELADDR, body, what=f"remove the address {address}", passes=errno.EADDRNOTAVAIL)
+
+    async def ipv4_addresses(self) -> set[tuple[int, IPv4Address]]:
+        """Return the (interface index, address) of each IPv4 address."""
+        body = _write(ifaddrmsg, family=socket.AF_INET)
+        return set(map(_read_address, await self.request(rtnl.RTM_GETADDR, body, flags=DUMP, what="list addresses")))
+
+    async def add_route(self, index: int, to: Prefix) -> None:
         """Route a prefix through an interface. Idempotent.
 
         Raises:
@@ -167,7 +183,7 @@ class Netlink:
         """
         await self.request(rtnl.RTM_NEWROUTE, _route(index, to), flags=_CREATE | _REPLACE, what=f"add the route to {to}")
 
-    async def add_local_route(self, index: int, to: IPv6Network) -> None:
+    async def add_local_route(self, index: int, to: Prefix) -> None:
         """Treat all addresses of a prefix as local. Idempotent.
 
         Raises:
@@ -176,7 +192,7 @@ class Netlink:
         body = _route(index, to, table=_LOCAL_TABLE, kind=_LOCAL)
         await self.request(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"add the local route to {to}")
 
-    async def remove_route(self, index: int, to: IPv6Network) -> None:
+    async def remove_route(self, index: int, to: Prefix) -> None:
         """Remove a route. Idempotent.
 
         Raises:
@@ -184,9 +200,11 @@ class Netlink:
         """
         await self.request(rtnl.RTM_DELROUTE, _route(index, to), what=f"remove the route to {to}", passes=errno.ESRCH)
 
-    async def routes(self) -> set[tuple[int, IPv6Network]]:
-        """Return the (interface index, destination) of each IPv6 route in the main table."""
-        answers = await self.request(rtnl.RTM_GETROUTE, _write(rtmsg, family=socket.AF_INET6), flags=DUMP, what="list routes")
+    async def routes(self) -> set[tuple[int, Prefix]]:
+        """Return the (interface index, destination) of each route in the main table."""
+        answers: list[bytes] = []
+        for family in _FAMILIES.values():
+            answers += await self.request(rtnl.RTM_GETROUTE, _write(rtmsg, family=family), flags=DUMP, what="list routes")
         return {route for route in map(_read_route, answers) if route is not None}
 
     async def route_to(self, to: IPv4Address) -> tuple[int, IPv4Address, IPv4Address] | None:
@@ -276,15 +294,30 @@ def _read_plain_link(body: bytes) -> Link:
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)
-def _read_route(body: bytes) -> tuple[int, IPv6Network] | None:
+def _read_route(body: bytes) -> tuple[int, Prefix] | None:
     route = _read(rtmsg, body)
     if route["table"] != _MAIN_TABLE or (index := route.get_attr("RTA_OIF")) is None:
         return None
+    if route["family"] == socket.AF_INET:
+        return index, IPv4Network((route.get_attr("RTA_DST", 0), route["dst_len"]))
     return index, IPv6Network((route.get_attr("RTA_DST", "::"), route["dst_len"]))
 
 
-def _route(index: int, to: IPv6Network, *, table: int = _MAIN_TABLE, kind: int = _UNICAST) -> bytes:
-    fields = {"family": socket.AF_INET6, "dst_len": to.prefixlen, "table": table, "proto": _BOOT_PROTOCOL, "type": kind}
+@lru_cache(maxsize=_KNOWN_COUNT)
+def _read_address(body: bytes) -> tuple[int, IPv4Address]:
+    address = _read(ifaddrmsg, body)
+    return address["index"], IPv4Address(address.get_attr("IFA_LOCAL"))
+
+
+def _address(index: int, address: Interface) -> bytes:
+    fields = {"family": _FAMILIES[address.version], "prefixlen": address.network.prefixlen, "flags": _NO_DUPLICATE_CHECK}
+    # The kernel then prefers any other address as the source of a connection. It ignores the scope for IPv6.
+    scope = _LINK_SCOPE if address.is_link_local else 0
+    return _write(ifaddrmsg, **fields, scope=scope, index=index, IFA_LOCAL=str(address.ip))
+
+
+def _route(index: int, to: Prefix, *, table: int = _MAIN_TABLE, kind: int = _UNICAST) -> bytes:
+    fields = {"family": _FAMILIES[to.version], "dst_len": to.prefixlen, "table": table, "proto": _BOOT_PROTOCOL, "type": kind}
     return _write(rtmsg, **fields, RTA_DST=str(to.network_address), RTA_OIF=index)
 
 

@@ -14,6 +14,12 @@ from typing import Protocol
 
 from formation.core.errors import HostError
 
+Address = IPv4Address | IPv6Address
+
+
+class NoWireGuardError(HostError):
+    """The kernel has no WireGuard, and wireguard-go is missing or too old."""
+
 
 class PortTakenError(HostError):
     """Another process uses the UDP port."""
@@ -27,7 +33,7 @@ KEEPALIVE_S = 25
 class Endpoint:
     """A peer's IP address and UDP port."""
 
-    address: IPv4Address | IPv6Address
+    address: Address
     port: int
 
     @property
@@ -45,7 +51,7 @@ class Peer:
     """A peer's state on the device."""
 
     endpoint: Endpoint | None = None
-    addresses: frozenset[IPv6Address] = frozenset()
+    addresses: frozenset[Address] = frozenset()
     """The peer's allowed IPs."""
     heard_ms: int = 0
     """The time of the last handshake in milliseconds since the Unix epoch; 0 if there was none."""
@@ -60,9 +66,14 @@ class PeerChange:
     key: bytes
     endpoint: Endpoint | None = None
     """None leaves the endpoint unchanged."""
-    added: frozenset[IPv6Address] = frozenset()
-    removed: frozenset[IPv6Address] = frozenset()
+    added: frozenset[Address] = frozenset()
+    removed: frozenset[Address] = frozenset()
     is_gone: bool = False
+
+
+def in_order(addresses: Iterable[Address]) -> list[Address]:
+    """Sort addresses of both families, which cannot be compared directly."""
+    return sorted(addresses, key=lambda address: address.packed)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv6Address, ip_address
+from ipaddress import ip_address
 from pathlib import Path
 
 import trio
@@ -20,7 +20,7 @@ import trio
 from formation.core.crypto.wireguard_key import KEY_SIZE_BYTES, public_of
 from formation.core.errors import HostError
 from formation.net.linux.netlink import DUMP, KernelError, Netlink, attribute, attributes_in, nested
-from formation.net.wireguard.device import KEEPALIVE_S, Device, Endpoint, Peer, PeerChange, PortTakenError
+from formation.net.wireguard.device import KEEPALIVE_S, Address, Device, Endpoint, Peer, PeerChange, PortTakenError, in_order
 
 _GENERIC_NETLINK = 16
 _FAMILIES, _GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = 16, 3, 1, 2
@@ -143,7 +143,7 @@ def write_peers(changes: Iterable[PeerChange], *, stand_in: bytes) -> Iterator[b
     """
     changes = tuple(changes)
     added = {address for change in changes for address in change.added}
-    removed = sorted({address for change in changes for address in change.removed} - added)
+    removed = in_order({address for change in changes for address in change.removed} - added)
     for change in changes:
         if change.is_gone:
             yield _peer(change.key, attribute(_FLAGS, struct.pack("=I", _REMOVE)))
@@ -151,13 +151,13 @@ def write_peers(changes: Iterable[PeerChange], *, stand_in: bytes) -> Iterator[b
         about = attribute(_KEEPALIVE, struct.pack("=H", KEEPALIVE_S))
         if change.endpoint is not None:
             about += attribute(_ENDPOINT, _write_endpoint(change.endpoint))
-        yield from _with_addresses(change.key, about, sorted(change.added))
+        yield from _with_addresses(change.key, about, in_order(change.added))
     if removed:
         yield from _with_addresses(stand_in, b"", removed)
         yield _peer(stand_in, attribute(_FLAGS, struct.pack("=I", _REMOVE)))
 
 
-def _with_addresses(key: bytes, about: bytes, addresses: list[IPv6Address]) -> Iterator[bytes]:
+def _with_addresses(key: bytes, about: bytes, addresses: list[Address]) -> Iterator[bytes]:
     for start in range(0, max(1, len(addresses)), _ADDRESS_COUNT_MAX):
         some = b"".join(map(_write_address, addresses[start : start + _ADDRESS_COUNT_MAX]))
         yield _peer(key, about + (nested(_ADDRESSES, some) if some else b""))
@@ -167,9 +167,9 @@ def _peer(key: bytes, about: bytes) -> bytes:
     return nested(0, attribute(_KEY, key) + about)
 
 
-def _write_address(address: IPv6Address) -> bytes:
-    family = attribute(_FAMILY, struct.pack("=H", socket.AF_INET6))
-    return nested(0, family + attribute(_ADDRESS, address.packed) + attribute(_LENGTH, b"\x80"))
+def _write_address(address: Address) -> bytes:
+    family = attribute(_FAMILY, struct.pack("=H", socket.AF_INET if address.version == 4 else socket.AF_INET6))
+    return nested(0, family + attribute(_ADDRESS, address.packed) + attribute(_LENGTH, bytes((address.max_prefixlen,))))
 
 
 def _write_endpoint(endpoint: Endpoint) -> bytes:
@@ -190,7 +190,7 @@ def _read_peer(found: dict[int, bytes]) -> tuple[bytes, Peer]:
     seconds, nanoseconds = struct.unpack("=qq", found.get(_HEARD, bytes(16)))
     peer = Peer(
         endpoint=_read_endpoint(found[_ENDPOINT]) if _ENDPOINT in found else None,
-        addresses=frozenset(IPv6Address(each[_ADDRESS]) for each in addresses if len(each[_ADDRESS]) == 16),
+        addresses=frozenset(ip_address(each[_ADDRESS]) for each in addresses),
         heard_ms=seconds * 1000 + nanoseconds // 1_000_000,
         received_bytes=int.from_bytes(found.get(_RECEIVED, b""), "little"),
         sent_bytes=int.from_bytes(found.get(_SENT, b""), "little"),

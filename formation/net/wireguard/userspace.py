@@ -22,7 +22,7 @@ import struct
 import subprocess
 from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import IPv6Address, IPv6Network, ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import structlog
@@ -33,7 +33,17 @@ from formation.core.errors import HostError
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import pidfd_open, pidfd_send_signal
 from formation.net.linux.netlink import Netlink
-from formation.net.wireguard.device import KEEPALIVE_S, Device, Endpoint, Peer, PeerChange, PortTakenError
+from formation.net.wireguard.device import (
+    KEEPALIVE_S,
+    Address,
+    Device,
+    Endpoint,
+    NoWireGuardError,
+    Peer,
+    PeerChange,
+    PortTakenError,
+    in_order,
+)
 
 log = structlog.get_logger(__name__)
 
@@ -52,7 +62,7 @@ _ANSWER_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # wireguard-go keeps its buffers, 330 MB after a fast transfer. A lower limit measurably slows it down.
 _MEMORY_LIMIT = "256MiB"
 # Each reconciliation reads all addresses of a large cluster, and parsing one takes 15 us.
-_KNOWN_COUNT = 16_384
+_KNOWN_COUNT = 32_768
 _MS_PER_S = 1000
 
 
@@ -60,15 +70,15 @@ def find_program() -> str:
     """Return the path of a usable wireguard-go. Blocks for a few milliseconds.
 
     Raises:
-      HostError: it is missing or too old.
+      NoWireGuardError: it is missing or too old.
     """
     path = shutil.which(PROGRAM)
     if path is None:
-        raise HostError(f"{PROGRAM} is not installed, and this node needs it", hint=INSTALL_HINT)
+        raise NoWireGuardError(f"the kernel has no WireGuard, and {PROGRAM} is not installed", hint=INSTALL_HINT)
     said = subprocess.run((path, "--version"), capture_output=True, check=False).stdout.decode(errors="replace")
     version = re.search(r"v0\.0\.(\d{8})", said)
     if version is None or int(version[1]) < VERSION_MIN:
-        raise HostError(f"{path} is too old and can deadlock when peers change", hint=INSTALL_HINT)
+        raise NoWireGuardError(f"{path} is too old and can deadlock when peers change", hint=INSTALL_HINT)
     return path
 
 
@@ -268,7 +278,7 @@ def write_changes(changes: Iterable[PeerChange], *, stand_in: bytes) -> str:
     lines: list[str] = []
     changes = tuple(changes)
     added = {address for change in changes for address in change.added}
-    removed = sorted({address for change in changes for address in change.removed} - added)
+    removed = {address for change in changes for address in change.removed} - added
     for change in changes:
         assert len(change.key) == KEY_SIZE_BYTES
         lines.append(f"public_key={change.key.hex()}")
@@ -278,11 +288,15 @@ def write_changes(changes: Iterable[PeerChange], *, stand_in: bytes) -> str:
         if change.endpoint is not None:
             lines.append(f"endpoint={change.endpoint}")
         lines.append(f"persistent_keepalive_interval={KEEPALIVE_S}")
-        lines += (f"allowed_ip={address}/128" for address in sorted(change.added))
+        lines += _write_addresses(change.added)
     if removed:
-        lines += (f"public_key={stand_in.hex()}", *(f"allowed_ip={address}/128" for address in removed))
+        lines += (f"public_key={stand_in.hex()}", *_write_addresses(removed))
         lines += (f"public_key={stand_in.hex()}", "remove=true")
     return "".join(f"{line}\n" for line in lines)
+
+
+def _write_addresses(addresses: Iterable[Address]) -> list[str]:
+    return [f"allowed_ip={address}/{address.max_prefixlen}" for address in in_order(addresses)]
 
 
 def parse_device(text: str) -> Device:
@@ -292,7 +306,7 @@ def parse_device(text: str) -> Device:
       HostError: the response is invalid or reports an error.
     """
     own: dict[str, str] = {}
-    peers: list[tuple[str, dict[str, str], list[IPv6Address]]] = []
+    peers: list[tuple[str, dict[str, str], list[Address]]] = []
     try:
         for line in filter(None, text.split("\n")):
             name, value = line.split("=", 1)
@@ -314,8 +328,8 @@ def parse_device(text: str) -> Device:
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)
-def _read_address(text: str) -> IPv6Address:
-    return IPv6Network(text).network_address
+def _read_address(text: str) -> Address:
+    return ip_network(text).network_address
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)
@@ -324,7 +338,7 @@ def _read_endpoint(text: str) -> Endpoint:
     return Endpoint(ip_address(host.strip("[]")), int(port))
 
 
-def _peer(about: dict[str, str], addresses: list[IPv6Address]) -> Peer:
+def _peer(about: dict[str, str], addresses: list[Address]) -> Peer:
     seconds, nanoseconds = int(about.get("last_handshake_time_sec", 0)), int(about.get("last_handshake_time_nsec", 0))
     return Peer(
         endpoint=_read_endpoint(about["endpoint"]) if "endpoint" in about else None,

@@ -236,7 +236,7 @@ class NodeQueries:
     def mesh_address(self, record: VmRecord) -> str:
         """Return the VM's mesh address, or "" if it is unplaced or its node is not on the mesh."""
         holder = self.state.view.node(NodeId(record.placement.node_id)) if record.placement else None
-        return self.mesh.vm_address(record.vm_id) if holder is not None and holder.mesh is not None else ""
+        return self.mesh.vm_address(record.vm_id) if holder is not None and holder.has_vm_mesh else ""
 
     def _service(self, record: VmRecord) -> dict[str, Any] | None:
         """Return the scaling status of a replica's service, or None if the VM is not a replica."""

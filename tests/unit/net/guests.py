@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from formation.net.linux.namespace import make_namespace, remove_namespace, within
+from formation.net.config.ipam import GATEWAY_IPV4
+from formation.net.linux.namespace import make_namespace, open_socket, remove_namespace
 from formation.net.linux.namespace import open_tap as open_for_a_while
 
 _FRAME_SIZE_MAX_BYTES = 1 << 17
@@ -20,6 +21,9 @@ _PAUSE_S = 0.5
 # Type, code, checksum (filled in by the kernel), identifier, sequence number.
 _ECHO = struct.Struct("!BBHHH")
 _REQUEST, _REPLY = 128, 129
+# With its checksum, which the kernel does not fill in for IPv4.
+_REQUEST_IPV4, _REPLY_IPV4 = _ECHO.pack(8, 0, 0xF7F8, 7, 0), 0
+_IPV4_HEADER_SIZE_BYTES = 20
 
 
 def open_tap(namespace: Path, name: str) -> int:
@@ -29,7 +33,7 @@ def open_tap(namespace: Path, name: str) -> int:
 
 
 @contextmanager
-def guest(name: str, *, tap: str, namespace: Path, address: str, prefix: str) -> Iterator[Path]:
+def guest(name: str, *, tap: str, namespace: Path, address: str, prefix: str, ipv4: str = "") -> Iterator[Path]:
     """Create a namespace with `address` that is connected to `tap` and configured as a guest's init would do it."""
     own = make_namespace(name)
     host_fd, guest_fd = open_tap(namespace, tap), open_tap(own, "eth1")
@@ -41,6 +45,9 @@ def guest(name: str, *, tap: str, namespace: Path, address: str, prefix: str) ->
         run(own, "ip", "link", "set", "eth1", "mtu", "1280", "up")
         run(own, "ip", "-6", "addr", "add", f"{address}/128", "dev", "eth1")
         run(own, "ip", "-6", "route", "add", prefix, "via", "fe80::1", "dev", "eth1")
+        if ipv4:
+            run(own, "ip", "addr", "add", f"{ipv4}/32", "dev", "eth1")
+            run(own, "ip", "route", "add", "default", "via", str(GATEWAY_IPV4), "dev", "eth1", "onlink")
         yield own
     finally:
         os.write(ending_fd, b"x")
@@ -55,21 +62,27 @@ def run(namespace: Path, *command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(("ip", "netns", "exec", namespace.name, *command), check=True, capture_output=True, text=True)
 
 
+def family_of(address: str) -> socket.AddressFamily:
+    """Return the socket family of an IP address."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
 def pings(namespace: Path, address: str, *, source: str = "", tries: int = 3) -> bool:
     """Return whether any of `tries` echo requests gets a reply."""
-    with within(namespace):
-        stream = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
-    with stream:
+    is_ipv6 = ":" in address
+    protocol = socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP
+    with open_socket(namespace, family_of(address), socket.SOCK_RAW, protocol) as stream:
         stream.settimeout(_PAUSE_S)
         try:
             if source:
                 stream.bind((source, 0))
             for index in range(tries):
-                stream.sendto(_ECHO.pack(_REQUEST, 0, 0, 7, index), (address, 0))
+                stream.sendto(_ECHO.pack(_REQUEST, 0, 0, 7, index) if is_ipv6 else _REQUEST_IPV4, (address, 0))
                 with suppress(TimeoutError):
                     while True:
                         data, sender = stream.recvfrom(_FRAME_SIZE_MAX_BYTES)
-                        if data[0] == _REPLY and sender[0] == address:
+                        is_reply = data[0] == _REPLY if is_ipv6 else data[_IPV4_HEADER_SIZE_BYTES] == _REPLY_IPV4
+                        if is_reply and sender[0] == address:
                             return True
         except OSError:
             # The address is unreachable.

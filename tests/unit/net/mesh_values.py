@@ -3,15 +3,29 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
+from zlib import crc32
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_secret
-from formation.core.ids import NetworkId, NodeId
+from formation.core.ids import NetworkId, NodeId, is_vm_id
 from formation.core.model.vm_networks import DEFAULT_NETWORK, Association, Device, Network, Rule, network_key
-from formation.core.spec import MeshEnd, NodeRecord, Placement, Resources, Transport, VmPhase, VmRecord, VmSpec, VmStatus
+from formation.core.spec import (
+    MeshEnd,
+    NodeRecord,
+    Placement,
+    PortMap,
+    Resources,
+    Transport,
+    VmPhase,
+    VmRecord,
+    VmSpec,
+    VmStatus,
+)
 from formation.net.config.acl import Networks
 
 NETWORK = NetworkId(bytes(32))
+IPV4_RANGE = IPv4Network("10.213.0.0/16")
 ANN, BOB = (KeyPair(letter * 32).account_id for letter in (b"a", b"b"))
 
 
@@ -57,6 +71,11 @@ def vm_id(letter: str) -> str:
     return "vm-" + letter * 16
 
 
+def ipv4_of(identity: str) -> IPv4Address:
+    """Stand in for the allocation: a VM's address ends in its letter's code, and a node's in a hash."""
+    return IPV4_RANGE[ord(identity[-1]) if is_vm_id(identity) else 256 + crc32(identity.encode()) % 60_000]
+
+
 def vm(
     letter: str,
     owner: str,
@@ -80,6 +99,7 @@ def vm(
             disk_gib=1,
             networks=networks,
             expose=expose,
+            publish=tuple(PortMap(port, transport, 0) for port, transport in expose),
         ),
         placement=placement,
         status=VmStatus(phase=VmPhase.RUNNING),

@@ -9,7 +9,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, Port, Rul
 from formation.core.spec import Transport, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.plan import DesiredMesh, derive
-from tests.unit.net.mesh_values import ANN, BOB, NETWORK, Member, joined, member, stored_value, vm, vm_id
+from tests.unit.net.mesh_values import ANN, BOB, NETWORK, Member, ipv4_of, joined, member, stored_value, vm, vm_id
 
 NODES = [member(number) for number in (1, 2)]
 NAMES = (DEFAULT_NETWORK, "back", "front")
@@ -50,7 +50,13 @@ class World:
         """Return a node's desired mesh state."""
         vms, nodes = self.vms.values(), [each.record() for each in NODES]
         return derive(
-            own_id=node.node_id, network_id=NETWORK, nodes=nodes, vms=vms, attached=self.here(node), networks=self.networks
+            own_id=node.node_id,
+            network_id=NETWORK,
+            nodes=nodes,
+            vms=vms,
+            attached=self.here(node),
+            networks=self.networks,
+            ipv4_of=ipv4_of,
         )
 
     def here(self, node: Member) -> set[str]:

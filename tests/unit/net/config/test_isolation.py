@@ -1,11 +1,10 @@
-"""Isolation between VMs, tested with real packets: two accounts, two nodes, rule changes and spoofed senders.
+"""Isolation between VMs, tested with real packets: two accounts, two nodes, both families, rule changes and spoofing.
 
 Guests are namespaces behind real taps. Forbidden packets are sent with the allowed ones until those arrive, and once more.
 """
 
 from __future__ import annotations
 
-import secrets
 import select
 import socket
 import threading
@@ -18,14 +17,12 @@ import pytest
 import trio
 
 from formation.core.model.vm_networks import Network, Port, Rule
-from formation.net.config.firewall import tap_of
-from formation.net.config.ipam import node_address, vm_prefix
-from formation.net.linux.namespace import within
-from tests.unit.net.ends import End, address, two_ends
-from tests.unit.net.guests import guest, run
-from tests.unit.net.mesh_values import ANN, BOB, NETWORK, add_statements, joined, remove_statements, vm, vm_id
+from formation.net.linux.namespace import open_socket
+from tests.unit.net.ends import End, address, boot, own_address, two_ends
+from tests.unit.net.guests import family_of, run
+from tests.unit.net.mesh_values import ANN, BOB, add_statements, joined, remove_statements, vm, vm_id
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("version", [4, 6])]
 
 PORTS = (22, 80)
 ROUND_S, DEADLINE_S = 0.3, 30.0
@@ -38,18 +35,15 @@ DEFAULT, BACK, SHOP = Network(ANN, "default"), Network(ANN, "back"), Network(BOB
 class EchoGuest:
     """A guest that echoes on some UDP ports."""
 
-    def __init__(self, letter: str, end: End, stack: ExitStack) -> None:
-        self.letter, self.address = letter, address(letter)
-        name, place = f"fmg{letter}{secrets.token_hex(3)}", end.fabric.namespace
-        made = guest(name, tap=tap_of(vm_id(letter)), namespace=place, address=self.address, prefix=str(vm_prefix(NETWORK)))
-        self.place = stack.enter_context(made)
+    def __init__(self, letter: str, end: End, stack: ExitStack, version: int) -> None:
+        self.letter, self.address = letter, address(letter, version)
+        self.place = stack.enter_context(boot(letter, end))
         self.ports = {port: stack.enter_context(self.open(port)) for port in PORTS}
         self.out = stack.enter_context(self.open(0))
 
-    def open(self, port: int, *, kind: int = socket.SOCK_DGRAM, source: str = "::") -> socket.socket:
+    def open(self, port: int, *, kind: int = socket.SOCK_DGRAM, source: str = "") -> socket.socket:
         """Open a socket in the guest."""
-        with within(self.place):
-            opened = socket.socket(socket.AF_INET6, kind)
+        opened = open_socket(self.place, family_of(self.address), kind)
         opened.bind((source, port))
         return opened
 
@@ -120,7 +114,7 @@ def echo_exchange(caller: EchoGuest, target: EchoGuest, *, beside: EchoGuest) ->
     assert failures == []
 
 
-async def test_isolation_matrix() -> None:
+async def test_isolation_matrix(version: int) -> None:
     """Only traffic that both owners allow passes. Changes apply on both nodes and do not disturb other flows."""
     async with two_ends() as (one, other):
         here, there = one.who.node_id, other.who.node_id
@@ -146,7 +140,7 @@ async def test_isolation_matrix() -> None:
         add_statements(networks, BACK, SHOP, joined(Network(BOB, "default"), DEFAULT)[0])
         await follow()
         with ExitStack() as stack:
-            boxes = {letter: EchoGuest(letter, one if letter in "adef" else other, stack) for letter in "abcdef"}
+            boxes = {letter: EchoGuest(letter, one if letter in "adef" else other, stack, version) for letter in "abcdef"}
             within_default = "ab22 ab80 ba22 ba80"
             await reached(within_default)
 
@@ -165,7 +159,7 @@ async def test_isolation_matrix() -> None:
             # Rules follow a VM to another node.
             vms[2] = vm("c", ANN, here, networks=("back",), expose=((80, "udp"), (80, "tcp")))
             await follow()
-            boxes["c"] = EchoGuest("c", one, stack)
+            boxes["c"] = EchoGuest("c", one, stack, version)
             await reached(ruled)
 
             # a and d share a node, so only the packet filter separates them.
@@ -180,14 +174,15 @@ async def test_isolation_matrix() -> None:
             remove_statements(networks, *own, *foreign, *rules)
             await follow()
             await reached(within_default)
-            await trio.to_thread.run_sync(_check_spoofed_senders, boxes, str(node_address(NETWORK, here)))
+            await trio.to_thread.run_sync(_check_spoofed_senders, boxes, own_address(one, version))
 
 
 def _check_spoofed_senders(boxes: dict[str, EchoGuest], node: str) -> None:
     """Check that packets with a local, remote or unused spoofed address are dropped, as are packets to a node."""
     spoofer, one, other = (boxes[letter] for letter in "dab")
-    for false, target, honest in ((one.address, other, one), (other.address, one, other), ("fd00::1", other, one)):
-        run(spoofer.place, "ip", "-6", "addr", "add", f"{false}/128", "dev", "eth1")
+    unused = "fd00::1" if ":" in node else "10.213.0.250"
+    for false, target, honest in ((one.address, other, one), (other.address, one, other), (unused, other, one)):
+        run(spoofer.place, "ip", "addr", "add", false, "dev", "eth1")
         receiver = target.ports[80]
         receiver.settimeout(DEADLINE_S)
         with spoofer.open(0, source=false) as outgoing:
@@ -197,15 +192,14 @@ def _check_spoofed_senders(boxes: dict[str, EchoGuest], node: str) -> None:
             honest.out.sendto(b"true", (target.address, 80))
             assert receiver.recvfrom(100)[0] == b"true"
         # Otherwise the spoofer's later packets to this address would be delivered locally.
-        run(spoofer.place, "ip", "-6", "addr", "del", f"{false}/128", "dev", "eth1")
-    run(spoofer.place, "ip", "-6", "route", "add", f"{node}/128", "via", "fe80::1", "dev", "eth1")
+        run(spoofer.place, "ip", "addr", "del", false, "dev", "eth1")
     with spoofer.open(0, kind=socket.SOCK_STREAM) as stream:
         stream.settimeout(ROUND_S)
         with pytest.raises(TimeoutError):
             stream.connect((node, 80))
 
 
-async def test_revoking_access_stalls_open_connections() -> None:
+async def test_revoking_access_stalls_open_connections(version: int) -> None:
     """The connection resumes when access is granted again."""
     async with two_ends() as (one, other):
         vms = [vm("a", ANN, one.who.node_id), vm("c", ANN, other.who.node_id, networks=("back",), expose=((80, "tcp"),))]
@@ -218,7 +212,7 @@ async def test_revoking_access_stalls_open_connections() -> None:
         add_statements(one.networks, BACK, *association)
         await follow()
         with ExitStack() as stack:
-            caller, target = EchoGuest("a", one, stack), EchoGuest("c", other, stack)
+            caller, target = EchoGuest("a", one, stack, version), EchoGuest("c", other, stack, version)
             # An exposed port does not allow outgoing connections from that port.
             with target.open(80, kind=socket.SOCK_STREAM) as answer:
                 answer.settimeout(ROUND_S)
@@ -246,7 +240,7 @@ async def test_revoking_access_stalls_open_connections() -> None:
                 assert await trio.to_thread.run_sync(server.recv, 100) == b"cut"
 
 
-async def test_packets_from_a_tunnel_are_not_forwarded_into_a_tunnel() -> None:
+async def test_packets_from_a_tunnel_are_not_forwarded_into_a_tunnel(version: int) -> None:
     """Otherwise packets would loop while two nodes each believe that the other hosts a VM."""
     async with two_ends() as (one, other):
         here, there = one.who.node_id, other.who.node_id
@@ -254,11 +248,11 @@ async def test_packets_from_a_tunnel_are_not_forwarded_into_a_tunnel() -> None:
             await end.follow([one.who, other.who], [vm("a", ANN, here), vm("b", ANN, there), vm("g", ANN, holder)])
         assert other.who.peer_key
         with ExitStack() as stack:
-            boxes = EchoGuest("a", one, stack), EchoGuest("b", other, stack)
+            boxes = EchoGuest("a", one, stack, version), EchoGuest("b", other, stack, version)
             await trio.to_thread.run_sync(send_between_all, boxes, {"ab22", "ab80", "ba22", "ba80"})
             before = (await one.fabric.read_device()).peers[other.who.peer_key]
             for _ in range(STRAY_COUNT):
-                boxes[1].out.sendto(bytes(1000), (address("g"), 80))
+                boxes[1].out.sendto(bytes(1000), (address("g", version), 80))
             with trio.fail_after(DEADLINE_S):
                 after = before
                 while after.received_bytes < before.received_bytes + STRAY_COUNT * 500:

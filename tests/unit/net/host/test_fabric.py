@@ -32,7 +32,7 @@ async def test_only_vms_of_one_owner_reach_each_other() -> None:
         members, here, there = [one.who, other.who], one.who.node_id, other.who.node_id
         vms = [vm("a", "ann", here), vm("b", "ann", there), vm("c", "bob", there), vm("d", "ann", here)]
         for end in (one, other):
-            assert await end.follow(members, vms) == 6
+            assert await end.follow(members, vms) == 10
             assert await end.follow(members, vms) == 0
         with ExitStack() as stack:
 

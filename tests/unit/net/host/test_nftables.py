@@ -36,8 +36,8 @@ def elements(namespace: Path) -> set[tuple[str, str, str]]:
         for key, value in (item.get("map") or {}).get("elem", ()):
             found.add((item["map"]["name"], key, _mark(value)))
         for element in (item.get("set") or {}).get("elem", ()):
-            first, *others = element["concat"]
-            text = f'"{first}"' if isinstance(first, str) else _mark(first)
+            first, *others = element["concat"] if isinstance(element, dict) else (element,)
+            text = _mark(first) if isinstance(first, int) else f'"{first}"' if first.startswith("vm") else first
             found.add((item["set"]["name"], " . ".join(map(str, (text, *others))), ""))
     return found
 

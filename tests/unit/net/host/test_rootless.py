@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import os
-import secrets
 import socket
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 
-from formation.net.config.firewall import in_parts, tap_of
+from formation.net.config.firewall import TRUSTED_MARK, in_parts
 from formation.net.config.plan import SetPolicy
-from formation.net.host.rootless import HELPER_SOCKET_FILE, RootlessFabric
 from formation.net.linux.namespace import open_socket
 from formation.net.linux.netns_client import ALIAS_PORT, alias_of
-from tests.unit.net.ends import End, address, two_ends
-from tests.unit.net.guests import guest, pings
-from tests.unit.net.mesh_values import NETWORK, vm, vm_id
+from tests.unit.net.ends import End, address, boot, two_ends
+from tests.unit.net.guests import pings
+from tests.unit.net.mesh_values import vm
 from tests.unit.vmm.machines import processes_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="only root makes the other end and the guests")]
@@ -26,44 +25,27 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="on
 
 @pytest.fixture
 async def ends(tmp_path: Path) -> AsyncIterator[tuple[End, End]]:
-    async with two_ends() as (kept, other):
-        who = kept.who
-        kept.fabric = RootlessFabric(
-            "kept",
-            control_socket=tmp_path / HELPER_SOCKET_FILE,
-            network_id=NETWORK,
-            node_id=who.node_id,
-            secret=who.secret,
-            port=who.port,
-        )
-        yield kept, other
-        await kept.fabric.remove()
+    async with two_ends(rootless_dir=tmp_path) as both:
+        yield both
 
 
 async def test_a_guest_reaches_other_guests_but_not_endpoint_aliases(ends: tuple[End, End]) -> None:
-    """Through an alias a guest could send anything from the tunnel port. Only the helper's namespace may do that."""
+    """Through an alias a guest could send anything from the tunnel port. So could the proxy, which runs in the namespace."""
     kept, other = ends
     vms = [vm("a", "ann", kept.who.node_id), vm("b", "ann", other.who.node_id)]
     for end in ends:
         await end.follow([kept.who, other.who], vms)
     assert await kept.follow([kept.who, other.who], vms) == 0
-    one, two = (
-        guest(
-            f"fmg{secrets.token_hex(4)}",
-            tap=tap_of(vm_id(x)),
-            namespace=end.fabric.namespace,
-            address=address(x),
-            prefix="::/0",
-        )
-        for x, end in zip("ab", ends, strict=True)
-    )
-    with one as place, two, socket.socket(type=socket.SOCK_DGRAM) as victim:
+    with boot("a", kept) as place, boot("b", other), socket.socket(type=socket.SOCK_DGRAM) as victim:
         assert pings(place, address("b"), tries=60)
+        assert pings(place, address("b", 4), tries=60)
         victim.bind(("127.0.0.1", 0))
         victim.settimeout(30)
-        for word, namespace in ((b"guest", place), (b"keeper", kept.fabric.namespace)):
+        for word, namespace in ((b"guest", place), (b"proxy", kept.fabric.namespace), (b"keeper", kept.fabric.namespace)):
             with open_socket(namespace, socket.AF_INET6, socket.SOCK_DGRAM) as line:
-                line.sendto(word, (alias_of(*victim.getsockname()), ALIAS_PORT))
+                line.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0 if word == b"proxy" else TRUSTED_MARK)
+                with suppress(PermissionError):
+                    line.sendto(word, (alias_of(*victim.getsockname()), ALIAS_PORT))
             assert pings(place, address("b"), tries=60)
         assert victim.recvfrom(100) == (b"keeper", ("127.0.0.1", kept.who.port))
 

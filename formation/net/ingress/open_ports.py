@@ -1,0 +1,49 @@
+"""Lists the guest ports that the mesh firewall opens to the ingress. No I/O.
+
+The result does not depend on a VM's status. A port is therefore open before the proxy first uses it, and stays open while the
+VM's last requests finish.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from formation.net.dns.index import Names
+from formation.net.ingress.routing_table import published_at
+
+
+class OpenPorts:
+    """The TCP ports that owners have published for ingress.
+
+    Args:
+      suffix: the cluster's DNS suffix.
+      is_ingress: whether this node runs the proxy, which needs the ports of all VMs.
+    """
+
+    def __init__(self, names: Names, *, suffix: str, is_ingress: bool) -> None:
+        self._names = names
+        self._suffix = suffix
+        self._is_ingress = is_ingress
+        self._cached: tuple[object, Mapping[str, frozenset[int]]] = (None, {})
+
+    def __call__(self, local_vm_ids: Collection[str]) -> Mapping[str, frozenset[int]]:
+        """Return the ports by VM id: those of the local VMs, and on an ingress node those of all VMs."""
+        inputs = self._names.serial, frozenset(local_vm_ids)
+        if self._cached[0] != inputs:
+            self._cached = inputs, self._find(inputs[1])
+        return self._cached[1]
+
+    def _find(self, local_vm_ids: frozenset[str]) -> Mapping[str, frozenset[int]]:
+        names = self._names
+        keys = names.published if self._is_ingress else frozenset().union(*set(map(names.published_for, local_vm_ids)))
+        targets: dict[tuple[str, str], set[int]] = {}
+        for key in keys:
+            claim = published_at(names, key, suffix=self._suffix)
+            if claim is not None and claim.to is not None and claim.is_rightful:
+                targets.setdefault((claim.owner, claim.to.target), set()).update({claim.to.port, claim.to.tls_port} - {0})
+        found: dict[str, frozenset[int]] = {}
+        for (owner, target), ports in targets.items():
+            for machine in names.of_account(owner, target) or ():
+                if self._is_ingress or machine.identity in local_vm_ids:
+                    found[machine.identity] = found.get(machine.identity, frozenset()) | ports
+        return found
