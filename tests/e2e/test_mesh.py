@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,12 +14,18 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 
 
 def reaches(formation: Commands, name: str, address: str) -> bool:
-    """Whether the VM can ping the address."""
-    return formation("vm", "exec", name, "--", "ping6", "-c", "2", "-W", "2", address, status=None).returncode == 0
+    """Whether the VM can ping the address. A name is reached over IPv6."""
+    program = "ping" if address.replace(".", "").isdigit() else "ping6"
+    return formation("vm", "exec", name, "--", program, "-c", "2", "-W", "2", address, status=None).returncode == 0
+
+
+def ipv4_of(formation: Commands, name: str) -> str:
+    """Return the IPv4 address of a guest's mesh interface."""
+    return formation("vm", "exec", name, "--", "ip", "-4", "-o", "address", "show", "eth1").stdout.split()[3].partition("/")[0]
 
 
 def test_vms_of_one_owner_reach_one_another(formation: Commands, tmp_path: Path) -> None:
-    """A VM keeps its address when it migrates. Another owner's VM is isolated. Tunnels survive a killed node."""
+    """Addresses and connections survive a migration. Another owner's VM is isolated. Tunnels survive a killed node."""
     network = formation.network
     for name in ("one", "two"):
         formation("vm", "create", "hello", name, "--apart", "pair")
@@ -56,6 +63,18 @@ def test_vms_of_one_owner_reach_one_another(formation: Commands, tmp_path: Path)
     network.wait_until_meshed()
     assert reaches(formation, "one", addresses["two"])
 
+    ipv4 = ipv4_of(formation, "two")
+
+    def exchange(script: str) -> subprocess.Popen[str]:
+        return formation.start("vm", "exec", "one", "--", "sh", "-c", f"({script}) | nc {ipv4} 7000")
+
     elsewhere = next(node.name for node in network.nodes if node.name not in where.values())
+    formation("vm", "exec", "two", "--", "sh", "-c", "setsid nc -ll -p 7000 -e cat </dev/null >/dev/null 2>&1 &")
+    wait_for(lambda: exchange("echo ready").communicate()[0] == "ready\n", what="two listens")
+    client = exchange("echo before; until [ -e /tmp/moved ]; do sleep 1; done; echo after")
+    assert client.stdout is not None
+    assert client.stdout.readline() == "before\n"
     formation("vm", "migrate", "two", "--to", elsewhere)
+    formation("vm", "exec", "one", "--", "touch", "/tmp/moved")
+    assert client.communicate()[0] == "after\n"
     wait_for(lambda: reaches(formation, "one", addresses["two"]), what="one reaches two after its migration")

@@ -16,6 +16,7 @@ import pytest
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.manifest import Draft
+from formation.net.config.firewall import TABLE
 from formation.net.config.ipam import vm_prefix
 from formation.net.host.cleanup import interface_of
 from formation.net.host.rootless import HELPER_SOCKET_FILE
@@ -25,7 +26,7 @@ from tests.e2e.as_user import USER
 from tests.e2e.conftest import ROOT, Commands
 from tests.e2e.lab_node import wait_for
 from tests.e2e.nat_lab import EASY, PORT, NatLab, public_ip, why_not
-from tests.e2e.test_mesh import reaches
+from tests.e2e.test_mesh import ipv4_of, reaches
 from tests.unit.net.wireguard.test_kernel import CACHE
 from tests.unit.vmm.machines import processes_in
 
@@ -37,6 +38,7 @@ pytestmark = [
     pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
 ]
 SUFFIX = "formation.internal"
+IPV4 = r"\b\d+\.\d+\.\d+\.\d+\b"
 
 
 @contextmanager
@@ -65,10 +67,10 @@ def four_nodes(lab: NatLab, *, rootless: tuple[int, ...] = ()) -> Iterator[Comma
 
 
 def test_vms_of_two_rootless_nodes_behind_nats_reach_each_other() -> None:
-    """The path is direct, and recovers from key rotation and a killed node or namespace helper. No process is left."""
+    """The path is direct, and survives key rotation, a killed node or helper, and a lost quorum. No process is left."""
     with NatLab() as lab, four_nodes(lab, rootless=(3, 4)) as formation:
         network, name = formation.network, f"two.ada.mesh.{SUFFIX}"
-        n1, _, n3, n4 = network.nodes
+        n1, n2, n3, n4 = network.nodes
 
         def is_direct() -> bool:
             return [peer["way"] for peer in n3.client.get("/v1/net/mesh")["peers"]] == ["direct"] * 3
@@ -98,9 +100,18 @@ def test_vms_of_two_rootless_nodes_behind_nats_reach_each_other() -> None:
         pinging.communicate()
         assert answered == list(range(1, answered[-1] + 1))
 
+        fetch = ("vm", "exec", "one", "--", "wget", "-q", "-O", "-", f"http://{ipv4_of(formation, 'two')}/")
         network.kill(n4)
         assert reaches(formation, "one", name)
+        assert "<html" in formation(*fetch, node=n3).stdout
+        # The node restarts without a quorum, and rebuilds the same routes and rules from its disk.
+        for node in (n1, n2):
+            network.kill(node)
         network.start(n4)
+        wait_for(lambda: formation("net", "mesh", node=n4, status=None).returncode == 0, "n4 is up", why=formation.logs)
+        assert "<html" in formation(*fetch, node=n3).stdout
+        for node in (n1, n2):
+            network.start(node)
         network.wait_until_meshed(timeout_s=180)
         assert reaches(formation, "two", f"one.ada.mesh.{SUFFIX}")
 
@@ -128,7 +139,7 @@ def test_a_partitioned_cluster_heals() -> None:
         other = Commands(LocalCluster(network.folder, network.manifest, network.nodes, dict(network.env)))
         other.network.env["FORMATION_ACCOUNT_KEY"] = str(network.folder / "other.key")
         formation("vm", "create", "hello", "old", "--require", "node=n3")
-        assert kernel_knows(network, n3)["nftables"] == {formation.json("vm", "show", "old")["mesh_address"]}
+        assert kernel_knows(network, n3)["nftables"] == addresses_of(formation, "old")
 
         lab.part((3, 4))
         commands = [
@@ -146,13 +157,14 @@ def test_a_partitioned_cluster_heals() -> None:
             return [{vm["spec"]["name"]: vm["phase"] for vm in node.client.rows("/v1/vms", "vms")} for node in network.nodes]
 
         wait_for(lambda: phases() == [{"left": "running", "right": "running"}] * 4, "all intents have taken effect", why=phases)
-        left, right = (formation.json("vm", "show", vm)["mesh_address"] for vm in ("left", "right"))
-        assert left != right
+        left, right = (addresses_of(formation, vm) for vm in ("left", "right"))
+        assert len(left | right) == 4
         wait_for(lambda: reaches(formation, "left", f"right.ada.mesh.{SUFFIX}"), "left reaches right")
+        assert all(reaches(formation, "left", address) for address in right)
         assert [kernel_knows(network, node) for node in network.nodes] == [
-            {"nftables": {left, right}, "wireguard": {right}},
+            {"nftables": left | right, "wireguard": right},
             {"nftables": set(), "wireguard": set()},
-            {"nftables": {left, right}, "wireguard": {left}},
+            {"nftables": left | right, "wireguard": left},
             {"nftables": set(), "wireguard": set()},
         ]
         names = [
@@ -164,11 +176,24 @@ def test_a_partitioned_cluster_heals() -> None:
         assert names[0][f"shop.{SUFFIX}"] in (["192.0.2.1"], ["192.0.2.2"])
 
 
+def addresses_of(formation: Commands, name: str) -> set[str]:
+    """Return both mesh addresses of a VM."""
+    return {formation.json("vm", "show", name)["mesh_address"], ipv4_of(formation, name)}
+
+
 def kernel_knows(network: LocalCluster, node: LocalNode) -> dict[str, set[str]]:
     """Return the VM addresses in a node's mesh namespace, as `nft` and `wg` report them."""
     end, prefix = interface_of(node.key.node_id), vm_prefix(network.manifest.network_id)
+    node_addresses = set()
+    for each in network.nodes:
+        listing = ("nsenter", f"--net=/run/netns/{interface_of(each.key.node_id)}", "ip", "-4", "address", "show", "lo")
+        node_addresses |= set(re.findall(IPV4, subprocess.run(listing, capture_output=True, text=True, check=True).stdout))
     found = {}
-    for what, command in (("nftables", ("nft", "list", "ruleset")), ("wireguard", ("wg", "show", end, "allowed-ips"))):
+    for what, command in (
+        ("nftables", ("nft", "list", "table", "inet", TABLE)),
+        ("wireguard", ("wg", "show", end, "allowed-ips")),
+    ):
         said = subprocess.run(("nsenter", f"--net=/run/netns/{end}", *command), capture_output=True, text=True, check=True)
         found[what] = {text for text in re.findall(r"\bfd\w\w:[0-9a-f:]+", said.stdout) if IPv6Address(text) in prefix}
+        found[what] |= set(re.findall(IPV4, said.stdout)) - node_addresses
     return found

@@ -245,8 +245,6 @@ table inet {TABLE} {{
   }}
   chain on_forward {{
     type filter hook forward priority filter; policy drop
-    # Published ports, which their own table filters.
-    ct status dnat accept
     meta mark {TRUSTED_MARK} accept
     {by_family("through")}
   }}

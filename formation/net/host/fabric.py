@@ -159,14 +159,18 @@ class HostFabric:
     async def _prepare(self, inside: Netlink) -> None:
         """Choose the WireGuard device, and update what an earlier run or version has left in the namespace."""
         await trio.to_thread.run_sync(partial(run_commands, write_rates(self._vm_mbit), namespace=self.namespace))
-        for name, link in (await inside.links()).items():
-            if name.startswith(TAP_PREFIX):
-                await self._configure_tap(inside, link)
+        taps = [link for name, link in (await inside.links()).items() if name.startswith(TAP_PREFIX)]
+        for tap in taps:
+            await self._configure_tap(inside, tap)
         # The node advertises a tunnel only when it starts, so it does not look for WireGuard again.
         if self.tunnel_error is None:
             try:
                 self._wireguard = self._wireguard or await self._choose()
             except NoWireGuardError as exc:
+                # If taps or rules do not work either, fail now, so that the node runs its VMs without the mesh.
+                if not taps:
+                    with open_tap(self.namespace, "probe"):
+                        await self._filter.write(frozenset())
                 self.tunnel_error = HostError(exc.message, hint=f"{exc.hint}, then restart the node")
         self._is_prepared = True
 

@@ -159,8 +159,14 @@ class NamespaceHelper:
                 opened.callback(os.close, fd)
             if not data:
                 return
+            request = json.loads(data)
+            if request == ["hold"]:
+                # The connection only keeps the helper running. It may belong to an untrusted process now.
+                while line.recv(1):
+                    pass
+                return
             try:
-                value, fds = self._handle_request([*json.loads(data), *given], opened)
+                value, fds = self._handle_request([*request, *given], opened)
             except OSError as exc:
                 line.send(json.dumps([exc.errno or errno.EIO, exc.strerror]).encode())
             else:

@@ -148,11 +148,15 @@ def enter_command(namespace: Path) -> tuple[str, ...]:
 def hold_namespace(namespace: Path) -> int:
     """Return a descriptor that marks a namespace as in use, even without a node or VMs, until its last copy is closed.
 
+    The descriptor grants no other right, so it can be passed to a sandboxed process.
+
     Raises:
       OSError: the namespace does not exist.
     """
     if namespace.is_socket():
         with connect(namespace) as line:
+            # A connection serves one request, and this uses it up. An older helper rejects it and closes the connection.
+            line.send(b'["hold"]')
             return line.detach()
     fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     fcntl.flock(fd, fcntl.LOCK_SH)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import random
+from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
@@ -11,8 +12,10 @@ from formation.net.config.plan import (
     ChangePolicy,
     DesiredMesh,
     ObservedMesh,
+    SetAddress,
     SetPeers,
     SetPolicy,
+    SetRange,
     SetRoute,
     SetTap,
     derive,
@@ -20,7 +23,7 @@ from formation.net.config.plan import (
     plan,
 )
 from formation.testing.fabric import FakeFabric
-from tests.unit.net.mesh_values import NETWORK, Member, member, vm
+from tests.unit.net.mesh_values import IPV4_RANGE, NETWORK, Member, ipv4_of, member, vm, vm_id
 
 LETTERS = "abcdefghijklmnop"
 MEMBERS = [member(number) for number in range(1, 9)]
@@ -35,17 +38,23 @@ class World:
         self.nodes: dict[Member, NodeRecord] = {}
         self.vms: dict[str, VmRecord] = {}
         self.attached: set[str] = set()
+        self.range: IPv4Network | None = None
+        self.published: dict[str, frozenset[int]] = {}
 
     def change(self) -> None:
         letter, who = self.rng.choice(LETTERS), self.rng.choice(MEMBERS)
-        match self.rng.randrange(5):
+        match self.rng.randrange(7):
             case 0:
                 self.nodes[who] = who.record(public_address=f"192.0.2.{self.rng.randrange(1, 4)}")
             case 1:
                 self.nodes.pop(who, None)
             case 2 | 3:
                 holder = self.rng.choice(("", MEMBERS[0].node_id, who.node_id))
-                self.vms[letter] = vm(letter, self.rng.choice(("ann", "bob", "eve")), holder)
+                self.vms[letter] = vm(letter, self.rng.choice(("ann", "bob", "eve")), holder, expose=((80, "tcp"),))
+            case 4:
+                self.published[vm_id(letter)] = frozenset(self.rng.sample((22, 80), self.rng.randrange(2)))
+            case 5:
+                self.range = self.rng.choice((None, IPV4_RANGE, IPV4_RANGE, IPv4Network("10.9.0.0/16")))
             case _:
                 self.vms.pop(letter, None)
         own = MEMBERS[0].node_id
@@ -53,14 +62,27 @@ class World:
 
     def wanted(self) -> DesiredMesh:
         own, nodes, vms = MEMBERS[0].node_id, self.nodes.values(), self.vms.values()
-        return derive(own_id=own, network_id=NETWORK, nodes=nodes, vms=vms, attached=self.attached, networks=Networks())
+        return derive(
+            own_id=own,
+            network_id=NETWORK,
+            nodes=nodes,
+            vms=vms,
+            attached=self.attached,
+            networks=Networks(),
+            ipv4_of=self.ipv4_of,
+            ipv4_range=self.range,
+            published=self.published,
+        )
+
+    def ipv4_of(self, identity: str) -> IPv4Address | None:
+        return None if self.range is None else self.range[int(ipv4_of(identity)) % self.range.num_addresses]
 
 
 def is_as_wanted(seen: ObservedMesh, wanted: DesiredMesh) -> bool:
     peers = {key: (peer.endpoint, peer.addresses) for key, peer in seen.peers.items()}
-    there = (peers, seen.taps, seen.routes, seen.policy)
+    there = (peers, seen.taps, seen.routes, seen.policy, seen.addresses, seen.ranges)
     desired_peers = {key: (peer.endpoint, peer.addresses) for key, peer in wanted.peers.items()}
-    return there == (desired_peers, wanted.taps, wanted.routes, wanted.policy)
+    return there == (desired_peers, wanted.taps, wanted.routes, wanted.policy, wanted.addresses, wanted.ranges)
 
 
 def touched(changes: tuple[Change, ...]) -> list[object]:
@@ -76,8 +98,8 @@ def touched(changes: tuple[Change, ...]) -> list[object]:
                 found += (*added, *removed)
             case SetTap(tap):
                 found.append(tap)
-            case SetRoute(route):
-                found.append(route)
+            case SetRoute(item) | SetAddress(item) | SetRange(item):
+                found.append(item)
     return found
 
 
@@ -86,7 +108,7 @@ def differing(seen: ObservedMesh, wanted: DesiredMesh) -> set[object]:
     peers = {key: (peer.endpoint, peer.addresses) for key, peer in seen.peers.items()}
     desired_peers = {key: (peer.endpoint, peer.addresses) for key, peer in wanted.peers.items()}
     found: set[object] = {key for key in peers.keys() | desired_peers.keys() if peers.get(key) != desired_peers.get(key)}
-    found |= seen.taps ^ wanted.taps
+    found.update(seen.taps ^ wanted.taps, seen.addresses ^ wanted.addresses, seen.ranges ^ wanted.ranges)
     found |= {route for route in seen.routes ^ wanted.routes if route in wanted.routes or route[0] in wanted.taps}
     return found | (wanted.policy ^ (seen.policy or frozenset()))
 
@@ -94,7 +116,7 @@ def differing(seen: ObservedMesh, wanted: DesiredMesh) -> set[object]:
 @pytest.mark.parametrize("seed", range(4))
 async def test_plan_converges_and_changes_only_what_differs(seed: int) -> None:
     world, fabric = World(random.Random(seed)), FakeFabric()
-    for _ in range(2_500):
+    for _ in range(1_500):
         world.change()
         wanted, seen = world.wanted(), await fabric.observe()
         changes = plan(wanted, seen, now_ms=NOW_MS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from itertools import permutations
 
 import pytest
@@ -10,17 +11,19 @@ import pytest
 from formation.core.model.vm_networks import Port
 from formation.net.config.firewall import Policy
 from formation.net.config.ipam import vm_address
-from tests.unit.net.mesh_values import NETWORK
+from formation.net.wireguard.device import Address
+from tests.unit.net.mesh_values import NETWORK, ipv4_of
 from tests.unit.net.network_world import NODES, PORTS, World
 
 
-def connects(policy: Policy, source: str, to: str, port: Port) -> bool:
+def connects(policy: Policy, source: Address, to: Address, port: Port) -> bool:
     """Return whether a packet and its reply pass the chains `arriving` and `through`."""
-    groups = {key: value for name, key, value in policy if name == "groups"}
-    mark, answering = groups.get(source, "0"), groups.get(to, "0")
+    suffix = "4" if source.version == 4 else ""
+    groups = {key: value for name, key, value in policy if name == f"groups{suffix}"}
+    mark, answering = groups.get(str(source), "0"), groups.get(str(to), "0")
 
     def holds(name: str, *words: object) -> bool:
-        return (name, " . ".join(map(str, words)), "") in policy
+        return (name + suffix, " . ".join(map(str, words)), "") in policy
 
     def is_open_now() -> bool:
         what = (mark, to, port.transport, port.number)
@@ -32,8 +35,10 @@ def connects(policy: Policy, source: str, to: str, port: Port) -> bool:
     return is_open_now()
 
 
+@pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("seed", range(3))
-def test_filter_allows_exactly_the_open_connections(seed: int) -> None:
+def test_filter_allows_exactly_the_open_connections(seed: int, version: int) -> None:
+    address_of = ipv4_of if version == 4 else partial(vm_address, NETWORK)
     world = World(random.Random(seed))
     open_count = 0
     for _ in range(150):
@@ -44,11 +49,11 @@ def test_filter_allows_exactly_the_open_connections(seed: int) -> None:
             for source, target in permutations(world.vms.values(), 2):
                 if here.isdisjoint((source.vm_id, target.vm_id)):
                     continue
-                ends = [vm_address(NETWORK, each.vm_id) for each in (source, target)]
+                ends = [address_of(each.vm_id) for each in (source, target)]
                 for port in (Port(*each) for each in PORTS):
                     is_open = world.is_open(source, target, port)
                     open_count += is_open
-                    assert connects(wanted.policy, str(ends[0]), str(ends[1]), port) is is_open
+                    assert connects(wanted.policy, ends[0], ends[1], port) is is_open
                     # The tunnels must also have routes for an open connection.
                     assert not is_open or all(
                         end in addresses for end, each in zip(ends, (source, target), strict=True) if each.vm_id not in here

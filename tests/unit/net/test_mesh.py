@@ -9,16 +9,16 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from formation.core.clock import SystemClock
+from formation.core.clock import NS_PER_MS, SystemClock
 from formation.core.crypto.wireguard_key import proven_tunnel, public_of
 from formation.core.errors import HostError, QuorumError
-from formation.core.spec import MeshEnd, VmRecord
+from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import tap_of
-from formation.net.config.plan import SetPeers
+from formation.net.config.plan import SILENT_MS, SetPeers
 from formation.net.mesh import PORT, SWEEP_S, MeshService
-from formation.net.wireguard.device import PortTakenError
+from formation.net.wireguard.device import Device, Peer, PortTakenError
 from formation.testing.fabric import FakeFabric
 from tests.unit.net.mesh_values import NETWORK, member, vm, vm_id
 
@@ -33,7 +33,7 @@ class Rig:
         self.fabric = FakeFabric()
         self.taken = taken
         self.vms: list[VmRecord] = []
-        self.own = OWN.record()
+        self.own, self.other = OWN.record(), OTHER.record()
         self.secrets: list[bytes] = []
         self.networks = Networks()
 
@@ -48,7 +48,7 @@ class Rig:
             data_dir=self.folder,
             network_id=NETWORK,
             node_id=OWN.node_id,
-            nodes=lambda: [self.own, OTHER.record()],
+            nodes=lambda: [self.own, self.other],
             vms=lambda: self.vms,
             networks=self.networks,
             clock=SystemClock(),
@@ -131,6 +131,47 @@ async def test_the_node_runs_without_the_mesh_if_the_host_lacks_support(tmp_path
     async with running(rig.service()) as mesh:
         assert str(mesh.lack) == "/proc/sys/net/ipv6: No such file or directory"
         assert await mesh.attach(vm_id("a")) is None
+
+
+async def test_a_node_without_wireguard_attaches_vms_and_advertises_no_tunnel(tmp_path: Path) -> None:
+    rig = Rig(tmp_path)
+    rig.fabric.tunnel_error = HostError("no WireGuard")
+    rig.vms = [vm("a", "ann", OWN.node_id), vm("b", "ann", OTHER.node_id)]
+    async with running(rig.service()) as mesh:
+        assert await mesh.attach(vm_id("a")) is not None
+        assert (mesh.end, mesh.labels, str(mesh.lack)) == (None, LOCAL_MESH_LABELS, "no WireGuard")
+        assert (await rig.fabric.observe()).peers == {}
+        assert await mesh.ingress_peers() == {OWN.node_id}
+
+
+async def test_an_expired_lease_keeps_a_vms_routes(tmp_path: Path) -> None:
+    """The guest keeps running while its node's process is down."""
+    rig = Rig(tmp_path)
+    for letter, who in (("a", OWN), ("b", OTHER)):
+        record = vm(letter, "ann", who.node_id)
+        assert record.placement is not None
+        rig.vms.append(msgspec.structs.replace(record, placement=msgspec.structs.replace(record.placement, expires_ms=0)))
+    async with running(rig.service(attached=(vm_id("a"),))) as mesh:
+        seen = await rig.fabric.observe()
+        assert [str(address) for _, address in seen.routes] == [mesh.vm_address(vm_id("a"))]
+        assert mesh.vm_address(vm_id("b")) in map(str, seen.peers[OTHER.peer_key].addresses)
+
+
+@pytest.mark.parametrize(
+    ("version", "silent_ms", "is_usable"), [("0.2.0", 0, True), ("0.1.0", 0, False), ("0.2.0", SILENT_MS, False)]
+)
+async def test_the_ingress_uses_only_live_tunnels_to_upgraded_nodes(
+    tmp_path: Path, version: str, silent_ms: int, is_usable: bool
+) -> None:
+    rig = Rig(tmp_path)
+    rig.other = msgspec.structs.replace(rig.other, version=version)
+
+    async def read_device() -> Device:
+        return Device(peers={OTHER.peer_key: Peer(heard_ms=SystemClock().now_ns() // NS_PER_MS - silent_ms)})
+
+    rig.fabric.read_device = read_device  # type: ignore[method-assign]
+    async with running(rig.service()) as mesh:
+        assert (OTHER.node_id in await mesh.ingress_peers()) is is_usable
 
 
 async def test_a_failed_change_is_reported_and_retried(

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import secrets
 import socket
+import struct
 from contextlib import AsyncExitStack, ExitStack, suppress
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
 import trio
 
+from formation.core.linux.packages import find_program
 from formation.net.config.acl import Networks
 from formation.net.config.firewall import tap_of
-from formation.net.config.ipam import node_address, vm_prefix
+from formation.net.config.ipam import GATEWAY_IPV4, node_address
 from formation.net.host.cleanup import list_ends, unused_ends
-from formation.net.linux.namespace import NETNS_DIRECTORY, within
-from tests.unit.net.ends import End, address, two_ends
-from tests.unit.net.guests import guest, pings, run
+from formation.net.host.fabric import HostFabric
+from formation.net.linux.namespace import NETNS_DIRECTORY, open_socket
+from tests.unit.net.ends import End, address, boot, two_ends
+from tests.unit.net.guests import family_of, guest, pings, run
 from tests.unit.net.mesh_values import NETWORK, member, vm, vm_id
 from tests.unit.net.wireguard.contract import free_port
 
@@ -24,6 +28,9 @@ pytestmark = pytest.mark.slow
 FLOOD_COUNT = 16
 # SO_RCVBUFFORCE, for which `socket` has no name.
 _RECEIVE_BUFFER_FORCE = 33
+# Hardware type, protocol type, their address sizes, operation, and the sender's and target's addresses (RFC 826).
+_ARP = struct.Struct("!HHBBH6s4s6s4s")
+_IPV4, _ARP_TYPE, _MORE_FRAGMENTS = 0x0800, 0x0806, 0x2000
 
 
 async def test_only_vms_of_one_owner_reach_each_other() -> None:
@@ -36,12 +43,10 @@ async def test_only_vms_of_one_owner_reach_each_other() -> None:
             assert await end.follow(members, vms) == 0
         with ExitStack() as stack:
 
-            def boot(letter: str, end: End) -> Path:
-                name, tap, prefix = f"fmg{letter}{secrets.token_hex(3)}", tap_of(vm_id(letter)), str(vm_prefix(NETWORK))
-                place = end.fabric.namespace
-                return stack.enter_context(guest(name, tap=tap, namespace=place, address=address(letter), prefix=prefix))
+            def start(letter: str, end: End) -> Path:
+                return stack.enter_context(boot(letter, end))
 
-            guests = {"a": boot("a", one), "b": boot("b", other), "c": boot("c", other), "d": boot("d", one)}
+            guests = {"a": start("a", one), "b": start("b", other), "c": start("c", other), "d": start("d", one)}
 
             async def reached(letters: str) -> set[str]:
                 """Return the pairs in which the first guest reaches the second."""
@@ -68,7 +73,7 @@ async def test_only_vms_of_one_owner_reach_each_other() -> None:
             vms[3] = vm("d", "ann", there)
             for end in (other, one):
                 await end.follow(members, vms)
-            guests["d"] = boot("d", other)
+            guests["d"] = start("d", other)
             assert await reached("abd") == {"ab", "ad", "ba", "bd", "da", "db"}
 
 
@@ -97,32 +102,103 @@ async def test_an_orphaned_namespace_is_unused_once_its_vms_are_gone() -> None:
                 await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize(("vm_mbit", "counts"), [(0, {FLOOD_COUNT}), (1, set(range(1, FLOOD_COUNT)))])
-async def test_a_vm_is_limited_to_its_bandwidth(vm_mbit: int, counts: set[int]) -> None:
+async def test_a_guest_cannot_spoof_arp_or_a_fragment() -> None:
+    """A spoofed ARP sender would take an entry in the neighbour table, and a fragment a place in another VM's datagram."""
+    async with two_ends() as (one, _):
+        await one.follow([one.who], [vm(letter, "bob" if letter == "c" else "ann", one.who.node_id) for letter in "abc"])
+        with boot("a", one) as honest, boot("b", one) as target, boot("c", one) as spoofer:
+            assert await trio.to_thread.run_sync(lambda: pings(honest, address("b", 4), tries=120))
+            with open_socket(spoofer, socket.AF_PACKET, socket.SOCK_DGRAM) as link:
+                for sender in ("10.213.0.250", address("a", 4), address("c", 4)):
+                    request = _ARP.pack(1, _IPV4, 6, 4, 1, b"\2" * 6, IPv4Address(sender).packed, bytes(6), GATEWAY_IPV4.packed)
+                    link.sendto(request, ("eth1", _ARP_TYPE, 0, 0, b"\xff" * 6))
+
+            def neighbours() -> list[str]:
+                listed = run(one.fabric.namespace, "ip", "-4", "neighbour", "show", "dev", tap_of(vm_id("c"))).stdout
+                return [line.split()[0] for line in listed.splitlines()]
+
+            with trio.fail_after(60):
+                while address("c", 4) not in neighbours():  # noqa: ASYNC110 - polls the kernel
+                    await trio.sleep(0.05)
+            assert neighbours() == [address("c", 4)]
+
+            # Only the firewall separates the guests now.
+            run(one.fabric.namespace, "sysctl", "-qw", f"net.ipv4.conf.{tap_of(vm_id('c'))}.rp_filter=0")
+            with open_socket(target, socket.AF_INET, socket.SOCK_DGRAM) as receiver:
+                receiver.bind(("", 80))
+                receiver.settimeout(60)
+                for datagram_id, (first, text) in enumerate(((spoofer, b"spoofed!"), (honest, b"genuine!")), 1):
+                    send_fragment(first, datagram_id, _MORE_FRAGMENTS, struct.pack("!HHHH", 80, 80, 24, 0) + text)
+                    # The reply shows that the node has processed the fragment.
+                    assert await trio.to_thread.run_sync(lambda first=first: pings(first, str(GATEWAY_IPV4), tries=120))
+                    send_fragment(honest, datagram_id, 2, b"the rest")
+                assert await trio.to_thread.run_sync(receiver.recv, 100) == b"genuine!the rest"
+
+
+def send_fragment(namespace: Path, datagram_id: int, offset: int, payload: bytes) -> None:
+    """Send part of a UDP datagram from a to b. `offset` is in units of 8 bytes, and includes the flags."""
+    ends = (IPv4Address(address(letter, 4)).packed for letter in "ab")
+    header = struct.pack("!BBHHHBBH4s4s", 0x45, 0, 0, datagram_id, offset, 64, socket.IPPROTO_UDP, 0, *ends)
+    with open_socket(namespace, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+        raw.sendto(header + payload, (address("b", 4), 0))
+
+
+async def test_taps_without_ipv4_are_adopted_while_in_use() -> None:
+    """Release 0.1.0 left such taps."""
+    async with two_ends() as (one, _):
+        who, place = one.who, one.fabric.namespace
+        vms = [vm(letter, "ann", who.node_id) for letter in "ab"]
+        await one.follow([who], vms)
+        with boot("a", one) as source, boot("b", one):
+            for each in vms:
+                run(place, "ip", "-4", "address", "flush", "dev", tap_of(each.vm_id))
+            run(place, "sysctl", "-qw", "net.ipv4.ip_forward=0")
+            one.fabric.let_go()
+            one.fabric = HostFabric(place.name, network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port)
+            await one.follow([who], vms)
+            for version in (4, 6):
+                assert await trio.to_thread.run_sync(lambda version=version: pings(source, address("b", version), tries=120))
+            await one.fabric.remove()
+
+
+@pytest.mark.parametrize("is_rootless", [False, True])
+async def test_vms_of_one_node_reach_each_other_without_wireguard(
+    is_rootless: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The isolation rules still apply."""
+    for program in ("ip", "nft", "sysctl"):
+        (tmp_path / program).symlink_to(find_program(program) or program)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    async with two_ends(rootless_dir=tmp_path if is_rootless else None) as (one, other):
+        vms = [vm(letter, "bob" if letter == "c" else "ann", one.who.node_id) for letter in "abc"]
+        await one.follow([one.who, other.who], vms)
+        if one.fabric.tunnel_error is None:
+            pytest.skip("this kernel has WireGuard")
+        assert "wireguard-go" in one.fabric.tunnel_error.hint
+        assert await one.follow([one.who, other.who], vms) == 0
+        with boot("a", one) as source, boot("b", one), boot("c", one):
+            for version in (4, 6):
+                assert await trio.to_thread.run_sync(lambda version=version: pings(source, address("b", version), tries=120))
+                assert not await trio.to_thread.run_sync(lambda version=version: pings(source, address("c", version), tries=1))
+
+
+@pytest.mark.parametrize(
+    ("vm_mbit", "version", "counts"), [(0, 6, {FLOOD_COUNT}), *((1, version, set(range(1, FLOOD_COUNT))) for version in (4, 6))]
+)
+async def test_a_vm_is_limited_to_its_bandwidth(vm_mbit: int, version: int, counts: set[int]) -> None:
     """At 1 Mbit/s each datagram takes a quarter of a second, so some of a burst are dropped."""
     one = End(member(1, port=free_port()), Networks(), vm_mbit=vm_mbit)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(one.fabric.remove)
         await one.follow([one.who], [vm(letter, "ann", one.who.node_id) for letter in "ab"])
-        place, prefix = one.fabric.namespace, str(vm_prefix(NETWORK))
-        guests = [
-            stack.enter_context(
-                guest(
-                    "fmg" + secrets.token_hex(4), tap=tap_of(vm_id(each)), namespace=place, address=address(each), prefix=prefix
-                )
-            )
-            for each in "ab"
-        ]
-        assert await trio.to_thread.run_sync(pings, guests[0], address("b"))
-        assert await trio.to_thread.run_sync(flood, guests[0], guests[1], address("b")) in counts
+        guests = [stack.enter_context(boot(letter, one)) for letter in "ab"]
+        assert await trio.to_thread.run_sync(pings, guests[0], address("b", version))
+        assert await trio.to_thread.run_sync(flood, guests[0], guests[1], address("b", version)) in counts
 
 
 def flood(source: Path, target: Path, to: str) -> int:
     """Send FLOOD_COUNT datagrams, and return how many arrive."""
-    streams = []
-    for place in (source, target):
-        with within(place):
-            streams.append(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
+    streams = [open_socket(place, family_of(to), socket.SOCK_DGRAM) for place in (source, target)]
     with streams[0] as sending, streams[1] as getting:
         getting.bind((to, 0))
         getting.setsockopt(socket.SOL_SOCKET, _RECEIVE_BUFFER_FORCE, 1 << 24)

@@ -13,8 +13,8 @@ import trio
 
 from formation.net.config.firewall import TRUSTED_MARK, in_parts
 from formation.net.config.plan import SetPolicy
-from formation.net.linux.namespace import open_socket
-from formation.net.linux.netns_client import ALIAS_PORT, alias_of
+from formation.net.linux.namespace import hold_namespace, open_socket
+from formation.net.linux.netns_client import ALIAS_PORT, alias_of, request_helper
 from tests.unit.net.ends import End, address, boot, two_ends
 from tests.unit.net.guests import pings
 from tests.unit.net.mesh_values import vm
@@ -58,6 +58,19 @@ async def test_a_policy_too_large_for_one_transaction_is_applied_in_parts(ends: 
     await fabric.start()
     await fabric.apply([SetPolicy(policy)])
     assert (await fabric.observe()).policy == policy
+
+
+async def test_a_descriptor_that_holds_the_helper_cannot_make_requests(ends: tuple[End, End]) -> None:
+    """The proxy inherits it."""
+    fabric = ends[0].fabric
+    await fabric.start()
+    pid = request_helper(fabric.namespace, "about")["pid"]
+    with socket.socket(fileno=hold_namespace(fabric.namespace)) as line:
+        line.settimeout(60)
+        line.send(b'["about"]')
+        line.shutdown(socket.SHUT_WR)
+        assert line.recv(1000) == b""
+    assert request_helper(fabric.namespace, "about")["pid"] == pid
 
 
 async def test_the_helper_exits_when_its_socket_is_removed(ends: tuple[End, End]) -> None:

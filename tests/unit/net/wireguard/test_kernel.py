@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from formation.core.config import default_values
+from formation.core.linux.packages import find_program
 from formation.net.host.nftables import LIBRARY
 from formation.pack.base.rootfs import module_depends, prepare_base
 from tests.unit.net.kernel_guest import joined
@@ -119,7 +120,7 @@ def test_kernel_wireguard_meets_the_contract_and_interoperates(tmp_path: Path, o
     python = os.path.realpath(sys.executable)
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     files = subprocess.run((sys.executable, "-c", LIST_FILES), env=env, capture_output=True, text=True, check=True).stdout
-    for path in (python, *files.splitlines()):
+    for path in (python, find_program("nft") or "nft", *files.splitlines()):
         tree.add(path)
     for name in ("bin", "dev", "proc", "sys", "run", "tmp", "modules", "var"):
         (tree.folder / name).mkdir(exist_ok=True)
