@@ -134,6 +134,7 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     # Load the rules before starting the mesh, or it would briefly allow what they deny and cut off the ingress.
     await services.start(node.networks_feed.run)
     await services.start(node.names_feed.run)
+    await services.start(node.rotation.run)
     await services.start(node.mesh.run)
     await services.start(node.vmm.run)
     await services.start(node.dns.run)
@@ -146,6 +147,7 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     bulk = BulkServer(state=node.state, reads=view_reads(lambda: node.state.view), path=node.settings.data_dir / SOCKET_NAME)
     await services.start(bulk.run)
     await _start_api(services, node)
+    await node.rotation.wait_heard({vm.placement.node_id for vm in node.state.view.vms() if vm.placement is not None})
     # Start the ingress last, so that a published port cannot take one of the node's own.
     await services.start(node.ingress.run)
 

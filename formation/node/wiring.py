@@ -28,6 +28,9 @@ from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.nat.relay_server import RelayService
 from formation.net.nat.service import PathService
+from formation.net.rotation.announcer import Announcer
+from formation.net.rotation.watcher import Watcher
+from formation.net.rotation.wire import PROTOCOL as ROTATION_PROTOCOL
 from formation.net.service import NetService
 from formation.node.api.disks import DiskApi
 from formation.node.dispatch import Dispatch
@@ -78,6 +81,7 @@ class Node:
     dns: DnsService
     host_dns: HostDns
     ingress: IngressService
+    rotation: Watcher
     liveness: Liveness
     dispatch: Dispatch
     reads: NodeQueries
@@ -225,6 +229,8 @@ def assemble(
         published=OpenPorts(names, suffix=settings.dns.suffix, is_ingress=settings.ingress.is_on),
     )
     net.use_mesh(mesh)
+    announcer = Announcer(is_member=lambda node_id: state.view.may_write(node_id))
+    p2p.serve_stream(ROTATION_PROTOCOL, announcer.serve)
     vmm = VmmService(
         node_id=key.node_id,
         state=state,
@@ -238,6 +244,8 @@ def assemble(
         clock=clock,
         rng=rng,
         host_devices=host_devices,
+        names=names,
+        announcer=announcer,
     )
     # Read `state.view` on each call, because loading the state replaces it.
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))
@@ -250,10 +258,20 @@ def assemble(
     ingress = IngressService(
         settings=settings.ingress, names=names, suffix=settings.dns.suffix, node_id=key.node_id, net=net, p2p=p2p
     )
+    rotation = Watcher(
+        node_id=key.node_id,
+        p2p=p2p,
+        names=names,
+        announcer=announcer,
+        ingress=ingress if settings.ingress.is_on else None,
+        is_member=lambda node_id: state.view.may_write(node_id),
+        holder_of=lambda vm_id: placement.node_id if (placement := state.view.claim(vm_id)) is not None else "",
+    )
     dispatch = Dispatch(node_id=key.node_id, state=state, pack=pack, vmm=vmm, mesh=mesh)
     p2p.on_peer(liveness.on_peer)
     p2p.on_peer(dispatch.on_peer)
     p2p.on_peer(names_feed.on_peer)
+    p2p.on_peer(rotation.on_peer)
     reads = NodeQueries(
         node_id=key.node_id,
         settings=settings,
@@ -289,6 +307,7 @@ def assemble(
         dns=dns,
         host_dns=host_dns,
         ingress=ingress,
+        rotation=rotation,
         liveness=liveness,
         dispatch=dispatch,
         reads=reads,

@@ -48,6 +48,10 @@ class RuntimeState:
     """The last spec revision that was applied and reported."""
     is_healthy: bool = False
     """Whether the current process has passed its health check at least once."""
+    is_unhealthy: bool = False
+    """Whether it has failed the check too often since its last success."""
+    is_draining: bool = False
+    """Whether the current step is still waiting for requests to finish, and has not touched the guest yet."""
     remark: str = ""
     """The reason to include in the next `running` status."""
     has_ended_itself: bool = False

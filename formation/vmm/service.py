@@ -22,6 +22,8 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
 from formation.core.spec import Cordon, Desired, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, format_duration
+from formation.net.dns.index import Names
+from formation.net.rotation.announcer import Announcer
 from formation.net.service import NetService
 from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import Level
@@ -51,6 +53,7 @@ from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reconciler import SPARE_REASON, Reconciler
 from formation.vmm.lifecycle.reporter import StatusReporter
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
+from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.workers import Workers
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
@@ -81,6 +84,7 @@ class VmmService:
       host_devices: assigns GPUs and dedicated CPUs; None if there are none.
       is_live: whether another node is reachable from this one.
       rng: for the jitter of sweeps.
+      names, announcer: tell which VMs are published, and announce which may get traffic. None: no VM is published.
 
     Raises:
       UnreadableFileError: a node-wide file in `data_dir` cannot be read.
@@ -101,6 +105,8 @@ class VmmService:
         clock: Clock,
         rng: random.Random,
         host_devices: HostDevices | None = None,
+        names: Names | None = None,
+        announcer: Announcer | None = None,
     ) -> None:
         self.secrets = SecretStore(folder=data_dir / SECRETS_FOLDER, node_id=node_id, view=lambda: state.view, peers=streams)
         """The secrets that owners uploaded for their VMs."""
@@ -198,6 +204,13 @@ class VmmService:
             clock=clock,
             wake_at=self._workers.schedule_at,
         )
+        traffic = TrafficGate(
+            state=state,
+            names=names or Names(founders={}),
+            announcer=announcer or Announcer(is_member=lambda _: False),
+            runtimes=self._runtimes,
+            spawn=self._workers.spawn,
+        )
         self._processes = ProcessSupervisor(
             node_id=node_id,
             state=state,
@@ -205,6 +218,7 @@ class VmmService:
             hypervisor=hypervisor,
             observer=self._observer,
             reporter=reporter,
+            traffic=traffic,
             clock=clock,
             schedule=self._workers.schedule,
             spawn=self._workers.spawn,
@@ -238,6 +252,7 @@ class VmmService:
             observer=self._observer,
             reporter=reporter,
             provisioner=provisioner,
+            traffic=traffic,
             on_booted=self._on_booted,
             wake_at=self._workers.schedule_at,
             adopt=self._processes.adopt,

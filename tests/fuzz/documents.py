@@ -19,6 +19,7 @@ from formation.core.errors import DecodeError, FormationError, HostError, Remote
 from formation.core.ids import digest_of
 from formation.core.model.image_tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
+from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
 from formation.node.proxy.images import WorkRequest
@@ -199,6 +200,9 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "retained disks": (struct_of(DiskSet), (encode(_DISKS),)),
     "disk permit": (struct_of(DiskPermit), (encode(DiskPermit(node="a")),)),
     "migration's offer": (struct_of(Offer), (encode(Offer(_HOLD, 3, "qemu/kvm", "")),)),
+    "rotation's watch": (struct_of(Watch), (encode(Watch(True)),)),
+    "rotation": (struct_of(Rotation), (encode(Rotation(("vm-a",), (Drain("vm-b", 1, True),))),)),
+    "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),
     "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),
     "migration's wish": (struct_of(MigratePermit), (encode(MigratePermit(from_node="a", to_node="b")),)),

@@ -21,6 +21,7 @@ from formation.net.nat.wire import (
     StreamRequest,
     WireEndpoint,
 )
+from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.proxy.attach import AttachRequest, TimedRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
@@ -96,6 +97,13 @@ GOLDEN = {
         "81aa62696460646e616d6560656469736b738161726566656e6365820102656f776e65726065766d5f69646066726561736f"
         "6e6069736e617073686f7473806a73697a655f6279746573036a7772697474656e5f6d7304",
     ),
+    "rotation_watch": (encode(Watch(True)), "81" + "f5"),
+    "rotation": (
+        encode(Rotation(("a",), (Drain("b", 7, True),))),
+        "a2" + "67" + b"serving".hex() + "81" + "6161" + "68" + b"draining".hex() + "81" + "83" + "6162" + "07" + "f5",
+    ),
+    "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),
+    "rotation_drained": (encode(Drained(7)), "81" + "07"),
     "migrate_whole": (encode(TransferDone(600, 64)), "82" + "190258" + "1840"),
     "migrate_channel": (encode(Channel(b"t" * 16, "memory")), "82" + "50" + (b"t" * 16).hex() + "66" + b"memory".hex()),
     "hold": (encode(PlacementRef("vm-" + "a" * 16, 7, 2)), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "07" + "02"),

@@ -17,6 +17,7 @@ from formation.cli.vm.create import EXAMPLES as CREATE_EXAMPLES
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
+from formation.cli.vm.rollout import roll
 from formation.cli.vm.service import SERVICE_FIELDS, find_service, find_vms, is_standby, min_replica_count, replica_number
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.units import parse_duration_s
@@ -95,7 +96,7 @@ def stop_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "2
 def restart_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "5m") -> int:
     """Restart VMs, keeping their disks.
 
-    A VM that is not running is started.
+    A VM that is not running is started. A service restarts one replica at a time.
     """
     timeout_s = parse_duration_s(timeout, what="--timeout")
     return _change_each(cli, vms, "running", no_wait=no_wait, timeout_s=timeout_s, is_restart=True)
@@ -217,25 +218,28 @@ def may_have_disks(vm: dict[str, Any]) -> bool:
 
 
 def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout_s: float, is_restart: bool = False) -> int:
-    status = 0
     found = find_vms(cli, wanted)
     # No replica of a service that never ran is placed, so wait for its minimum number of replicas.
     is_new = all(is_standby(vm) for vm in found)
-    # Start standby replicas last and stop them first; otherwise they would replace the replicas that stop.
-    for vm in sorted(found, key=lambda vm: is_standby(vm) is (phase == "running")):
+
+    def change_one(vm: dict[str, Any]) -> int:
         spec = vm.get("spec") or {}
         if is_standby(vm) and (phase == "paused" or spec.get("desired") == phase):
             cli.out.remark(f"{label_of(vm)} is on standby")
-            continue
+            return 0
         if vm.get("phase") == phase and spec.get("desired") == phase and not is_restart:
             cli.out.remark(f"{label_of(vm)} is already {phase}")
             if cli.out.quiet or not cli.out.is_for_people:
                 cli.out.record(vm, VM_FIELDS, name="vm_id")
-            continue
+            return 0
         is_waited_for = not is_standby(vm) or (is_new and phase == "running" and replica_number(vm) <= min_replica_count(vm))
         done = change_vm(cli, vm, phase, no_wait=no_wait or not is_waited_for, timeout_s=timeout_s, is_restart=is_restart)
-        status = done if is_waited_for else status
-    return status
+        return done if is_waited_for else 0
+
+    if is_restart:
+        return roll(cli, found, change_one, no_wait=no_wait, timeout_s=timeout_s)
+    # Start standby replicas last and stop them first; otherwise they would replace the replicas that stop.
+    return max(map(change_one, sorted(found, key=lambda vm: is_standby(vm) is (phase == "running"))), default=0)
 
 
 def change_vm(

@@ -26,6 +26,7 @@ from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, changed_po
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
 from formation.cli.vm.resize import is_change_applied, send_change
+from formation.cli.vm.rollout import roll
 from formation.cli.vm.service import find_vms, is_standby
 from formation.core.errors import EXIT_PENDING, FormationError, NotFoundError, QuorumError, UsageError
 from formation.core.units import format_duration, parse_duration_s
@@ -104,16 +105,18 @@ def update_vm(
     ports = tuple(parse_publish(text) for text in publish or ()) if publish or no_publish else None
     variables = parse_env(env or [], env_file or [], warn=cli.out.warn)
     found_image = resolve_image(cli, image) if image else None
-    status = 0
-    # Update running replicas first, so that a standby replica can replace one that fails to start again.
-    for one in sorted(find_vms(cli, [vm]), key=is_standby):
+
+    def update_one(one: dict[str, Any]) -> int:
+        status = 0
         event = _update_of(cli, one, image=found_image, env=variables, unset=unset or [], ports=ports, options=options)
         if has_policy:
             changed = _set_policy(cli, one, failover, when_cut_off, wait_s=0.0 if no_wait else timeout_s)
-            status = _print_policy(cli, changed, is_last_step=not is_restart) or status
+            status = _print_policy(cli, changed, is_last_step=not is_restart)
         if is_restart:
             status = _update(cli, one, event, no_wait=no_wait, timeout_s=timeout_s) or status
-    return status
+        return status
+
+    return roll(cli, find_vms(cli, [vm]), update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
 
 
 def _set_policy(

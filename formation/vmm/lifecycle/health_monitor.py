@@ -1,8 +1,8 @@
 """Runs a VM's health check for as long as its process lives.
 
-A VM is ready only after its first successful check. An unhealthy VM stays `running`, with a reason. Unless its restart policy
-is `never`, it is then shut down and restarted like a VM that exited (`RuntimeState.note_end`). A paused guest, or one without
-an agent, cannot be checked and counts as healthy.
+A VM is ready only after its first successful check. An unhealthy VM stays `running`, with a reason, and gets traffic only as a
+last resort. Unless its restart policy is `never`, it is then shut down and restarted like a VM that exited
+(`RuntimeState.note_end`). A paused guest, or one without an agent, cannot be checked and counts as healthy.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ async def watch_health(
         await vm.wait_exit()
         return ""
     tracker = HealthTracker(check, now_s=trio.current_time(), is_known_healthy=is_known_healthy)
-    runtime.is_healthy = is_known_healthy
+    runtime.is_healthy, runtime.is_unhealthy = is_known_healthy, False
     unhealthy_reason, is_late_at_s = "", math.inf if is_known_healthy else trio.current_time() + LATE_S
 
     async def check_repeatedly() -> None:
@@ -86,6 +86,7 @@ def _note_health(runtime: RuntimeState, reason: str, generation: int) -> None:
     if runtime.is_healthy:
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=generation)
     runtime.is_healthy = runtime.is_healthy or not reason
+    runtime.is_unhealthy = bool(reason)
     runtime.remark = reason or runtime.remark
 
 

@@ -2,7 +2,7 @@
 
 Each VM has one worker that calls `reconcile`. A slow step is cancelled when its goal changes or its lease expires. A retryable
 failure is retried with backoff. A permanent or repeated one fails the generation (`VmFailed`), and the owner's next start
-begins a new one.
+begins a new one. A step that signals or pauses a guest first drains it (`TrafficGate`).
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED, VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
+from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, TrafficGate
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, ReportedStatus, Step, next_step
@@ -51,12 +52,18 @@ FETCH_CONCURRENCY_MAX = 4
 BOOT_CONCURRENCY_MAX = 4
 # More steps than any valid plan has, so that a looping VM cannot monopolize the node.
 ROUND_COUNT_MAX = 40
+# When a lease ends, the guard signals the guest half a second after this node would. There is only time to stop new requests.
+LAPSED_DRAIN_S_MAX = 0.25
+# A surplus replica returns to the rotation if its stop is not certified within this time, because there may be no quorum.
+PARK_DRAINED_S_MAX = 10.0
 
 SPARE_REASON = "its service does not need it now"
 # Failures of these steps fail the VM; all other steps are retried forever.
 _FATAL_STEPS = frozenset({Step.FETCH, Step.ATTACH, Step.BOOT, Step.PAUSE})
 # Only an overriding goal cancels these steps, because a shutdown request or a claim cannot be taken back.
 _STUBBORN_STEPS = frozenset({Step.ADOPT, Step.CLAIM, Step.STOP, Step.PARK, Step.TAKE, Step.CONFIRM_POLICY})
+# These steps signal or pause a guest, or may do so.
+_DISRUPTIVE_STEPS = frozenset({Step.STOP, Step.KILL, Step.SHUT_DOWN, Step.PAUSE, Step.PARK, Step.MOVE, Step.FIT})
 _OVERRIDING_GOALS = frozenset({Goal.GONE, Goal.ELSEWHERE, Goal.LAPSED})
 
 
@@ -86,6 +93,7 @@ class Reconciler:
         observer: VmObserver,
         reporter: StatusReporter,
         provisioner: Provisioner,
+        traffic: TrafficGate,
         on_booted: Callable[[str, BootedVm], None],
         wake_at: Callable[[str, float], None],
         adopt: Callable[[str], Awaitable[None]],
@@ -103,6 +111,7 @@ class Reconciler:
         self._observer = observer
         self._reporter = reporter
         self._provisioner = provisioner
+        self._traffic = traffic
         self._on_booted = on_booted
         self._wake_at = wake_at
         self._adopt = adopt
@@ -111,21 +120,24 @@ class Reconciler:
 
     def interrupt(self, vm_id: str) -> None:
         """Cancel the current step if its goal no longer applies."""
+        self._traffic.update(vm_id)
         runtime = self._observer.runtimes.get(vm_id)
         if runtime is None or runtime.doing is None:
             return
         step, was = runtime.doing
         goal = self._observer.goal(vm_id)
-        if step is Step.SHUT_DOWN:
+        if step is Step.SHUT_DOWN and not runtime.is_draining:
             # The lease's deadline bounds this step, and every next step needs the process gone.
             return
-        if goal is not None and goal is not was and (step not in _STUBBORN_STEPS or goal in _OVERRIDING_GOALS):
+        is_stubborn = step in _STUBBORN_STEPS and not runtime.is_draining
+        if goal is not None and goal is not was and (not is_stubborn or goal in _OVERRIDING_GOALS):
             runtime.scope.cancel()
 
     async def reconcile(self, vm_id: str) -> None:
         """Run steps until the VM has reached its goal or must wait."""
         await self._track_disks(vm_id)
         for _ in range(ROUND_COUNT_MAX):
+            self._traffic.update(vm_id)
             goal = self._observer.goal(vm_id)
             if goal is None:
                 await self._provisioner.return_devices(vm_id)
@@ -154,15 +166,38 @@ class Reconciler:
     async def _do_guarded(self, vm_id: str, goal: Goal, step: Step) -> None:
         runtime = self._observer.runtime(vm_id)
         log.debug("vm.step", vm_id=vm_id, step=step, goal=goal)
+        is_disruptive = step in _DISRUPTIVE_STEPS and (step is not Step.FIT or self._is_snapshot_pending(vm_id))
         try:
             with trio.CancelScope() as runtime.scope:
                 runtime.doing = (step, goal)
-                await self._do(vm_id, step)
-                runtime.note_success(step)
+                if not is_disruptive or await self._drain(vm_id, goal, step):
+                    await self._do(vm_id, step)
+                    runtime.note_success(step)
         except FormationError as exc:
             await self._note_failure(vm_id, goal, step, exc)
         finally:
-            runtime.doing = None
+            runtime.doing, runtime.is_draining = None, False
+            if is_disruptive:
+                self._traffic.release(vm_id)
+
+    async def _drain(self, vm_id: str, goal: Goal, step: Step) -> bool:
+        """Drain a VM before a step. Returns whether that step is still the next one."""
+        runtime = self._observer.runtime(vm_id)
+        # A VM that this node no longer holds must stop at once, and only its holder can drain it.
+        if runtime.vm is None or goal in (Goal.ELSEWHERE, Goal.UNPLACED, Goal.LEFT, Goal.PARKED):
+            return True
+        runtime.is_draining = True
+        if goal is Goal.LEAVING or (goal is Goal.MOVING and not self._migration.is_requested(vm_id)):
+            await self._traffic.wait_turn(vm_id)
+        # A migration or snapshot only delays requests, which is better than rejecting them if no other replica serves.
+        if step not in (Step.MOVE, Step.FIT) or self._traffic.has_successor(vm_id):
+            await self._traffic.drain(vm_id, limit_s=LAPSED_DRAIN_S_MAX if goal is Goal.LAPSED else DRAIN_S_MAX)
+        runtime.is_draining = False
+        return self._observer.goal(vm_id) is goal and next_step(goal, self._observer.observe(vm_id)) is step
+
+    def _is_snapshot_pending(self, vm_id: str) -> bool:
+        record, fitted_revision = self._state.view.vm(vm_id), self._observer.fitted_revision(vm_id)
+        return record is not None and any(snapshot.revision > fitted_revision for snapshot in record.spec.snapshots)
 
     async def _note_failure(self, vm_id: str, goal: Goal, step: Step, exc: FormationError) -> None:
         runtime, record = self._observer.runtime(vm_id), self._state.view.vm(vm_id)
@@ -389,9 +424,10 @@ class Reconciler:
         if runtime.vm is not None:
             # If the replica is needed after all, report it as ready again.
             runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
+            self._traffic.release(vm_id, after_s=PARK_DRAINED_S_MAX)
             # No timeout: the guest keeps running meanwhile, and retries would only queue more events.
             await self._reporter.report(VmStopping(**status_fields(record), reason=SPARE_REASON), vm_id, level=Level.CERTIFIED)
-            if self._observer.goal(vm_id) is not Goal.SPARE or runtime.vm is None:
+            if not await self._drain(vm_id, Goal.SPARE, Step.PARK) or runtime.vm is None:
                 return
             await self._end_guest(record)
         await self._reporter.report(VmParked(**status_fields(record), reason=SPARE_REASON), vm_id)

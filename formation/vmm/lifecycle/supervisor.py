@@ -25,6 +25,7 @@ from formation.vmm.lifecycle.ipv4_monitor import watch_ipv4
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.problem_monitor import watch_problems
 from formation.vmm.lifecycle.reporter import StatusReporter
+from formation.vmm.lifecycle.traffic import SHORT_DRAIN_S_MAX, TrafficGate
 from formation.vmm.plan import ReportedStatus
 
 log = structlog.get_logger(__name__)
@@ -64,6 +65,7 @@ class ProcessSupervisor:
         hypervisor: Hypervisor,
         observer: VmObserver,
         reporter: StatusReporter,
+        traffic: TrafficGate,
         clock: Clock,
         schedule: Callable[[str], None],
         spawn: Callable[..., Any],
@@ -74,6 +76,7 @@ class ProcessSupervisor:
         self._hypervisor = hypervisor
         self._observer = observer
         self._reporter = reporter
+        self._traffic = traffic
         self._clock = clock
         self._schedule = schedule
         self._spawn = spawn
@@ -159,10 +162,14 @@ class ProcessSupervisor:
             )
             nursery.cancel_scope.cancel()
         if unhealthy_reason and not runtime.is_stopping:
+            await self._traffic.drain(vm_id, limit_s=SHORT_DRAIN_S_MAX)
             try:
-                await vm.stop(ask_guest=True)
+                # The reconciler may have begun to stop the guest meanwhile.
+                if runtime.vm is vm and not runtime.is_stopping:
+                    await vm.stop(ask_guest=True)
             except HostError as exc:
                 log.error("vm.process_stays", vm_id=vm_id, error=exc.message)
+                self._traffic.release(vm_id)
         return unhealthy_reason
 
     def _is_on_mesh(self, vm_id: str) -> bool:

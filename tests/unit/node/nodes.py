@@ -169,6 +169,7 @@ class Nodes:
                 await services.start(node.pack.run)
                 await services.start(node.vmm.run)
                 await services.start(node.names_feed.run)
+                await services.start(node.rotation.run)
                 await services.start(node.networks_feed.run)
                 await services.start(node.mesh.run)
                 services.start_soon(node.dispatch.run)

@@ -1,0 +1,212 @@
+"""Decides which of this node's VMs get traffic, and drains a VM before it is signalled or paused.
+
+A VM serves while its guest is ready, not paused, and healthy. Without a health check, healthy means that the service listens
+and is not in a crash loop. The `Announcer` tells the other nodes.
+
+A drain lasts until it is released, or the process exits. A paused guest stays drained until it resumes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import structlog
+import trio
+
+from formation.core.errors import ConflictError, FormationError
+from formation.core.model.ingress import publication_in
+from formation.core.spec import Desired, VmRecord
+from formation.net.dns.index import Names
+from formation.net.rotation.announcer import Announcer
+from formation.net.rotation.watcher import has_live_sibling
+from formation.pack.guest import AGENT_PROGRAM
+from formation.vmm.dependencies import State
+from formation.vmm.eviction import shall_run
+from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.runtime_state import RuntimeState
+
+log = structlog.get_logger(__name__)
+
+# The wait for requests in flight, which a WebSocket or a download would otherwise extend for ever. Kubernetes' default
+# grace period.
+DRAIN_S_MAX = 30.0
+# The wait if no other replica serves, because new requests fail meanwhile, or if the guest is unhealthy.
+SHORT_DRAIN_S_MAX = 10.0
+# How long a replica on a draining node waits for the previous one to serve again: a boot, or a typical migration.
+TURN_WAIT_S_MAX = 300.0
+TURN_POLL_S = 0.5
+# 0.25, 0.5, … 4 s between port checks. Each costs an emulated guest tens of milliseconds.
+PORT_CHECK_PAUSE_S_MIN = 0.25
+PORT_CHECK_PAUSE_S_MAX = 4.0
+PORT_CHECK_TIMEOUT_S = 10.0
+
+# How the guest's reports begin. It withdraws them when the service has recovered.
+_CRASH_LOOP = "crash loop: "
+_NOT_LISTENING = "the service does not listen "
+
+
+@dataclass(slots=True)
+class _Guest:
+    """What is known about one VM process."""
+
+    vm: BootedVm
+    record: VmRecord
+    """The last record seen, because a deleted VM has none."""
+    drained_until_s: float = -math.inf
+    published_ports: set[int] = field(default_factory=set)
+    names_serial: int = -1
+    """The serial of the name index for which `published_ports` was computed."""
+    open_ports: set[int] = field(default_factory=set)
+    checked_ports: set[int] = field(default_factory=set)
+    """The ports whose check has been started."""
+
+
+class TrafficGate:
+    """Keeps the announced state of this node's VMs current.
+
+    Args:
+      runtimes: the in-memory state by VM id.
+      spawn: starts a background task.
+    """
+
+    def __init__(
+        self,
+        *,
+        state: State,
+        names: Names,
+        announcer: Announcer,
+        runtimes: Mapping[str, RuntimeState],
+        spawn: Callable[..., Any],
+    ) -> None:
+        self._state = state
+        self._names = names
+        self._announcer = announcer
+        self._runtimes = runtimes
+        self._spawn = spawn
+        self._guests: dict[str, _Guest] = {}
+        self._last_to_leave: dict[tuple[str, str], str] = {}
+        """(owner, service) -> the replica that a node drain has moved last."""
+
+    def update(self, vm_id: str) -> None:
+        """Announce a VM's current state. Call it whenever that may have changed."""
+        guest = self._guest(vm_id)
+        self._announcer.set_serving(vm_id, guest is not None and self._is_serving(guest, self._runtimes[vm_id]))
+        if guest is not None and guest.vm.is_paused:
+            if guest.record.spec.desired is Desired.PAUSED:
+                self._announcer.begin_drain(vm_id, has_successor=False)
+        elif guest is None or trio.current_time() >= guest.drained_until_s:
+            self._announcer.end_drain(vm_id)
+
+    async def drain(self, vm_id: str, *, limit_s: float = DRAIN_S_MAX) -> None:
+        """Take a VM out of rotation until `release`, and wait for the requests in flight if it is published."""
+        guest = self._guest(vm_id)
+        if guest is None:
+            return
+        has_successor = self.has_successor(vm_id)
+        guest.drained_until_s = math.inf
+        self._announcer.begin_drain(vm_id, has_successor=has_successor)
+        if guest.vm.is_paused or not self._published_ports(guest):
+            return
+        began_s = trio.current_time()
+        late = await self._announcer.wait_drained(vm_id, limit_s=limit_s if has_successor else min(limit_s, SHORT_DRAIN_S_MAX))
+        log.info("vm.drained", vm_id=vm_id, took_ms=round((trio.current_time() - began_s) * 1000), unacknowledged=late)
+
+    def release(self, vm_id: str, *, after_s: float = 0.0) -> None:
+        """End a drain, unless the guest is paused."""
+        if (guest := self._guests.get(vm_id)) is not None:
+            guest.drained_until_s = trio.current_time() + after_s
+        self.update(vm_id)
+
+    def has_successor(self, vm_id: str) -> bool:
+        """Whether another replica of a running VM's service gets traffic."""
+        guest = self._guest(vm_id)
+        if guest is None or guest.record.spec.scaling is None:
+            return False
+        return has_live_sibling(self._names, guest.record.owner, guest.record.spec.scaling.service, vm_id)
+
+    async def wait_turn(self, vm_id: str) -> None:
+        """Wait until the previous replica that left this draining node serves again. Call `drain` right afterwards."""
+        guest = self._guest(vm_id)
+        if guest is None or guest.record.spec.scaling is None or not self._is_serving(guest, self._runtimes[vm_id]):
+            return
+        service = (guest.record.owner, guest.record.spec.scaling.service)
+        previous, deadline_s = "", math.inf
+        while (last := self._last_to_leave.get(service, vm_id)) != vm_id and self._is_under_way(last):
+            if last != previous:
+                previous, deadline_s = last, trio.current_time() + TURN_WAIT_S_MAX
+            if trio.current_time() >= deadline_s:
+                break
+            await trio.sleep(TURN_POLL_S)
+        self._last_to_leave = {key: each for key, each in self._last_to_leave.items() if self._is_under_way(each)}
+        self._last_to_leave[service] = vm_id
+
+    def _is_under_way(self, vm_id: str) -> bool:
+        record, machine = self._state.view.vm(vm_id), self._names.machine(vm_id)
+        if record is None or machine is None or record.placement is None or not shall_run(record):
+            return False
+        return self._announcer.is_draining(vm_id) or not self._names.is_live(machine)
+
+    def _guest(self, vm_id: str) -> _Guest | None:
+        runtime, guest = self._runtimes.get(vm_id), self._guests.get(vm_id)
+        record = self._state.view.vm(vm_id) or (guest.record if guest is not None else None)
+        if runtime is None or runtime.vm is None or runtime.vm.has_ended or record is None:
+            self._guests.pop(vm_id, None)
+            return None
+        if guest is None or guest.vm is not runtime.vm:
+            guest = self._guests[vm_id] = _Guest(runtime.vm, record)
+        guest.record = record
+        return guest
+
+    def _is_serving(self, guest: _Guest, runtime: RuntimeState) -> bool:
+        vm = guest.vm
+        if vm.boot_ms is None or vm.is_paused:
+            return False
+        if guest.record.spec.health is not None:
+            return runtime.is_healthy and not runtime.is_unhealthy
+        ports, problem = self._published_ports(guest), vm.agent.problem or ""
+        for port in ports - guest.checked_ports:
+            guest.checked_ports.add(port)
+            self._spawn(self._check_port, guest, port)
+        if problem.startswith(_CRASH_LOOP):
+            return False
+        # The guest reports only on the exposed ports, and the published ones may be others.
+        return ports <= guest.open_ports if ports else not problem.startswith(_NOT_LISTENING)
+
+    def _published_ports(self, guest: _Guest) -> set[int]:
+        """Return the guest ports to which ingress nodes send requests."""
+        names, record, spec = self._names, guest.record, guest.record.spec
+        if guest.names_serial == names.serial:
+            return guest.published_ports
+        # The index has dropped a deleted VM, but not its owner's claims.
+        keys = names.published_for(record.vm_id) if names.machine(record.vm_id) else names.published
+        targets = (spec.name, spec.scaling.service) if spec.scaling is not None else (spec.name,)
+        found = (publication_in(claim.note) for key in keys if (claim := names.published[key]).owner == record.owner)
+        ports = {port for to in found if to is not None and to.target in targets for port in (to.port, to.tls_port)}
+        ports &= {port.guest_port for port in (*spec.publish, *record.status.ports) if port.transport == "tcp"}
+        guest.published_ports, guest.names_serial = ports, names.serial
+        return ports
+
+    async def _check_port(self, guest: _Guest, port: int) -> None:
+        """Wait until a port accepts a connection. The check runs in the guest, because a forwarded port accepts any."""
+        pause_s = PORT_CHECK_PAUSE_S_MIN
+        while not guest.vm.has_ended:
+            if not guest.vm.is_paused and await _accepts(guest.vm, port):
+                guest.open_ports.add(port)
+                self.update(guest.vm.vm_id)
+                return
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PORT_CHECK_PAUSE_S_MAX)
+
+
+async def _accepts(vm: BootedVm, port: int) -> bool:
+    try:
+        status, _ = await vm.agent.run((AGENT_PROGRAM, "connect", str(port)), timeout_s=PORT_CHECK_TIMEOUT_S)
+    except ConflictError:
+        # The guest has no agent, so it cannot be checked.
+        return True
+    except (FormationError, trio.TooSlowError):
+        return False
+    return status == 0
