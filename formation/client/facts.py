@@ -38,7 +38,9 @@ class VmFacts:
     """The address where `ports` are published."""
     ports: tuple[Port, ...]
     mesh_address: str
-    """The address where the owner's other VMs reach this one; may be empty."""
+    """The IPv6 address where the owner's other VMs reach this one; may be empty."""
+    mesh_ipv4: str = ""
+    """The same for IPv4."""
     record: Mapping[str, Any]
     """The whole response, as described in `schemas/openapi.json`."""
 
@@ -95,6 +97,7 @@ def vm_fields(record: Any) -> dict[str, Any]:
             "address": str(status["address"]),
             "ports": tuple(Port(int(guest), str(transport), int(host)) for guest, transport, host in status["ports"]),
             "mesh_address": str(record.get("mesh_address", "")),
+            "mesh_ipv4": str(record.get("mesh_ipv4", "")),
             "record": record,
         }
     except (TypeError, KeyError, ValueError) as exc:

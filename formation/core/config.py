@@ -15,7 +15,7 @@ from typing import Any
 
 from formation.core.errors import UsageError
 from formation.core.files.user_file import MissingFileError, read_user_toml
-from formation.core.model.ipv4_range import DEFAULT_RANGE
+from formation.core.private_ranges import DEFAULT_MESH_RANGE
 
 # A real configuration file has a few hundred bytes.
 FILE_SIZE_MAX_BYTES = 1024 * 1024
@@ -246,7 +246,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.ingress_acme_eab_key_file": "",
         "node.ingress_proof": "dns",
         "node.mesh": "auto",
-        "node.mesh_ipv4_range": DEFAULT_RANGE,
+        "node.mesh_ipv4_range": DEFAULT_MESH_RANGE,
         "node.mesh_port": 0,
         "node.mesh_relay": "auto",
         "node.mesh_relay_mbit": 100,

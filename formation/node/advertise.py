@@ -9,6 +9,7 @@ import trio
 
 from formation.core.errors import FormationError, QuorumError
 from formation.core.event import Ipv4RangeProposed, NodeAdvertised
+from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import Level
 from formation.state.machine.addresses import OBJECT_ID as RANGE_ID
@@ -38,6 +39,8 @@ async def advertise_capacity(reads: NodeQueries) -> None:
 async def propose_ipv4_range(reads: NodeQueries) -> None:
     """Vote for the configured IPv4 range whenever this node is a voter whose vote differs, until cancelled."""
     state, wanted = reads.state, str(reads.settings.mesh_ipv4_range)
+    if hidden := hidden_networks(state.view, reads.settings):
+        log.warning("mesh.ipv4_range_overlaps", reason=hidden.text, hint=hidden.hint)
     waited_s, pause_s = 0.0, VOTE_POLL_S_MIN
     while True:
         await trio.sleep(pause_s)

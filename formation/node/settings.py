@@ -14,7 +14,8 @@ from typing import Any, Literal
 from formation.core.config import Value, check_socket_path
 from formation.core.errors import HostError, UsageError
 from formation.core.ids import AccountId, NodeId, check_label, public_key_of_account, public_key_of_node
-from formation.core.model.ipv4_range import DEFAULT_RANGE, parse_ipv4_range
+from formation.core.model.ipv4_range import parse_ipv4_range
+from formation.core.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec import PORT_MAX, Resources, parse_labels
 from formation.core.units import GIB, MIB
@@ -78,7 +79,7 @@ class NodeSettings:
     ingress: IngressSettings = field(default_factory=IngressSettings)
     mesh: bool = True
     """Whether to join the mesh if the host supports it."""
-    mesh_ipv4_range: IPv4Network = field(default_factory=lambda: IPv4Network(DEFAULT_RANGE))
+    mesh_ipv4_range: IPv4Network = field(default_factory=lambda: IPv4Network(DEFAULT_MESH_RANGE))
     """The range that this node votes for. The range in effect is in the replicated state."""
     mesh_port: int = 0
     """UDP port; 0 selects the default port or the next free one."""

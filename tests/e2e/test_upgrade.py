@@ -68,33 +68,57 @@ def test_a_cluster_upgrades_one_node_at_a_time(old: Commands, new: Commands, tmp
     boot_id = old("vm", "exec", "web", "--", "cat", BOOT_ID_FILE).stdout
     old("vm", "snapshot", "create", "web", "before")
 
-    for index, node in enumerate(nodes):
-        network.stop([node])
+    def upgrade(index: int) -> None:
+        network.stop([nodes[index]])
         # All three remaining voters must acknowledge and order this write.
         new("vm", "rename", vm_id, f"web{index}", node=nodes[index - 1])
-        network.start(node)
+        network.start(nodes[index])
         wait_for_name(network, vm_id, f"web{index}")
         assert versions(nodes) == [__version__] * (index + 1) + [OLD_VERSION] * (3 - index)
 
+    for index in range(3):
+        upgrade(index)
+
     # The older version cannot read the files that the new one writes for a VM, so a node without VMs is downgraded.
     holder = new.json("vm", "show", vm_id)["node"]
-    downgraded, upgraded = [node for node in nodes if node.name != holder][:2]
+    downgraded, upgraded = [node for node in nodes[:3] if node.name != holder][:2]
     network.stop([downgraded])
     old.network.start(downgraded)
-    wait_for_name(network, vm_id, "web3")
+    wait_for_name(network, vm_id, "web2")
     assert versions([downgraded]) == [OLD_VERSION]
     # Both versions must have computed the same state.
     make_checkpoint(new)
     new("state", "verify", str(tmp_path / "export"), "--manifest", str(network.folder / "network.toml"))
     assert [node.client.get("/v1/state")["banned"] for node in nodes] == [[]] * 4
 
+    assert not new.json("vm", "show", vm_id, node=upgraded)["mesh_ipv4"]
+
+    network.stop([downgraded])
+    network.start(downgraded)
+    wait_for_name(network, vm_id, "web2")
+    upgrade(3)
+    address = wait_for_ipv4(new, vm_id)
     assert hypervisors_of(vm_id) == {hypervisor}
     assert old("vm", "exec", vm_id, "--", "cat", "/www/index.html", node=upgraded).stdout == "kept\n"
     # The older version's memory snapshot fits today's virtual hardware.
     new("vm", "restore", vm_id, "before", "--yes", node=upgraded)
     assert hypervisors_of(vm_id) != {hypervisor}
     assert new("vm", "exec", vm_id, "--", "cat", BOOT_ID_FILE, node=upgraded).stdout == boot_id
+    assert wait_for_ipv4(new, vm_id) == address
     new("vm", "delete", vm_id, "--yes")
+
+
+def wait_for_ipv4(formation: Commands, vm_id: str) -> str:
+    """Wait until a guest that booted without IPv4 has the address that the cluster shows, and return it."""
+
+    def shown() -> str:
+        return str(formation.json("vm", "show", vm_id)["mesh_ipv4"])
+
+    def has_it() -> bool:
+        return f"inet {shown()}/32" in formation("vm", "exec", vm_id, "--", "ip", "-4", "addr", "show", "eth1").stdout
+
+    wait_for(has_it, what="the guest has its IPv4 address", timeout_s=PATIENCE_S)
+    return shown()
 
 
 def versions(nodes: list[LocalNode]) -> list[str]:

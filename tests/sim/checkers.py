@@ -1,4 +1,4 @@
-"""Checkers for invariants I1 to I11, and an independent reference model of claims and accounts.
+"""Checkers for invariants I1 to I12, and an independent reference model of claims and accounts.
 
 Each check examines what the last event changed. The checkers have global knowledge: which nodes are correct, what is on each
 disk, and every frame ever sent. A violation raises `InvariantError` with the invariant's name.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Any
 
 from formation.core.clock import NS_PER_MS
@@ -181,6 +182,8 @@ class Checkers:
         """VM → node → virtual time in ns until which the node may run the VM."""
         self._mirror = State(CommitteeState(cluster.seats), genesis_hash=NETWORK_ID, verify=fake_verify)
         self._tree = StateTree()
+        self._addresses: dict[str, IPv4Address] = {}
+        """The IPv4 addresses after the previous operation."""
 
     # ── outgoing frames ──
 
@@ -351,6 +354,7 @@ class Checkers:
                         verdict = f"void ({void})" if void else "in effect"
                         breach("I6", f"{op.verb} of {op.object_id} at {at.number}/{index} is {verdict}, but not in the model")
                     self._cluster.counts.add("void" if void else op.verb)
+                    self._check_addresses(mirror)
                 case ("end", lane, seq, hash_, hlc):
                     mirror.end_lane(lane, seq=seq, hash_=hash_, hlc=hlc)
                 case ("close", lane, seq):
@@ -374,6 +378,26 @@ class Checkers:
                     self._cluster.counts.add("checkpoints")
         model.compare(mirror)
         self._tree.update(mirror.take_dirty())
+
+    def _check_addresses(self, mirror: State) -> None:
+        """Check I12: exactly the existing VMs have addresses, which are private, distinct, and change only with the range."""
+        network = mirror.addresses.range
+        addresses = {owner: held.address for owner, held in mirror.addresses.assigned.items()}
+        if len(set(addresses.values())) != len(addresses):
+            breach("I12", f"an IPv4 address is assigned twice: {addresses}")
+        if network is None:
+            return
+        if not network.is_private or any(address not in network for address in addresses.values()):
+            breach("I12", f"{addresses} are not private addresses of {network}")
+        if {owner for owner in addresses if owner.startswith("vm-")} != self.model.vms - self.model.deleted:
+            breach("I12", f"the VMs with addresses are not the existing ones: {sorted(addresses)}")
+        for owner, address in addresses.items():
+            before = self._addresses.get(owner)
+            if before is None:
+                self._cluster.counts.add("addresses")
+            elif before != address and before in network:
+                breach("I12", f"the address of {owner} changed from {before} to {address}")
+        self._addresses = addresses
 
     def _check_close(self, mirror: State, lane: LaneId, *, is_handover: bool) -> None:
         """Check that a close omits no certified block of the lane or of older incarnations of its key."""

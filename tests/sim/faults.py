@@ -127,6 +127,23 @@ def partition(rng: random.Random) -> Plan:
 
 
 @scenario
+def addresses(rng: random.Random) -> Plan:
+    """VMs are created on both sides of partitions, while nodes restart from checkpoints or join from a snapshot."""
+    is_late = rng.random() < 0.3
+    return _rough(
+        rng,
+        mix="addresses",
+        op_count=60,
+        loss=rng.choice((0.0, 0.05)),
+        partition_count=rng.randint(1, 2),
+        crash_count=0 if is_late else rng.randint(1, 2),
+        checkpoint_op_count=8,
+        late_node_count=int(is_late),
+        final_kept_count=4 if is_late else 0,
+    )
+
+
+@scenario
 def pause(rng: random.Random) -> Plan:
     return _rough(rng, pause_count=rng.randint(1, 3), mix="claims")
 

@@ -26,6 +26,7 @@ from formation.state.log.chain import Lane
 from formation.state.log.committee import Committee
 from formation.state.machine import accounts
 from formation.state.machine.accounts import Accounts, Intents
+from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import Claims, Lease
 from formation.state.machine.vms import VmRules
 from formation.state.replica import acks as replica_acks
@@ -39,7 +40,7 @@ from formation.state.sync import catchup
 from tests.sim.cluster import SimulationError, run
 from tests.sim.faults import SCENARIOS, Plan
 
-SAFETY = ("I1", "I2", "I3", "I4", "I5", "I6", "I9", "I10", "I11")
+SAFETY = ("I1", "I2", "I3", "I4", "I5", "I6", "I9", "I10", "I11", "I12")
 Change = Callable[[Plan], Plan]
 
 
@@ -463,3 +464,26 @@ _mutation(
     (replica_acks, "ack_signature_holds", lambda *_, **__: True),
     change=lambda plan: replace(plan, behaviours=(("foreign",),), voter_count=4),
 )
+
+
+# ── IPv4 addresses ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+_assign, _load_address = Addresses._assign, Addresses.load
+
+
+def _assign_by_count(self: Addresses, network: Any, owner: str, sponsor: str, *, is_configured: bool) -> bool:
+    """Number the addresses by how many there are, which repeats one after a deletion."""
+    taken, self._taken, self._next = self._taken, set(), int(network.network_address) + len(self.assigned) + 1
+    try:
+        return _assign(self, network, owner, sponsor, is_configured=is_configured)
+    finally:
+        self._taken |= taken
+
+
+def _load_without_position(self: Addresses, identity: str, value: Any) -> None:
+    _load_address(self, identity, value)
+    self._next = 0
+
+
+_mutation("addresses are numbered by count", "addresses", (Addresses, "_assign", _assign_by_count))
+_mutation("a checkpoint forgets the next address", "addresses", (Addresses, "load", _load_without_position))

@@ -35,6 +35,7 @@ def test_scenario_satisfies_all_invariants(scenario: str, first_seed: int) -> No
 REQUIRED_EVENTS: dict[str, tuple[str, ...]] = {
     "crash": ("crashes", "closes"),
     "crash-at-commit": ("crashes",),
+    "addresses": ("addresses", "vm.deleted", "crashes", "stored checkpoints"),
     "checkpoints": ("checkpoints", "stored checkpoints"),
     "snapshot": ("joins", "installs"),
     "committee": ("handovers",),

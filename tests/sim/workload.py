@@ -28,6 +28,8 @@ from formation.core.event import (
     GrantRevoked,
     ImageDropped,
     ImageHeld,
+    Ipv4Configured,
+    Ipv4RangeProposed,
     NodeAdmitted,
     NodeAdvertised,
     NodeDismissed,
@@ -88,6 +90,7 @@ MIXES: dict[str, dict[str, int]] = {
         "delete": 1,
         "registered": 1,
     },
+    "addresses": {"range_vote": 6, "new_vm": 6, "delete": 3, "place": 3, "upgraded": 2, "ipv4_report": 1},
     "leases": {"request": 1, "place": 8, "renew": 8, "place_release": 1, "place_move": 1, "value": 1},
 }
 
@@ -196,16 +199,19 @@ class Workload:
         account = self._account()
         return self._delegated(ValueCounted(delta=self._rng.randint(-5, 5)), f"{self.accounts[account]}/n", account)
 
-    def _advertised(self, node: Node) -> tuple[Topic, PlainOp]:
+    def _advertised(self, node: Node, version: str = "") -> tuple[Topic, PlainOp]:
         event = NodeAdvertised(
             name=f"{node.name}-{self._rng.getrandbits(16)}",
             addresses=(),
             public_address="",
             capacity=Resources(vcpus=1, memory_mib=1, disk_gib=1),
             hypervisor="",
-            version="",
+            version=version,
         )
         return self._own(node, event, node.node_id)
+
+    def _upgraded(self, node: Node) -> tuple[Topic, PlainOp]:
+        return self._advertised(node, "0.2.0")
 
     def _image(self, node: Node) -> tuple[Topic, PlainOp]:
         return self._own(node, self._rng.choice((ImageHeld(), ImageDropped())), IMAGE)
@@ -215,8 +221,9 @@ class Workload:
         return self.make_intent(account, AccountRegistered(label=f"l{self._rng.getrandbits(8)}"), self.accounts[account])[:2]
 
     def _request(self, node: Node) -> tuple[Topic, PlainOp]:
-        if len(self.vms) >= 3:
-            return self._value(node)
+        return self._value(node) if len(self.vms) >= 3 else self._new_vm(node)
+
+    def _new_vm(self, node: Node) -> tuple[Topic, PlainOp]:
         event = VmRequested(name=f"vm{len(self.vms)}", image=IMAGE, image_name="i", vcpus=1, memory_mib=128, disk_gib=1)
         topic, op, signed = self.make_intent(self._account(), event, "")
         self.vms.append(vm_id_of(signed.digest))
@@ -233,6 +240,16 @@ class Workload:
 
     def _delete(self, node: Node) -> tuple[Topic, PlainOp]:
         return self.make_intent(self._account(), VmDeleted(), self._vm())[:2]
+
+    # ── IPv4 addresses ──
+
+    def _range_vote(self, node: Node) -> tuple[Topic, PlainOp]:
+        wanted = self._rng.choices(("10.1.0.0/24", "10.2.0.0/24", "8.8.8.0/24"), (12, 2, 1))[0]
+        return self._own(node, Ipv4RangeProposed(range=wanted), "ipv4-range")
+
+    def _ipv4_report(self, node: Node) -> tuple[Topic, PlainOp]:
+        event = Ipv4Configured(address=f"10.1.0.{self._rng.randrange(8)}", is_configured=self._rng.random() < 0.5)
+        return self._own(node, event, self._vm())
 
     # ── claims ──
 

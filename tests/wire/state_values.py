@@ -427,6 +427,7 @@ def life_of_one_voter(make_intent: Callable[..., SignedIntent], manifest: bytes)
     yield Topic.COMMITTEE, [event_op(NodeAdmitted(), NODE_ID), event_op(CommitteeProposed(voters=SEATS), "epoch/9")]
     yield Topic.CLAIM, [by_account(CellRecorded(manifest=manifest, servers=SEATS[:1], links=()), "cell/berlin", 9)]
     yield Topic.COMMITTEE, [event_op(RootNamed(manifest=manifest, servers=SEATS[:1], links=()), "root")]
+    yield Topic.COMMITTEE, [event_op(Ipv4RangeProposed(range="10.213.0.0/16"), "ipv4-range")]
 
 
 assert CHUNK is not None

@@ -209,7 +209,7 @@ def test_every_state_item_matches_its_schema() -> None:
     for item in replica.tree.items():
         sections.add(item.section)
         rule = "item_" + re.sub(
-            r"[^a-z]", "_", f"{item.section}_{item.id.split('/')[0]}" if item.section in SPLIT else item.section
+            r"[^a-z0-9]", "_", f"{item.section}_{item.id.split('/')[0]}" if item.section in SPLIT else item.section
         )
         assert is_valid(rule, item.value), (item.section, item.id, cbor2.loads(item.value))
         value = cbor2.loads(item.value)
@@ -229,10 +229,11 @@ def test_every_state_item_matches_its_schema() -> None:
         "cell.value",
         "cells",
         "root",
+        "ipv4",
     }
 
 
-SPLIT = ("account", "committee", "root")
+SPLIT = ("account", "committee", "root", "ipv4")
 
 
 # ── the bulk socket ───────────────────────────────────────────────────────────────────────────────────────────────────

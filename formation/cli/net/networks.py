@@ -53,7 +53,7 @@ NETWORK_COLUMNS = (
 )
 NETWORK_FIELDS = (
     Column("Name", lambda row: str(row["name"])),
-    Column("VMs", lambda row: "\n".join(f"{vm['name']}  {vm['mesh_address']}".rstrip() for vm in row["vms"]) or "none"),
+    Column("VMs", lambda row: "\n".join(map(_member, row["vms"])) or "none"),
     Column("Devices", lambda row: "\n".join(map(_device, row["devices"])) or "none"),
     Column(
         "Associations",
@@ -360,6 +360,10 @@ def _association(other: Row) -> str:
     if other["is_joined"]:
         return _name_of(other)
     return f"{_name_of(other)}: {'awaiting its approval' if other['is_wanted'] else 'awaiting your approval'}"
+
+
+def _member(vm: Row) -> str:
+    return "  ".join(filter(None, (vm["name"], vm["mesh_address"], vm.get("mesh_ipv4"))))
 
 
 def _device(device: Row) -> str:

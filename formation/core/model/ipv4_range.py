@@ -5,9 +5,8 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 
 from formation.core.errors import UsageError
+from formation.core.private_ranges import DEFAULT_MESH_RANGE
 
-DEFAULT_RANGE = "10.213.0.0/16"
-"""Avoids the defaults of Docker, Podman, Kubernetes, home routers and the large clouds."""
 # Addresses are allocated from whole /24 blocks.
 PREFIX_LENGTH_MAX = 24
 _PRIVATE = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")))
@@ -19,7 +18,7 @@ def parse_ipv4_range(text: str, *, what: str = "node.mesh_ipv4_range") -> IPv4Ne
 
     The state machine applies this check to votes, so it is a replicated rule and must not change.
     """
-    hint = f"use a /24 or larger part of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16, such as {DEFAULT_RANGE}"
+    hint = f"use a /24 or larger part of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16, such as {DEFAULT_MESH_RANGE}"
     try:
         network = IPv4Network(text)
     except ValueError:

@@ -15,6 +15,7 @@ from formation.node.api.mesh import NAT_TEXTS, PORT_FIX
 from formation.node.api.reachability import advice
 from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse
 from formation.node.observability.doctor import Finding, Mark, examine_host, finding_json, ok
+from formation.node.queries.ipv4 import ipv4_problems
 from formation.node.queries.node import CLOCK_AHEAD_WARNING_MS, NO_MESH_TEXT, NodeQueries
 from formation.p2p.service import Reach
 from formation.vmm.disks.retained import DiskSet
@@ -49,6 +50,7 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
         "bootstrap": _bootstrap(reads),
         "reach": _reach(reads),
         "mesh": _mesh(reads),
+        "mesh IPv4": _ipv4(reads),
         "udp": _udp(reads),
         "peers' clocks": _clocks(reads),
         "names": _names(reads),
@@ -184,6 +186,15 @@ def _mesh(reads: NodeQueries) -> Finding:
     if end is None:
         return ok("disabled: VMs reach VMs on other nodes only through published ports")
     return ok(f"VMs reach their owner's VMs on other nodes through UDP port {end.port}")
+
+
+def _ipv4(reads: NodeQueries) -> Finding:
+    view = reads.state.view
+    if problems := list(ipv4_problems(view, reads.settings, name_of=reads.node_name)):
+        texts, hints = zip(*problems, strict=True)
+        return Finding(mark=Mark.WARN, text="; ".join(texts), fix="; ".join(hints))
+    network = view.ipv4_range()
+    return ok(f"VMs get addresses from {network}" if network else "the voters have not voted for the range yet")
 
 
 def _clocks(reads: NodeQueries) -> Finding:

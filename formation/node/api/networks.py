@@ -25,6 +25,7 @@ class Member(NamedTuple):
     name: str
     networks: tuple[str, ...]
     mesh_address: str
+    mesh_ipv4: str = ""
 
 
 class NetworksApi:
@@ -48,7 +49,7 @@ class NetworksApi:
             raise UsageError("the account parameter is required", hint="GET /v1/networks?account=did:key:…")
         view = self._reads.state.view
         members = [
-            Member(vm.vm_id, vm.spec.name, vm.spec.networks, self._reads.mesh_address(vm))
+            Member(vm.vm_id, vm.spec.name, vm.spec.networks, self._reads.mesh_address(vm), self._reads.mesh_ipv4(vm))
             for vm in view.vms()
             if vm.owner == account
         ]
@@ -126,7 +127,9 @@ def _show(networks: Networks, network: Network, vms: Iterable[Member], handle_of
     said, asked, joined = set(networks.offers_made(network)), set(networks.offers_received(network)), networks.joined(network)
     return {
         "name": network.name,
-        "vms": [{"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address} for vm in members],
+        "vms": [
+            {"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address, "mesh_ipv4": vm.mesh_ipv4} for vm in members
+        ],
         "associations": [
             shown(other) | {"is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
             for other in sorted(said | asked)

@@ -52,6 +52,9 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     node: str
     """Name of the VM's node; empty if the VM is not placed."""
     mesh_address: str
+    """The IPv6 address on the mesh; empty unless the VM is placed on a node with the mesh."""
+    mesh_ipv4: str
+    """The IPv4 address on the mesh; also empty if the VM has none, or its guest runs without it."""
     service: Service | None
 
 

@@ -26,6 +26,7 @@ from formation.net.host.resolved import HostDns
 from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.node.liveness import Liveness
+from formation.node.queries.ipv4 import hidden_networks
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
 from formation.state.service import Level, StateService
@@ -168,6 +169,8 @@ class NodeQueries:
             )
         if (lack := self.mesh.lack) is not None:
             warnings.append({"text": f"{NO_MESH_TEXT}: {lack.message}", "hint": lack.hint})
+        if hidden := hidden_networks(self.state.view, self.settings):
+            warnings.append(hidden._asdict())
         host = self.vmm.host_report()
         if not host["hypervisor"]:
             warnings.append({"text": f"this node cannot run VMs: {host['why']}", "hint": host["hint"]})
@@ -226,7 +229,7 @@ class NodeQueries:
                 phase, reason = VmPhase.PLACING, expiry
         shown["stays"] = self.vmm.stay_reason(record.vm_id)
         shown["phase"] = phase.value
-        shown["mesh_address"] = self.mesh_address(record)
+        shown["mesh_address"], shown["mesh_ipv4"] = self.mesh_address(record), self.mesh_ipv4(record)
         # For a running VM, the reason that it cannot leave a draining node takes precedence.
         shown["reason"] = shown["stays"] if shown["stays"] and phase is VmPhase.RUNNING else reason
         shown["node"] = self.node_name(record.placement.node_id) if record.placement else ""
@@ -237,6 +240,11 @@ class NodeQueries:
         """Return the VM's mesh address, or "" if it is unplaced or its node is not on the mesh."""
         holder = self.state.view.node(NodeId(record.placement.node_id)) if record.placement else None
         return self.mesh.vm_address(record.vm_id) if holder is not None and holder.has_vm_mesh else ""
+
+    def mesh_ipv4(self, record: VmRecord) -> str:
+        """Return the VM's IPv4 mesh address, or "" if it is not on the mesh or cannot use IPv4 there."""
+        address = self.state.view.guest_ipv4_address(record.vm_id)
+        return str(address) if address is not None and self.mesh_address(record) else ""
 
     def _service(self, record: VmRecord) -> dict[str, Any] | None:
         """Return the scaling status of a replica's service, or None if the VM is not a replica."""

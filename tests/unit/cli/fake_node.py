@@ -254,7 +254,10 @@ class FakeNode:
         for value_id, value in (said | self.accounts.foreign).items():
             known.put(value_id, value)
         handles = {claim["owner"]: claim["key"] for claim in claims if claim["space"] == "handle"}
-        vms = [Member(vm["vm_id"], vm["spec"]["name"], tuple(vm["spec"]["networks"]), "fd00::a") for vm in self.vms.values()]
+        vms = [
+            Member(vm["vm_id"], vm["spec"]["name"], tuple(vm["spec"]["networks"]), "fd00::a", "10.213.0.10")
+            for vm in self.vms.values()
+        ]
         return show_networks(known, account, vms, handle_of=lambda other: handles.get(other, ""), show_device=self._show_device)
 
     def _show_device(self, device: Device) -> dict[str, Any]:

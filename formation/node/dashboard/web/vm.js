@@ -94,6 +94,7 @@ function factPanel(vm) {
       ["Size", `${spec.vcpus} vCPU, ${mib(spec.memory_mib)} memory, ${spec.disk_gib} GiB disk`],
       ["Ports", portsOf(vm).map((text) => h("span.mono.line", null, text))],
       ["Mesh address", vm.mesh_address && h("span.mono", null, vm.mesh_address)],
+      ["Mesh IPv4", vm.mesh_ipv4 && h("span.mono", null, vm.mesh_ipv4)],
       ["Placement reason", vm.placement?.why],
       ["In this phase since", dateTime(status.since_ms)],
       ["Booted in", status.boot_ms && `${(status.boot_ms / 1000).toFixed(1)} s`],
