@@ -1,4 +1,7 @@
-"""Fuzz the guest agent with libFuzzer, which needs clang: `python -m tests.fuzz.agent -max_total_time=60 CORPUS`."""
+"""Fuzz the guest agent with libFuzzer, which needs clang: `python -m tests.fuzz.agent -max_total_time=60 CORPUS`.
+
+With `dns_answers` as the first argument, the target is the guest's resolver.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,32 @@ SEEDS = tuple(
     for flags in range(3)
 )
 
+# An authoritative answer with one address, and a negative one.
+DNS_ANSWERS = (
+    bytes.fromhex("1234 8580 0001 0001 0000 0000 026462 00 0001 0001 c00c 0001 0001 00000005 0004 0ad50002"),
+    bytes.fromhex("1234 8583 0001 0000 0000 0000") + b"\2db\11formation\10internal\0\0\1\0\1",
+)
 
-def build(folder: Path, *compiler: str) -> Path:
-    """Compile agent.c with sanitizers and return the executable."""
+
+def dns_input(*messages: bytes) -> bytes:
+    """Return an input for dns_answers.c."""
+    return b"".join(bytes((len(message),)) + message for message in messages)
+
+
+def build(folder: Path, *compiler: str, target: str = "agent") -> Path:
+    """Compile a target with sanitizers and return the executable."""
     checks = ("-g", "-w", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
-    subprocess.run([*compiler, *checks, "-I", _SOURCES, "-o", folder / "agent", Path(__file__).with_suffix(".c")], check=True)
-    return folder / "agent"
+    subprocess.run([*compiler, *checks, "-I", _SOURCES, "-o", folder / target, Path(__file__).with_name(f"{target}.c")], check=True)
+    return folder / target
 
 
 def main() -> int:
+    is_dns = sys.argv[1:2] == ["dns_answers"]
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as seeds:
-        for number, seed in enumerate(SEEDS):
+        for number, seed in enumerate(map(dns_input, DNS_ANSWERS) if is_dns else SEEDS):
             Path(seeds, str(number)).write_bytes(seed)
-        return subprocess.call([build(Path(folder), "clang", "-O1", "-fsanitize=fuzzer"), *sys.argv[1:], seeds])
+        program = build(Path(folder), "clang", "-O1", "-fsanitize=fuzzer", target="dns_answers" if is_dns else "agent")
+        return subprocess.call([program, *sys.argv[1 + is_dns :], seeds])
 
 
 if __name__ == "__main__":

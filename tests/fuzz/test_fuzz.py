@@ -141,6 +141,16 @@ def test_agent_does_not_read_past_a_start_frame(tmp_path: Path) -> None:
         subprocess.run([program], input=data, env={"ASAN_OPTIONS": "detect_leaks=0"}, check=True)
 
 
+@pytest.mark.slow
+def test_guest_resolver_does_not_read_past_a_message(tmp_path: Path) -> None:
+    """Every prefix and many changed bytes of valid answers, which are more names than its cache holds."""
+    messages = [answer[:size] for answer in agent.DNS_ANSWERS for size in range(len(answer) + 1)]
+    for answer in agent.DNS_ANSWERS:
+        messages += [answer[:at] + bytes((byte,)) + answer[at + 1 :] for at in range(len(answer)) for byte in range(256)]
+    program = agent.build(tmp_path, "cc", "-DONE_INPUT", target="dns_answers")
+    subprocess.run([program], input=agent.dns_input(*messages), env={"ASAN_OPTIONS": "detect_leaks=0"}, check=True)
+
+
 def test_fuzzing_detects_a_decoder_that_raises_another_exception(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def careless(data: bytes) -> None:

@@ -17,8 +17,9 @@ from formation.core.linux.packages import install_hint
 from formation.pack.host_tools import run_tool
 
 AGENT_SOURCES = (
-    *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c", "connect.c"),
+    *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c"),
     *("supervisor.c", "service.c", "ready.c", "prepare.c", "mesh.c", "button.c", "volumes.c", "volume_fill.c"),
+    *("net/connect.c", "net/listeners.c", "net/dns.h", "net/resolver.c", "net/answers.c", "net/redirect.c"),
 )
 # The output does not depend on the build directory or the time.
 _FLAGS = ("-std=gnu11", "-Os", "-static", "-s")
@@ -39,6 +40,7 @@ def agent_key(sources: Mapping[str, bytes]) -> bytes:
 def compile_agent(sources: Mapping[str, bytes], directory: Path) -> bytes:
     """Compile the agent in a scratch directory and return the binary. Raises HostError on failure."""
     for name, data in sources.items():
+        (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_bytes(data)
     units = [name for name in sources if name.endswith(".c")]
     run_tool(

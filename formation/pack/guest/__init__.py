@@ -12,7 +12,9 @@
 | `ready.c` | decides when the service is ready |
 | `agent.c`, `log.c`, `refresh.c` | the connection to the host: exec, the service's log, time and randomness |
 | `button.c` | turns the ACPI power button into a stop request |
-| `use.c`, `connect.c` | `agent use` and `agent connect`: resource usage, and whether a port responds |
+| `use.c`, `net/listeners.c` | `agent use`: resource usage and listening sockets |
+| `net/connect.c` | `agent connect`: whether a port responds |
+| `net/resolver.c`, `net/answers.c`, `net/redirect.c` | the guest's name server on 127.0.0.11 |
 | `volumes.c`, `volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
 
 The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`):
@@ -130,6 +132,7 @@ class VmGuestConfig:
     """Address with prefix length; empty: no network."""
     gateway: str = "10.0.2.2"
     dns: tuple[str, ...] = (NAME_SERVER,)
+    """One name server; or the node's and a fallback, which the guest queries through its own (`net/resolver.c`)."""
     mesh: tuple[str, str] | None = None
     """(IPv6 address, prefix of all VMs) for the mesh interface; None: no mesh."""
     mesh_ipv4: tuple[str, str] | None = None

@@ -85,7 +85,7 @@ pid_t fork_beside_service(void);
 int supervise(void);
 /* ready.c: `agent ready HOME` reports when the service is ready. */
 int await_ready(void);
-/* prepare.c: `agent prepare HOME` sets up /dev, kernel settings and /etc/hosts. */
+/* prepare.c: `agent prepare HOME` sets up /dev, kernel settings, /etc/hosts and the name server. */
 int prepare_root(void);
 /* mesh.c: `agent mesh HOME` configures the mesh interface. */
 int join_mesh(void);
@@ -95,7 +95,11 @@ int watch_power_button(void);
 void refresh_guest(const uint8_t *data, size_t size);
 /* use.c: `agent use` prints the guest's resource usage, once for each line of standard input. */
 int print_use(void);
-/* connect.c: `agent connect` checks that a port accepts connections, and responds. */
+/* net/listeners.c: print the sockets that wait for connections or datagrams. */
+void print_listeners(void);
+/* net/resolver.c: start the guest's name server in the background, and make it the only one in `vm/dns`. */
+void start_resolver(void);
+/* net/connect.c: `agent connect` checks that a port accepts connections, and responds. */
 int connect_to(const char *port, const char *path);
 /* volumes.c: `agent volumes …` mounts, unmounts, grows and trims the VM's disks. */
 int manage_volumes(int count, char **arguments);

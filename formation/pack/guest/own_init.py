@@ -11,6 +11,7 @@ configure it for this boot:
 | `systemd/system.conf.d/formation.conf` | ENV for every service |
 | `systemd/journald.conf.d/formation.conf` | forwards the journal to the console, for `formation vm logs` |
 | `systemd/networkd.conf.d/formation.conf` | keeps systemd-networkd from deleting the mesh's routing rules |
+| `systemd/resolved.conf.d/formation.conf` | makes systemd-resolved send short names such as `db` to the name server |
 | `formation/formation/vm/seed/` | the three NoCloud files, linked to where cloud-init reads them |
 
 Sources: systemd.unit(5), systemd-system.conf(5), journald.conf(5); cloud-init, "NoCloud" and "Network configuration".
@@ -57,6 +58,8 @@ ExecStart=
 ExecStart=-/sbin/agetty --autologin root --noclear --keep-baud 115200,57600,38400,9600 %I $TERM
 """
 _JOURNAL = "[Journal]\nForwardToConsole=yes\nTTYPath=/dev/ttyS0\nMaxLevelConsole=info\n"
+# By default, single labels go only to LLMNR, which nothing answers.
+_RESOLVED = "[Resolve]\nResolveUnicastSingleLabel=yes\nLLMNR=no\n"
 
 
 def has_own_init(config: ImageConfig) -> bool:
@@ -76,6 +79,7 @@ def run_files(config: ImageConfig, env: Mapping[str, str]) -> dict[str, bytes]:
         "system/multi-user.target.d/formation.conf": "[Unit]\nWants=formation-booted.service\n",
         "system.conf.d/formation.conf": f"[Manager]\nDefaultEnvironment={' '.join(_assignments(variables))}\n",
         "journald.conf.d/formation.conf": _JOURNAL,
+        "resolved.conf.d/formation.conf": _RESOLVED,
         "networkd.conf.d/formation.conf": "[Network]\nManageForeignRoutingPolicyRules=no\n",
     }
     if not config.disable_root:

@@ -71,5 +71,6 @@ int prepare_root(void) {
     mount("mqueue", "/dev/mqueue", "mqueue", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
     const char *name = first_line(home, "/vm/hostname", "guest");
     write_hosts(first_line(home, "/vm/address", NO_NETWORK_ADDRESS), name, first_line("/etc/", "hostname", name));
+    start_resolver();
     return 0;
 }

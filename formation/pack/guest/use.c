@@ -6,6 +6,8 @@
  *   memory ALL AVAILABLE         KiB
  *   disk ALL AVAILABLE           KiB, of the root file system
  *   process PID USER STATE TICKS MEMORY NAME     MEMORY in KiB; NAME may contain anything but a newline
+ *
+ * If the line is `listeners`, the output of `print_listeners` replaces the processes.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -78,7 +80,9 @@ int print_use(void) {
     char line[64];
     while (fgets(line, sizeof line, stdin)) {
         print_machine();
-        int left = PROCESS_COUNT_MAX;
+        bool wants_listeners = !strcmp(line, "listeners\n");
+        if (wants_listeners) print_listeners();
+        int left = wants_listeners ? 0 : PROCESS_COUNT_MAX;
         DIR *folder = opendir("/proc");
         for (struct dirent *entry; folder && left && (entry = readdir(folder));) {
             if (atoi(entry->d_name) <= 0) continue;

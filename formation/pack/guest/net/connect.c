@@ -11,7 +11,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "agent.h"
+#include "../agent.h"
 
 enum { LINE_SIZE_MAX = 256, STATUS_BAD = 400 };
 
