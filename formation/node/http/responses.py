@@ -49,6 +49,8 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     reason: str
     stays: str
     """Why the VM cannot leave a draining node; empty if it can."""
+    serving: bool = False
+    """Whether the VM is running, healthy and not being drained, so that ingress nodes and DNS prefer it."""
     node: str
     """Name of the VM's node; empty if the VM is not placed."""
     mesh_address: str
