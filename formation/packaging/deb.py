@@ -28,6 +28,7 @@ DEPENDS = (
     "adduser | systemd",
     "e2fsprogs",
     "erofs-utils",
+    "haproxy (>= 2.6)",
     "iproute2",
     "libgmp10",
     "nftables",

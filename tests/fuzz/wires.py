@@ -1,20 +1,16 @@
-"""Decoders of network input: ingress HTTP and TLS, yamux, gossip, probes and signed requests."""
+"""Decoders of network input: HAProxy's statistics, yamux, gossip, probes and signed requests."""
 
 from __future__ import annotations
 
-import contextlib
-import ssl
-from collections.abc import AsyncIterator, Mapping
-from types import SimpleNamespace
+import re
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl
 
-import h11
-import msgspec
 from google.protobuf.message import DecodeError as ProtobufError
 from libp2p.pubsub.pb import rpc_pb2
 
-from formation.core.codec import encode, encode_plain
+from formation.core.codec import encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
@@ -23,10 +19,8 @@ from formation.core.ids import public_key_of_account, public_key_of_node
 from formation.core.model.dns_alias import alias_in
 from formation.core.model.ingress import publication_in, why_not_published
 from formation.core.model.vm_networks import Network, invite_device, read_statement
-from formation.net.ingress import http1 as http
-from formation.net.ingress.control import Report
-from formation.net.ingress.service import IngressService
-from formation.net.ingress.tls import Hello
+from formation.net.ingress.haproxy.plan import Wanted, server_commands
+from formation.net.ingress.haproxy.statistics import parse_statistics
 from formation.net.ingress.tunnel import GuestPort
 from formation.net.nat.probe import Kind, Probe, read_probe, write_probe
 from formation.net.nat.wire import PairGrant, PairRequest, StreamRequest
@@ -36,47 +30,21 @@ from formation.p2p.libp2p.gossipsub import take_rpcs
 from formation.p2p.libp2p.gossipsub_control import bounded_control
 from formation.p2p.libp2p.setup import parse_address
 from formation.p2p.wire.multiaddrs import parse_circuit
-from tests.fuzz.documents import Take, json_of, refusing, struct_of
+from tests.fuzz.documents import Take, refusing, struct_of
 
 KEY = KeyPair(b"f" * 32)
 _NOW_S = 1_800_000_000
-_UPGRADE = b"GET /a?b HTTP/1.1\r\nHost: a.example:80\r\nConnection: upgrade, x\r\nX: y\r\nUpgrade: websocket\r\n\r\n"
-_CHUNKS = b"Transfer-Encoding: chunked\r\n\r\n3;a=b\r\none\r\n0\r\nA: b\r\n\r\n"
 
 
 def _text(data: bytes) -> str:
     return data.decode(errors="replace")
 
 
-def _take_request(data: bytes) -> None:
-    """Check that h11 reads the forwarded bytes as one request that ends where the ingress parser ends it."""
-    head, end, rest = data.partition(http.HEAD_END)
-    request = http.read_request(head + end)
-    body = http.body_of(request.size)
-    guest = h11.Connection(h11.SERVER, max_incomplete_event_size=2 * http.HEAD_SIZE_MAX_BYTES)
-    guest.receive_data(http.write_request(request, client="192.0.2.1", scheme="http") + (body.feed(rest) if rest else b""))
-    while isinstance(event := guest.next_event(), h11.Request | h11.Data):
-        pass
-    assert isinstance(event, h11.EndOfMessage) == (body.rest is not None)
-    assert not guest.trailing_data[0]
-
-
-def _take_response(data: bytes) -> None:
-    head, end, rest = data.partition(http.HEAD_END)
-    response = http.read_response(head + end, http.read_request(_UPGRADE))
-    assert http.write_response(response, is_last=True).count(http.HEAD_END) == 1
-    http.body_of(response.size).feed(rest)
-
-
-def _take_report(data: bytes) -> None:
-    """Decode a report from the ingress process, which a client may have compromised."""
-
-    async def said() -> AsyncIterator[bytes]:
-        yield json_of(data) + b"\n"
-
-    hear: Any = IngressService.hear
-    with contextlib.suppress(StopIteration):
-        hear(SimpleNamespace(report=Report()), said()).send(None)
+def _take_statistics(data: bytes) -> None:
+    """Check that a compromised HAProxy cannot get its own text into the node's commands."""
+    seen = parse_statistics(data.decode("ascii", errors="replace"))
+    _, commands = server_commands(Wanted(), {}, seen)
+    assert all(re.fullmatch(r"disable server [a-z0-9]+/[a-z0-9_.]+", command) for command in commands)
 
 
 def _take_yamux(data: bytes) -> None:
@@ -126,13 +94,6 @@ def _take_address(data: bytes) -> None:
     parse_address(_text(data))
 
 
-def _client_hello() -> bytes:
-    said = ssl.MemoryBIO()
-    with contextlib.suppress(ssl.SSLWantReadError):
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), said, server_hostname="a.example").do_handshake()
-    return said.read()
-
-
 _SIGNED = sign_request(
     KEY.sign, method="PUT", target="/", body=b"a", node_id="n", account_id=KEY.account_id, now_s=_NOW_S, nonce="n" * 16
 )
@@ -150,27 +111,13 @@ _CONTROL: Any = {
 }
 _RPC = rpc_pb2.RPC(control=_CONTROL).SerializeToString()
 _DEVICE = invite_device(Network(KEY.account_id, "a"), "phone", gateway=KEY.node_id, key=KEY, expires_s=_NOW_S)
-_REPORT = Report(certificates=("a.example",))
+_STATISTICS = b"# pxname,svname,qcur,qmax,scur,smax,slim,stot,bin,bout,dreq,dresp,ereq,econ,eresp,wretr,wredis,status,dcon,\n"
+_STATISTICS += b"".join(
+    b"%b,0,0,1,1,,7,0,0,2,0,0,0,0,0,0,UP,3,\n" % row for row in (b"http,FRONTEND", b"h0,a.b.c", b"h0,BACKEND")
+)
 
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
-    "visitor's request": (
-        refusing(_take_request, http.BadMessage),
-        (
-            _UPGRADE,
-            b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n" + _CHUNKS,
-            b"PUT / HTTP/1.0\r\nHost: a\r\nContent-Length: 3\r\n\r\noneGET",
-        ),
-    ),
-    "guest's response": (
-        refusing(_take_response, http.BadMessage),
-        (
-            b"HTTP/1.1 200 OK\r\n" + _CHUNKS,
-            b"HTTP/1.0 404\r\nContent-Length: 1\r\nConnection: keep-alive\r\n\r\na",
-            b"HTTP/1.1 101 \r\nUpgrade: websocket\r\n\r\n",
-        ),
-    ),
-    "visitor's hello": (refusing(lambda data: Hello().feed(data), ConnectionResetError), (_client_hello(),)),
-    "ingress report": (_take_report, (msgspec.json.encode(_REPORT), encode_plain(msgspec.to_builtins(_REPORT)))),
+    "HAProxy's statistics": (refusing(_take_statistics, ValueError), (_STATISTICS,)),
     "ingress stream": (struct_of(GuestPort), (encode(GuestPort("vm-a", 80)),)),
     "yamux": (_take_yamux, (b"".join(_FRAMES),)),
     "gossip's control": (refusing(_take_gossip, ProtobufError), (bytes((len(_RPC),)) + _RPC,)),

@@ -34,7 +34,7 @@ START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 12.0
 # Below the VM and ephemeral port ranges, so that nothing takes a stopped node's port by chance.
 _LISTEN_PORTS = range(10_000, 20_000)
-_OUR_PROGRAMS = (b"\0formation\0node\0", b"/formation/vmm/guard.py\0")
+_OUR_PROGRAMS = (b"\0formation\0node\0", b"/formation/vmm/guard.py\0", b"/ingress/haproxy-")
 _POLL_S = 0.1
 _LOG_TAIL_LINES = 12
 
@@ -223,7 +223,7 @@ def end_processes_of(folder: Path) -> int:
 
 
 def _processes_of(folder: Path) -> list[int]:
-    """Find the nodes, hypervisors and guards whose command line names a path under this directory.
+    """Find the nodes, hypervisors, guards and proxies whose command line names a path under this directory.
 
     The program is checked too, so that an editor or shell that merely names the directory is not matched.
     """

@@ -24,6 +24,7 @@ _PACKAGES = {
     "debian-archive-keyring": _Packages("debian-archive-keyring", "", "debian-archive-keyring"),
     "dpkg-deb": _Packages("dpkg", "dpkg", "dpkg"),
     "fsck.erofs": _Packages("erofs-utils", "erofs-utils", "erofs-utils"),
+    "haproxy": _Packages("haproxy", "haproxy", "haproxy"),
     "ip": _Packages("iproute2", "iproute", "iproute2"),
     "mke2fs": _Packages("e2fsprogs", "e2fsprogs", "e2fsprogs"),
     "mkfs.erofs": _Packages("erofs-utils", "erofs-utils", "erofs-utils"),

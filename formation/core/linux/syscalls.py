@@ -27,7 +27,7 @@ _MFD_CLOEXEC = 1
 PR_SET_PDEATHSIG, PR_SET_DUMPABLE, PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 1, 4, 8, 24, 38
 # These numbers are the same on all supported architectures.
 _SYS_LANDLOCK_CREATE, _SYS_LANDLOCK_ADD, _SYS_LANDLOCK_RESTRICT = 444, 445, 446
-_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
+_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN, _SYS_PIDFD_GETFD = 424, 434, 438
 _LANDLOCK_VERSION = 1
 LANDLOCK_ABSTRACT_SOCKETS, LANDLOCK_SIGNALS = 1, 2
 """Landlock scopes: connecting to other processes' abstract Unix sockets, and signalling other processes."""
@@ -69,6 +69,11 @@ def syscall(number: int, *arguments: object) -> int:
 def pidfd_open(pid: int) -> int:
     """Return a close-on-exec descriptor for a process. Raises `ProcessLookupError` if there is none."""
     return syscall(_SYS_PIDFD_OPEN, pid, 0, "pidfd_open")
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Return a close-on-exec copy of another process's descriptor. Needs the right to trace that process."""
+    return syscall(_SYS_PIDFD_GETFD, pidfd, fd, 0, "pidfd_getfd")
 
 
 def pidfd_send_signal(pidfd: int, signal_number: int) -> None:

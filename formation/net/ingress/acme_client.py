@@ -26,7 +26,7 @@ from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.units import format_duration
 from formation.net.ingress.acme_authority import AccountBinding, Authority, describe_error, new_key
-from formation.net.ingress.tls import CERTIFICATE_COUNT_MAX, read_certificate
+from formation.net.ingress.certificates import CERTIFICATE_COUNT_MAX, read_certificate
 from formation.p2p.limits.rate import Rate
 
 log = structlog.get_logger(__name__)

@@ -1,4 +1,4 @@
-"""Messages between a node and its ingress proxy process: listen addresses, routes and status."""
+"""What the ingress service gives its data plane, and gets back: listen addresses, routes and status."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import msgspec
 
 Place = tuple[str, int]
 """(IP address, port)."""
-JOINED = b"\x01"
-"""The first byte that the proxy reads on a connection to a remote guest, once that guest has accepted."""
 Listening = tuple[str, str, int]
 """(`http`, `https` or `tcp`; IP address; port)."""
 
@@ -22,6 +20,8 @@ class Backend(msgspec.Struct, array_like=True, frozen=True):
     place: Place | None
     """The local address of the port, if the guest is on this node."""
     is_well: bool
+    direct: Place | None = None
+    """The address at which HAProxy reaches the port itself; None if the node has to relay the connections."""
 
 
 class Route(msgspec.Struct, array_like=True, frozen=True):
@@ -31,6 +31,8 @@ class Route(msgspec.Struct, array_like=True, frozen=True):
     tls_backends: tuple[Backend, ...]
     """Backends that terminate TLS themselves."""
     tells_client: bool
+    target: str = ""
+    """Identifies the VM or service across accounts. Routes with the same target and port share their backends."""
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,7 +57,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     lacks: dict[str, str] = {}
     """Listeners and certificates that failed, with the reason."""
     certificates: tuple[str, ...] = ()
-    """The names for which the proxy terminates TLS."""
+    """The names that have a certificate."""
     challenges: tuple[str, ...] = ()
     """The ACME challenges that the proxy currently serves."""
     connection_count: int = 0

@@ -4,8 +4,9 @@
    first claim in the final order wins, and it is served once its ownership is verified (`Proofs`).
 2. A hostname without backends stays in the table, so clients get a 503. A port without backends is closed.
 3. A port is served only if this node's operator allows it.
-4. A local VM is reached at the port that this node leased to it, and a remote VM through an authenticated stream to its node.
-   Addresses that other nodes report are never dialled, because they could point into this node's private network.
+4. A VM is reached at its mesh address where possible. Otherwise a local VM is reached at the port that this node leased to it,
+   and a remote VM through an authenticated stream to its node. Addresses that other nodes report are never dialled, because
+   they could point into this node's private network.
 """
 
 from __future__ import annotations
@@ -78,21 +79,30 @@ def is_published(names: Names, vm_id: str, port: int, *, suffix: str) -> bool:
 
 
 def put_route(
-    table: Table, each: Published, names: Names, *, node_id: str, place_of: FindPlace, port_ranges: tuple[PortRange, ...]
+    table: Table,
+    each: Published,
+    names: Names,
+    *,
+    node_id: str,
+    place_of: FindPlace,
+    port_ranges: tuple[PortRange, ...],
+    direct_of: Callable[[Backend], Place | None] = lambda _: None,
 ) -> None:
     """Add a claim's route to the table, if the claim is valid and allowed on this node.
 
     Args:
       port_ranges: the TCP ports that accounts may claim on this node.
+      direct_of: returns the address at which HAProxy can reach a backend itself.
     """
     if each.to is None or not each.is_rightful or (each.lack and each.key.isdigit()):
         return
 
     def backends(port: int) -> tuple[Backend, ...]:
         found = _backends(names, each.machines, port, node_id=node_id, place_of=place_of) if port else ()
-        return tuple(sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX])
+        chosen = sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX]
+        return tuple(msgspec.structs.replace(backend, direct=direct_of(backend)) for backend in chosen)
 
-    route = Route(backends(each.to.port), backends(each.to.tls_port), each.to.tells_client)
+    route = Route(backends(each.to.port), backends(each.to.tls_port), each.to.tells_client, f"{each.owner}/{each.to.target}")
     if not each.key.isdigit():
         table.hosts[each.key] = route
     elif is_allowed(int(each.key), port_ranges):

@@ -1,16 +1,16 @@
-"""The node's side of ingress: supervises the proxy process and keeps its routing table in sync with the state.
+"""The node's side of ingress: keeps HAProxy's routes and certificates in sync with the replicated state.
 
-Every node serves its own VMs' published ports to other nodes (`IngressStreams`). A node with the role `ingress` also runs the
-proxy, which accepts public connections and drains them when the node exits.
+Every node serves its own VMs' published ports to other nodes (`IngressStreams`). A node with the role `ingress` also runs
+HAProxy, in the mesh's namespace if there is one, and relays its connections to the guests that the mesh does not reach.
 """
 
 from __future__ import annotations
 
-import socket
-import subprocess
-import sys
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,10 +19,17 @@ import structlog
 import trio
 
 from formation.net.dns.index import Names
-from formation.net.ingress.control import Listening, Place, ProxyConfig, Report, Table
+from formation.net.ingress.certificates import Certificates
+from formation.net.ingress.control import Backend, Listening, Place, ProxyConfig, Report, Table
 from formation.net.ingress.domain_check import Proofs
+from formation.net.ingress.haproxy import plan
+from formation.net.ingress.haproxy.config import Limits
+from formation.net.ingress.haproxy.process import DIRECTORY, stop_all
+from formation.net.ingress.haproxy.supervisor import Supervisor
+from formation.net.ingress.relay import Relay
 from formation.net.ingress.routing_table import PortRange, Published, is_foreign, is_published, published_at, put_route
 from formation.net.ingress.tunnel import IngressStreams
+from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
@@ -39,12 +46,12 @@ LOOK_S = 0.5
 # at most a tenth of the time building tables.
 TURN_CLAIM_COUNT = 32
 _PAUSE_RATIO = 10
-# Enough for a thousand certificates with long names. The proxy may be compromised, so its output is limited.
-REPORT_SIZE_MAX_BYTES = 1024 * 1024
+# How often certificate files and counters are read.
+POLL_S = 2.0
+# A rolling update waits for each drain.
+DRAIN_POLL_S = 0.05
 # The proxy serves a challenge almost at once, unless it is still starting.
 SHOW_TIMEOUT_S = 30.0
-# Prevents a busy loop when the proxy cannot start.
-RESTART_S = 2.0
 _ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - ingress is public
 _HAS_IPV6 = Path("/proc/net/if_inet6")
 
@@ -68,7 +75,8 @@ class IngressSettings:
     acme_eab_key_file: Path | None = None
     """The file with the HMAC key for ACME external account binding."""
     data_dir: Path | None = None
-    """The directory for verified claims and the ACME account key."""
+    """The directory for HAProxy's files, verified claims and the ACME account key."""
+    limits: Limits = field(default_factory=Limits)
 
 
 class IngressService:
@@ -76,10 +84,20 @@ class IngressService:
 
     Args:
       suffix: the cluster's DNS suffix.
+      guest_ipv4_of: returns a VM's IPv4 mesh address, if its guest is configured with it.
     """
 
     def __init__(
-        self, *, settings: IngressSettings, names: Names, suffix: str, node_id: str, net: NetService, p2p: P2pService
+        self,
+        *,
+        settings: IngressSettings,
+        names: Names,
+        suffix: str,
+        node_id: str,
+        net: NetService,
+        p2p: P2pService,
+        mesh: MeshService | None = None,
+        guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None,
     ) -> None:
         self.settings = settings
         self.report = Report()
@@ -88,14 +106,25 @@ class IngressService:
         self._suffix = suffix
         self._node_id = node_id
         self._net = net
+        self._mesh = mesh
+        self._guest_ipv4_of = guest_ipv4_of
+        self._mesh_peers: frozenset[str] = frozenset()
+        """The nodes whose guests HAProxy reaches over the mesh."""
+        self._certificates = Certificates(settings.certificates)
+        self._running: tuple[Supervisor, Relay] | None = None
+        self._is_serving = False
+        """Whether HAProxy has routes, and so should outlive the node."""
+        self._is_urgent = trio.Event()
+        self._applied = trio.Event()
+        """Set when HAProxy has everything that is known now."""
         self._proofs = Proofs(
             settings.resolvers or (), settings.data_dir / "proofs.json" if settings.data_dir is not None else None
         )
         self._acme: Acme | None = None
         self._challenges: dict[str, str] = {}
         self._drained: frozenset[str] = frozenset()
-        self._table = Table()
-        """The routing table last sent to the proxy."""
+        self._config = ProxyConfig(places=(), table=Table())
+        """The configuration last given to HAProxy."""
         self._streams = IngressStreams(
             p2p=p2p, is_published=partial(is_published, names, suffix=suffix), place_of=net.published_address
         )
@@ -105,18 +134,27 @@ class IngressService:
         return self.report.lacks | (self._acme.errors() if self._acme is not None else {})
 
     async def drain(self, vm_id: str) -> None:
-        """Take a VM out of this node's rotation until `resume`, and wait for its requests. The caller sets the timeout."""
+        """Take a VM out of this node's rotation until `resume`, and wait for its requests. The caller sets the timeout.
+
+        All other changes to the routes are applied too. WebSockets and TCP connections count as requests.
+        """
         self._drained |= {vm_id}
-        while self.settings.is_on and any(  # noqa: ASYNC110 - polls the table that the proxy has
-            backend.vm_id == vm_id
-            for route in (*self._table.hosts.values(), *self._table.ports.values())
-            for backend in (*route.backends, *route.tls_backends)
-        ):
-            await trio.sleep(LOOK_S)
+        if self._running is None:
+            return
+        supervisor, relay = self._running
+        self._is_urgent.set()
+        await self._applied.wait()
+        while True:
+            began_s = trio.current_time()
+            if not await supervisor.request_count(vm_id, is_relayed=relay.has_connection(vm_id)):
+                return
+            await trio.sleep(max(DRAIN_POLL_S, _PAUSE_RATIO * (trio.current_time() - began_s)))
 
     def resume(self, vm_id: str) -> None:
         """Undo `drain`. Idempotent."""
-        self._drained -= {vm_id}
+        if vm_id in self._drained:
+            self._drained -= {vm_id}
+            self._is_urgent.set()
 
     async def published(self) -> list[Published]:
         """Return the status of every published hostname and port."""
@@ -147,24 +185,120 @@ class IngressService:
                 node_id=self._node_id,
                 place_of=self._net.published_address,
                 port_ranges=settings.port_ranges,
+                direct_of=self._direct_address,
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
         address = self._net.bind_address
         hosts = (address,) if address != _ANY_ADDRESS else (address, "::") if _HAS_IPV6.exists() else (address,)
-        ports = [("http", settings.http_port), ("https", settings.https_port), *(("tcp", port) for port in table.ports)]
+        # A port stays open while its VM restarts, because opening one replaces the HAProxy process.
+        kept = {port for kind, _, port in self._config.places if kind == "tcp" and str(port) in self._names.published}
+        ports = [("http", settings.http_port), ("https", settings.https_port)]
+        ports += [("tcp", port) for port in sorted(kept | table.ports.keys())]
         places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in hosts]
         return ProxyConfig(places=tuple(places), table=table)
 
+    def _direct_address(self, backend: Backend) -> Place | None:
+        if self._mesh is None or self._mesh.namespace is None:
+            return backend.place
+        address = self._guest_ipv4_of(backend.vm_id) if (backend.node_id or self._node_id) in self._mesh_peers else None
+        return None if address is None else (str(address), backend.guest_port)
+
     async def run(self, *, task_status: TaskStatus[None]) -> None:
-        """Run the proxy until cancelled, if this is an ingress node."""
+        """Run HAProxy until cancelled, if this is an ingress node. If it has routes, it then serves for a while longer."""
+        data_dir = self.settings.data_dir
         task_status.started(None)
-        if self.settings.is_on:
+        if not self.settings.is_on:
+            if data_dir is not None:
+                stop_all(data_dir)
+            return
+        assert data_dir is not None
+        supervisor = Supervisor(data_dir / DIRECTORY, self.settings.limits)
+        try:
+            self._hold_mesh(supervisor.adopt())
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep_program)
+                self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self._streams, nursery)
                 nursery.start_soon(self._keep_proofs)
                 if self.settings.acme:
                     nursery.start_soon(self._keep_certificates)
+                await self._keep_haproxy(*self._running)
+        finally:
+            self._running = None
+            self._applied.set()
+            supervisor.close(keeps_serving=self._is_serving)
+
+    def _hold_mesh(self, is_serving: bool) -> None:
+        self._is_serving = is_serving
+        if self._mesh is not None:
+            self._mesh.is_held = is_serving
+
+    async def _keep_haproxy(self, supervisor: Supervisor, relay: Relay) -> None:
+        wanted, certificates = plan.Wanted(), plan.select_certificates(plan.Wanted(), {})
+        seen: object = None
+        poll_at_s = trio.current_time()
+        while True:
+            applied, self._applied, self._is_urgent = self._applied, trio.Event(), trio.Event()
+            problems, pems = {}, self._certificates.pems
+            if is_polling := trio.current_time() >= poll_at_s:
+                await trio.to_thread.run_sync(self._read_certificates)
+            await self._look_at_mesh()
+            began_s, previous = trio.current_time(), wanted
+            if seen != (inputs := self._inputs()):
+                seen, config = inputs, await self.orders()
+                if config != self._config:
+                    self._config, wanted = config, plan.derive(config.table)
+                self._hold_mesh(bool(config.table.hosts or config.table.ports))
+            if wanted is not previous or pems != self._certificates.pems:
+                certificates = plan.select_certificates(wanted, self._certificates.pems)
+            pause_s = max(LOOK_S, _PAUSE_RATIO * (trio.current_time() - began_s))
+            try:
+                relay.add(wanted.relayed)
+            except OSError as exc:
+                problems["relay"] = exc.strerror or str(exc)
+            await supervisor.apply(self._config.places, wanted, certificates, self._mesh.namespace if self._mesh else None)
+            relay.keep_only(wanted.relayed)
+            applied.set()
+            if is_polling:
+                began_s = trio.current_time()
+                await supervisor.poll()
+                poll_at_s = began_s + max(POLL_S, _PAUSE_RATIO * (trio.current_time() - began_s))
+            self._note_report(supervisor.report(), problems, refused_count=relay.refused_count)
+            with trio.move_on_after(pause_s):
+                await self._is_urgent.wait()
+
+    def _inputs(self) -> object:
+        """Return a value that changes whenever the routing table may have changed."""
+        table = self._config.table
+        targets = {route.target: route for route in (*table.hosts.values(), *table.ports.values())}
+        addresses = [
+            self._guest_ipv4_of(each.vm_id) for route in targets.values() for each in route.backends or route.tls_backends
+        ]
+        # The name index's serial also covers node liveness and VM states.
+        return self._names.serial, self._proofs.serial, self._challenges, self._drained, self._mesh_peers, addresses
+
+    async def _look_at_mesh(self) -> None:
+        mesh = self._mesh
+        if mesh is None or mesh.namespace is None:
+            return
+        self._mesh_peers = await mesh.ingress_peers() if mesh.ipv4_address(self._node_id) is not None else frozenset()
+
+    def _read_certificates(self) -> None:
+        if self.settings.acme and self.settings.certificates is not None:
+            # `refresh` reports a missing directory.
+            with contextlib.suppress(OSError):
+                self.settings.certificates.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._certificates.refresh()
+
+    def _note_report(self, report: Report, problems: dict[str, str], *, refused_count: int) -> None:
+        problems = report.lacks | self._certificates.problems | problems
+        if problems != self.report.lacks:
+            log.info("ingress.lacks", lacks=problems)
+        self.report = msgspec.structs.replace(
+            report,
+            lacks=problems,
+            certificates=tuple(sorted(self._certificates.pems)),
+            refused_count=report.refused_count + refused_count,
+        )
 
     async def _keep_proofs(self) -> None:
         while True:
@@ -188,8 +322,9 @@ class IngressService:
             binding=None if key_file is None else AccountBinding(key_id=settings.acme_eab_key_id, key_file=key_file),
         )
         while True:
-            await trio.sleep(RESTART_S)
-            ended_here = (host for host, route in self._table.hosts.items() if route.backends and not route.tls_backends)
+            await trio.sleep(POLL_S)
+            hosts = self._config.table.hosts
+            ended_here = (host for host, route in hosts.items() if route.backends and not route.tls_backends)
             # No public authority issues certificates for `.internal` names.
             claims = self._names.published
             owners = {host: claims[host].owner for host in ended_here if host in claims and not host.endswith(".internal")}
@@ -200,73 +335,3 @@ class IngressService:
         with trio.fail_after(SHOW_TIMEOUT_S):
             while not challenges.keys() <= set(self.report.challenges):  # noqa: ASYNC110 - polls the proxy's reports
                 await trio.sleep(LOOK_S)
-
-    async def _keep_program(self) -> None:
-        while True:
-            try:
-                if self.settings.acme and self.settings.certificates is not None:
-                    self.settings.certificates.mkdir(mode=0o700, parents=True, exist_ok=True)
-                await self._run_program()
-            except OSError as exc:
-                log.warning("ingress.program_failed", reason=exc.strerror)
-            await trio.sleep(RESTART_S)
-
-    async def _run_program(self) -> None:
-        control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        folder = () if self.settings.certificates is None else (str(self.settings.certificates),)
-        with control:
-            with theirs:
-                process = await trio.lowlevel.open_process(
-                    [sys.executable, "-m", "formation.net.ingress.main", str(theirs.fileno()), *folder],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    pass_fds=(theirs.fileno(),),
-                    # Ctrl-C must reach only the node, which then stops the proxy.
-                    start_new_session=True,
-                )
-            assert process.stdin is not None
-            assert process.stdout is not None
-            # Always close the pipes, because that tells the proxy to exit.
-            async with process.stdin, process.stdout, trio.open_nursery() as nursery:
-                nursery.start_soon(self._streams.serve_program, control)
-                nursery.start_soon(self._send_config, process.stdin)
-                await self.hear(process.stdout)
-                nursery.cancel_scope.cancel()
-            # A proxy that closed its output or sent invalid data is useless, even if it still runs.
-            process.kill()
-            log.warning("ingress.program_ended", status=await process.wait())
-
-    async def _send_config(self, stream: trio.abc.SendStream) -> None:
-        told: ProxyConfig | None = None
-        seen: object = None
-        while True:
-            pause_s = LOOK_S
-            # The name index's serial also covers node liveness and VM states.
-            if seen != (news := (self._names.serial, self._proofs.serial, self._challenges, self._drained)):
-                seen, began_s = news, trio.current_time()
-                orders = await self.orders()
-                pause_s = max(pause_s, _PAUSE_RATIO * (trio.current_time() - began_s))
-                if orders != told:
-                    told, self._table = orders, orders.table
-                    try:
-                        await stream.send_all(msgspec.json.encode(orders) + b"\n")
-                    except trio.BrokenResourceError:
-                        # The proxy has exited, which `hear` also detects.
-                        return
-            await trio.sleep(pause_s)
-
-    async def hear(self, stream: trio.abc.ReceiveStream) -> None:
-        """Read the proxy's reports until it exits or sends an invalid one."""
-        received = b""
-        async for data in stream:
-            *lines, received = (received + data).split(b"\n")
-            for line in lines:
-                try:
-                    report = msgspec.json.decode(line, type=Report)
-                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                    return
-                if report.lacks != self.report.lacks:
-                    log.info("ingress.lacks", lacks=report.lacks)
-                self.report = report
-            if len(received) > REPORT_SIZE_MAX_BYTES:
-                return

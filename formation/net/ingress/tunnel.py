@@ -1,7 +1,7 @@
-"""Carries ingress connections to guests on other nodes, each as a p2p stream.
+"""Carries ingress connections to guests that the mesh does not reach, each as a p2p stream.
 
-The traffic is therefore encrypted, reaches only the guest's node, and crosses NAT and relays. For each connection the proxy
-passes its node one end of a socket pair (`serve_program`). The guest's node connects to the published port locally.
+The traffic is therefore encrypted, reaches only the guest's node, and crosses NAT and relays. The guest's node connects to the
+published port locally.
 
 On the wire, the caller sends one `GuestPort` frame and receives a response as in the request protocol. Raw bytes follow.
 
@@ -11,11 +11,9 @@ ingress node, because published ports are public; (3) streams are limited per pe
 
 from __future__ import annotations
 
-import os
-import re
-import resource
-import socket
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
@@ -24,7 +22,7 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError, FormationError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
-from formation.net.ingress.control import JOINED, Place
+from formation.net.ingress.control import Backend, Place
 from formation.net.ingress.routing_table import FindPlace
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
@@ -40,11 +38,10 @@ REQUEST_SIZE_MAX_BYTES = 256
 STREAM_PER_PEER_MAX = 96
 STREAM_COUNT_MAX = 1_024
 ANSWER_TIMEOUT_S = 4.0
-# Ingress connections may use a quarter of the node's file descriptors; disks, guests and peers need the rest.
-_FILE_SHARE = 4
-_MESSAGE_SIZE_MAX_BYTES = 256
-# NodeId, VmId and port.
-_ORDER = re.compile(rb"([0-9A-Za-z]{1,64}) ([0-9a-z-]{1,64}) ([1-9][0-9]{0,4})")
+# The caller stays below the limit, because the other node may notice the end of a stream later.
+OPENED_PER_PEER_MAX = STREAM_PER_PEER_MAX - 8
+# How long a connection waits for one of those streams.
+QUEUE_TIMEOUT_S = 30.0
 
 
 class GuestPort(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -67,55 +64,32 @@ class IngressStreams:
         self._is_published = is_published
         self._place_of = place_of
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
+        self._opened: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
         p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
-    async def serve_program(self, control: socket.socket) -> None:
-        """Connect the sockets that the proxy passes to the node, until the proxy exits."""
-        control.setblocking(False)
-        count_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _FILE_SHARE
-        async with trio.open_nursery() as nursery:
-            while True:
-                await trio.lowlevel.wait_readable(control.fileno())
-                try:
-                    message, fds, _, _ = socket.recv_fds(control, _MESSAGE_SIZE_MAX_BYTES, 1)
-                except BlockingIOError:
-                    continue
-                except ConnectionResetError:
-                    message = b""
-                if not message:
-                    nursery.cancel_scope.cancel()
-                    return
-                # The proxy may be compromised, so its requests are validated and grant no more than public access.
-                end, found = _end_in(fds), _ORDER.fullmatch(message)
-                if end is None or found is None:
-                    log.warning("ingress.program_talks_nonsense")
-                if end is None:
-                    continue
-                if found is None or len(nursery.child_tasks) >= count_max:
-                    end.close()
-                    continue
-                connection = trio.SocketStream(trio.socket.from_stdlib_socket(end))
-                node_id, vm_id, port = (part.decode() for part in found.groups())
-                nursery.start_soon(self._connect, connection, NodeId(node_id), GuestPort(vm_id, int(port)))
+    @asynccontextmanager
+    async def connect(self, backend: Backend) -> AsyncIterator[ByteStream | trio.SocketStream]:
+        """Connect to a guest's published port, on this node or through a stream to its node.
 
-    async def _connect(self, connection: trio.SocketStream, node_id: NodeId, wanted: GuestPort) -> None:
-        async with connection:
+        Raises:
+          FormationError: the guest or its node did not accept the connection.
+        """
+        if backend.place is not None:
+            async with await _open(backend.place) as guest:
+                yield guest
+            return
+        opened = self._opened.setdefault(backend.node_id, trio.CapacityLimiter(OPENED_PER_PEER_MAX))
+        async with AsyncExitStack() as stack:
             try:
-                stream = await self._p2p.open_stream(node_id, PROTOCOL)
-            except UnavailableError as exc:
-                log.info("ingress.node_unreachable", node_id=node_id, reason=exc.message)
-                return
-            try:
-                await request_on(stream, encode(wanted), timeout_s=ANSWER_TIMEOUT_S)
-                await connection.send_all(JOINED)
-                await _join(connection, stream)
-            except FormationError as exc:
-                log.info("ingress.guest_unreachable", node_id=node_id, vm_id=wanted.vm_id, reason=exc.message)
-            except trio.BrokenResourceError:
-                # The client disconnected while the backend was being connected.
-                pass
-            finally:
-                await stream.aclose()
+                with trio.fail_after(QUEUE_TIMEOUT_S):
+                    await stack.enter_async_context(opened)
+                with trio.fail_after(ANSWER_TIMEOUT_S):
+                    stream = await self._p2p.open_stream(NodeId(backend.node_id), PROTOCOL)
+            except trio.TooSlowError:
+                raise UnavailableError("timed out opening a stream to the guest's node", hint="formation peer list") from None
+            stack.push_async_callback(stream.aclose)
+            await request_on(stream, encode(GuestPort(backend.vm_id, backend.guest_port)), timeout_s=ANSWER_TIMEOUT_S)
+            yield stream
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         try:
@@ -123,7 +97,7 @@ class IngressStreams:
                 place = await self._wanted(stream)
                 async with await _open(place) as guest:
                     await stream.send_all(encode_response(b""))
-                    await _join(guest, stream)
+                    await join(guest, stream)
         except FormationError as exc:
             log.info("ingress.refused", asker=caller, reason=exc.message)
             await _refuse(stream, exc)
@@ -140,24 +114,6 @@ class IngressStreams:
         return place
 
 
-def _end_in(fds: list[int]) -> socket.socket | None:
-    """Return the passed descriptor as a Unix stream socket. Close anything else and return None."""
-    if len(fds) == 1:
-        try:
-            end = socket.socket(fileno=fds[0])
-        except OSError:
-            # A file or a pipe.
-            pass
-        else:
-            if (end.family, end.type) == (socket.AF_UNIX, socket.SOCK_STREAM):
-                return end
-            end.close()
-            return None
-    for fd in fds:
-        os.close(fd)
-    return None
-
-
 async def _open(place: Place) -> trio.SocketStream:
     try:
         with trio.fail_after(ANSWER_TIMEOUT_S):
@@ -166,7 +122,7 @@ async def _open(place: Place) -> trio.SocketStream:
         raise UnavailableError("the guest does not accept connections", hint="check the VM with formation vm show") from exc
 
 
-async def _join(connection: trio.SocketStream, stream: ByteStream) -> None:
+async def join(connection: trio.SocketStream, stream: ByteStream | trio.SocketStream) -> None:
     """Copy bytes in both directions until both have ended or one breaks, without raising connection errors."""
 
     async def inwards() -> None:

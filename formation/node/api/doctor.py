@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from formation import __version__
 from formation.core.clock import NS_PER_S
 from formation.core.failover import EMPTY_DISKS, is_disposable
+from formation.core.linux.packages import find_program, install_hint
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration, format_size
 from formation.net.dns.server import format_endpoint
@@ -176,6 +177,10 @@ def _ingress(reads: NodeQueries) -> Finding:
     if not lacks:
         return ok("serving all published hostnames and ports")
     fix = "stop the process that uses the port, or change node.ingress_http or node.ingress_https; ports below 1024 need root"
+    if find_program("haproxy") is None:
+        fix = install_hint("haproxy")
+    elif "HAProxy" in ingress.problems():
+        fix = "see the node's log; the ingress needs HAProxy 2.6 or later"
     return Finding(mark=Mark.WARN, text=f"some published hostnames or ports are not served: {'; '.join(lacks)}", fix=fix)
 
 

@@ -27,8 +27,7 @@ from trio.testing import MockClock
 
 from formation.net.ingress.acme_authority import RETRY_AFTER_S_MAX, AccountBinding, parse_retry_after
 from formation.net.ingress.acme_client import LOOK_S, RETRY_S_MIN, Acme
-from tests.unit.net.ingress.test_listener import HOST, write_certificate
-from tests.unit.net.ingress.test_service import asked, free_port
+from tests.unit.net.ingress.world import HOST, asked, free_port, write_certificate
 
 URL = "https://authority.example/"
 OTHER = "other.example.net"

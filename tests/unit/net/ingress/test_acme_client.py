@@ -27,8 +27,8 @@ from formation.net.ingress.domain_check import ASKED_COUNT_MAX, Proofs
 from formation.net.ingress.service import IngressSettings
 from formation.net.service import NetService
 from tests.unit.net.dns.test_server import resolver
-from tests.unit.net.ingress.test_listener import HOST, page, read_all, write_certificate
-from tests.unit.net.ingress.test_service import CLOSING, asked, free_port, service_of
+from tests.unit.net.ingress.test_service import CLOSING, running
+from tests.unit.net.ingress.world import HOST, asked, free_port, page, read_all, write_certificate
 from tests.unit.net.zones import ADA, BOB, lease, vm, vm_id, zone
 
 PROOF = (f"_formation.{HOST}.", "TXT")
@@ -115,8 +115,7 @@ async def test_a_certificate_is_issued_and_renewed(tmp_path: Path, monkeypatch: 
             acme=f"https://localhost:{acme}/dir",
             data_dir=tmp_path,
         )
-        service = service_of(names, net, settings=settings)
-        await nursery.start(service.run)
+        service = await nursery.start(running, names, net, settings)
         await until(service.problems)
         assert "nowhere.example.org" in service.problems()["certificate of nowhere.example.org"]
         assert (await read_all(await asked(http, CLOSING))).startswith(b"HTTP/1.1 404 ")

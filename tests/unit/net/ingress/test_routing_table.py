@@ -86,7 +86,7 @@ def test_a_hostname_stays_routed_while_it_has_no_backends() -> None:
     """Clients then get 503 instead of 404."""
     names = names_of(vm(1, "new", ports=(), phase=VmPhase.PENDING), shop_example_org="to=new:80", x_example_org="to=gone:80")
     assert set(map(str, table(names).hosts)) == {"shop.example.org", "x.example.org"}
-    assert table(names).hosts["shop.example.org"] == Route((), (), False)
+    assert table(names).hosts["shop.example.org"] == Route((), (), False, f"{ADA}/new")
 
 
 def test_backends_per_name_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,274 @@
+"""Writes the files that an HAProxy process starts with. No I/O.
+
+| port | routed by | to |
+|---|---|---|
+| HTTP | each request's host | a slot |
+| HTTPS | the TLS server name (SNI) | guests that terminate TLS; otherwise as HTTP, if there is a certificate |
+| an account's TCP port | the port | a slot |
+
+Passing TLS through needs a TCP frontend before the one that decrypts. That costs a second connection, so it exists only once a
+hostname needs it. The syntax is that of HAProxy 2.6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from formation.net.ingress.control import Listening
+from formation.net.ingress.haproxy.plan import HOME, HTTP, TCP, Certificate, Wanted, assign_slots, resolve_maps
+from formation.net.ingress.haproxy.statistics import INTERNAL_FRONTEND, Statistics
+
+CONFIG_FILE, CERTIFICATE_LIST, INTERNAL_SOCKET = "haproxy.cfg", "certificates.list", "decrypt.sock"
+CONTROL_FD, INTERNAL_FD, FIRST_LISTENER_FD = 3, 4, 6
+"""The descriptors that HAProxy inherits, apart from `HOME`. The certificates follow the listeners."""
+# Comparable to common servers. Cookies account for most of it.
+HEAD_SIZE_MAX_BYTES = 32 * 1024
+# Holds a head with HAProxy's index and our headers, or one runtime command.
+BUFFER_SIZE_BYTES = 36 * 1024
+BACKLOG = 4_096
+# For HAProxy's own use, probes of failed servers, and further requests of HTTP/2 clients.
+_FILE_RESERVE = 256
+_ERRORS = {
+    400: "Bad Request: malformed request",
+    404: "Not Found: nothing is published under this name",
+    405: "Method Not Allowed: unsupported method or request target",
+    408: "Request Timeout: the request did not arrive in time",
+    421: "Misdirected Request: the Host header does not match the TLS server name",
+    422: "Unprocessable Content: unsupported Transfer-Encoding",
+    501: "Not Implemented: unsupported request",
+    502: "Bad Gateway: the backend sent no valid response",
+    503: "Service Unavailable: no backend is available for this hostname",
+    504: "Gateway Timeout: the backend timed out",
+}
+_OTHER_ERRORS = {417: "Expectation Failed: unsupported Expect header", 431: "Request Header Fields Too Large"}
+# Many servers treat `_` in a header's name as `-`.
+_DROPPED = "forwarded|x[-_]forwarded[-_][^:]+|x[-_]real[-_]ip|proxy[-_][^:]+|keep[-_]alive|http2[-_]settings"
+_DROPPED += "|transfer_encoding|content_length"
+# HAProxy 2.6 would forward these: a NUL byte, and a length that a guest might read as octal or as negative.
+_AMBIGUOUS = r"\x00|(^|\n)content-length: (0[0-9]|[0-9]{19})"
+_HOST = "[a-zA-Z0-9][a-zA-Z0-9.-]*(:[0-9]{1,5})?"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """Limits on visitors and guests."""
+
+    connection_count: int = 8_192
+    per_source_count: int = 256
+    """A source may be a household, an office or another proxy. Browsers open six connections per hostname."""
+    keep_alive_count: int = 512
+    """With more visitors, connections to guests close after each response. nginx accepts 768 by default."""
+    head_s: int = 10
+    """Enough even for a poor mobile connection."""
+    idle_s: int = 60
+    """Between requests. Browsers keep idle connections about this long."""
+    stall_s: int = 120
+    """For a client that stops sending or reading a body."""
+    connect_s: int = 3
+    response_s: int = 300
+    """Reports and long polls take minutes."""
+    stream_idle_s: int = 3_600
+    orphan_s: int = 300
+    """How long HAProxy accepts connections after its node has exited. Covers a restart or an upgrade."""
+    orphan_stream_s: int = 3_600
+    """How long its connections may last after that."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """What only a new process can change."""
+
+    listeners: tuple[Listening, ...]
+    slots: tuple[str, ...]
+    passes_tls: bool
+    thread_count: int
+    file_count: int
+    """The limit on open descriptors."""
+
+
+def port_frontend(index: int) -> str:
+    """Return the name of the frontend for the TCP listener with this index in `Layout.listeners`."""
+    return f"port{index}"
+
+
+def certificate_line(name: str, certificate: Certificate) -> str:
+    """Return a certificate's line in the list."""
+    return " ".join((name, *certificate.hosts))
+
+
+def error_response(status: int) -> str:
+    """Return a complete HTTP/1.1 response for an error."""
+    body = f"{status} {_ERRORS[status]}\n"
+    return (
+        f"HTTP/1.1 {body.partition(':')[0]}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {len(body)}\r\n"
+        f"Connection: close\r\n\r\n{body}"
+    )
+
+
+def render(layout: Layout, limits: Limits, wanted: Wanted, certificates: Mapping[str, Certificate]) -> dict[str, str]:
+    """Return the files by name. They hold the current routes, because the process accepts connections from its start."""
+    assigned = assign_slots(wanted, layout.slots, Statistics())
+    servers = {slot: wanted.pools[pool_id].servers for pool_id, slot in assigned.items()}
+    # A connection needs a descriptor for the client and one for the guest.
+    capacity = max(4, (layout.file_count - _FILE_RESERVE - 2 * len(layout.listeners) - len(certificates)) // 2)
+    capacity = min(capacity, 4 * limits.connection_count)
+    # Stay below HAProxy's own limit, at which it would leave new connections waiting instead of closing them.
+    client_count = min(limits.connection_count, capacity // (2 if layout.passes_tls else 1) - 1)
+    sections = [_global(layout, limits, capacity), _frontends(layout, limits, client_count), _FIXED_BACKENDS]
+    for slot in layout.slots:
+        sections.append(_http_slot(slot, limits) if slot.startswith(HTTP) else f"backend {slot} from {TCP}\n")
+        sections += [f"  server {name} {arguments}\n" for name, arguments in servers.get(slot, {}).items()]
+    return {
+        CONFIG_FILE: "".join(sections),
+        CERTIFICATE_LIST: "".join(f"{certificate_line(*each)}\n" for each in certificates.items()),
+        **{f"{name}.map": "".join(f"{line}\n" for line in lines) for name, lines in resolve_maps(wanted, assigned).items()},
+        **{f"{status}.http": error_response(status) for status in _ERRORS},
+    }
+
+
+def _global(layout: Layout, limits: Limits, capacity: int) -> str:
+    errors = "".join(f"  errorfile {status} {HOME}/{status}.http\n" for status in _ERRORS)
+    common = f"""\
+  maxconn {capacity}
+  backlog {BACKLOG}
+  balance leastconn
+  retries 2
+  option redispatch 1
+  option srvtcpka
+  srvtcpka-idle 10s
+  srvtcpka-intvl 3s
+  srvtcpka-cnt 5
+  timeout connect {limits.connect_s}s
+  timeout tunnel {limits.stream_idle_s}s
+"""
+    return f"""\
+global
+  nbthread {layout.thread_count}
+  maxconn {capacity}
+  no strict-limits
+  stats socket fd@{CONTROL_FD} level admin
+  stats timeout 1m
+  grace {limits.orphan_s}s
+  hard-stop-after {limits.orphan_stream_s}s
+  max-spread-checks 0
+  tune.bufsize {BUFFER_SIZE_BYTES}
+  tune.maxrewrite 1024
+  tune.http.maxhdr 128
+  ssl-default-bind-options ssl-min-ver TLSv1.2
+  ssl-load-extra-files none
+  httpclient.ssl.verify none
+defaults {TCP}
+  mode tcp
+{common}\
+  timeout client {limits.stream_idle_s}s
+  timeout server {limits.stream_idle_s}s
+defaults {HTTP}
+  mode http
+{common}\
+  timeout client {limits.stall_s}s
+  timeout server {limits.response_s}s
+  timeout http-request {limits.head_s}s
+  timeout http-keep-alive {limits.idle_s}s
+  option idle-close-on-response
+  option http-ignore-probes
+  http-reuse never
+  retry-on conn-failure empty-response
+{errors}\
+backend sources from {TCP}
+  stick-table type ipv6 size {4 * limits.connection_count} expire 1s store conn_cur
+backend total from {TCP}
+  stick-table type integer size 1 store conn_cur
+"""
+
+
+def _frontends(layout: Layout, limits: Limits, client_count: int) -> str:
+    admit = f"""\
+  tcp-request connection track-sc0 src,ipmask(32,64) table sources
+  tcp-request connection track-sc1 int(0) table total
+  tcp-request connection reject if {{ sc0_conn_cur gt {limits.per_source_count} }} || {{ sc1_conn_cur gt {client_count} }}
+"""
+    tls = f" ssl crt-list {HOME}/{CERTIFICATE_LIST} strict-sni alpn h2,http/1.1"
+
+    def binds(kind: str, options: str = "") -> str:
+        found = enumerate(layout.listeners, FIRST_LISTENER_FD)
+        return "".join(f"  bind fd@{fd}{options}\n" for fd, listener in found if listener[0] == kind)
+
+    text = f"frontend http from {HTTP}\n{binds('http')}{admit}{_http_rules('http', limits)}" if binds("http") else ""
+    if binds("https") and not layout.passes_tls:
+        text += f"frontend https from {HTTP}\n{binds('https', tls)}{admit}{_http_rules('https', limits)}"
+    elif binds("https"):
+        text += f"""\
+frontend https from {TCP}
+{binds("https")}{admit}\
+  tcp-request inspect-delay {limits.head_s}s
+  tcp-request content reject unless {{ req.ssl_hello_type 1 }}
+  tcp-request content set-var(txn.slot) req.ssl_sni,lower,rtrim(.),map_str({HOME}/tls.map)
+  use_backend %[var(txn.slot)] if {{ var(txn.slot) -m found }}
+  default_backend to_{INTERNAL_FRONTEND}
+backend to_{INTERNAL_FRONTEND} from {TCP}
+  server local unix@{HOME}/{INTERNAL_SOCKET} send-proxy-v2
+frontend {INTERNAL_FRONTEND} from {HTTP}
+  bind fd@{INTERNAL_FD} accept-proxy{tls}
+{_http_rules("https", limits)}"""
+    for index, (kind, _, _) in enumerate(layout.listeners):
+        if kind == "tcp":
+            text += f"frontend {port_frontend(index)} from {TCP}\n  bind fd@{FIRST_LISTENER_FD + index}\n{admit}"
+            text += f"  use_backend %[dst_port,map_str({HOME}/port.map,closed)]\n"
+    return text
+
+
+def _http_rules(scheme: str, limits: Limits) -> str:
+    def deny(status: int) -> str:
+        if status in _ERRORS:
+            return f"http-request deny deny_status {status}"
+        return f'http-request deny status {status} content-type text/plain string "{status} {_OTHER_ERRORS[status]}\\n"'
+
+    misdirected = f"  {deny(421)} unless {{ ssl_fc_sni,lower,strcmp(txn.host) eq 0 }}\n" if scheme == "https" else ""
+    return f"""\
+  acl websocket req.fhdr(upgrade) -i websocket
+  acl challenge path_beg /.well-known/acme-challenge/
+  acl grpc req.fhdr(content-type) -m reg -i '^application/grpc($|[+;])'
+  acl crowded fe_conn gt {limits.keep_alive_count}
+  acl relayed var(txn.host),map_str({HOME}/close.map) -m found
+  {deny(400)} unless {{ req.fhdr(host) -m reg '^{_HOST}$' }}
+  {deny(400)} if {{ req.hdrs -m reg '{_AMBIGUOUS}' }} || HTTP_1.0 {{ req.fhdr(transfer-encoding) -m found }}
+  {deny(405)} if METH_CONNECT || {{ url * }} !METH_OPTIONS
+  {deny(417)} if {{ req.fhdr(expect) -m found }} !{{ req.fhdr(expect) -i 100-continue }}
+  {deny(431)} if {{ req.hdrs,length gt {HEAD_SIZE_MAX_BYTES} }}
+  http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
+{misdirected}\
+  http-request set-var-fmt(txn.challenge) %[var(txn.host)]%[path] if challenge
+  http-request del-header '^({_DROPPED}|connection)$' -m reg
+  http-request del-header upgrade unless websocket
+  http-request add-header connection upgrade if websocket
+  http-request add-header connection close if crowded !websocket || relayed !websocket
+  http-request add-header x-forwarded-for %[src]
+  http-request add-header x-forwarded-proto {scheme}
+  use_backend challenge if {{ var(txn.challenge),map_str({HOME}/acme.map) -m found }}
+  use_backend %[var(txn.host),map_str({HOME}/grpc.map,unknown)] if {{ fc_http_major 2 }} grpc
+  use_backend %[var(txn.host),map_str({HOME}/http.map,unknown)]
+"""
+
+
+def _http_slot(slot: str, limits: Limits) -> str:
+    return f"""\
+backend {slot} from {HTTP}
+  http-request disable-l7-retry unless METH_GET || METH_OPTIONS
+  http-request set-timeout server {limits.stream_idle_s}s if {{ req.fhdr(accept) -m beg text/event-stream }} \
+|| {{ req.fhdr(content-type) -m beg application/grpc }}
+"""
+
+
+_FIXED_BACKENDS = f"""\
+backend unknown from {HTTP}
+  http-request deny deny_status 404
+backend unavailable from {HTTP}
+  http-request deny deny_status 503
+backend redirect from {HTTP}
+  http-request redirect location https://%[var(txn.host)]%[pathq] code 308
+backend challenge from {HTTP}
+  http-request return status 200 content-type text/plain lf-string %[var(txn.challenge),map_str({HOME}/acme.map)]
+backend closed from {TCP}
+  tcp-request content reject
+"""

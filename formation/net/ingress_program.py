@@ -1,6 +1,0 @@
-"""The former path of `formation.net.ingress.main`. A node of release 0.1.0 that is being upgraded still starts it."""
-
-import runpy
-
-if __name__ == "__main__":
-    runpy.run_module("formation.net.ingress.main", run_name="__main__")
