@@ -232,7 +232,6 @@ class NodeQueries:
         shown["mesh_address"], shown["mesh_ipv4"] = self.mesh_address(record), self.mesh_ipv4(record)
         machine = self.dns.zone.names.machine(record.vm_id)
         shown["serving"] = phase is VmPhase.RUNNING and machine is not None and self.dns.zone.names.is_live(machine)
-        shown["mesh_address"] = self.mesh_address(record)
         # For a running VM, the reason that it cannot leave a draining node takes precedence.
         shown["reason"] = shown["stays"] if shown["stays"] and phase is VmPhase.RUNNING else reason
         shown["node"] = self.node_name(record.placement.node_id) if record.placement else ""
