@@ -171,7 +171,8 @@ class HostFabric:
                 if not taps:
                     with open_tap(self.namespace, "probe"):
                         await self._filter.write(frozenset())
-                self.tunnel_error = HostError(exc.message, hint=f"{exc.hint}, then restart the node")
+                reason = f"the kernel has no WireGuard, and {exc.message}"
+                self.tunnel_error = HostError(reason, hint=f"{exc.hint}, then restart the node")
         self._is_prepared = True
 
     async def _start_tunnels(self, inside: Netlink, wireguard: Tunnels) -> None:

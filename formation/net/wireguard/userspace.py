@@ -74,7 +74,7 @@ def find_program() -> str:
     """
     path = shutil.which(PROGRAM)
     if path is None:
-        raise NoWireGuardError(f"the kernel has no WireGuard, and {PROGRAM} is not installed", hint=INSTALL_HINT)
+        raise NoWireGuardError(f"{PROGRAM} is not installed", hint=INSTALL_HINT)
     said = subprocess.run((path, "--version"), capture_output=True, check=False).stdout.decode(errors="replace")
     version = re.search(r"v0\.0\.(\d{8})", said)
     if version is None or int(version[1]) < VERSION_MIN:

@@ -221,19 +221,20 @@ def _builds(host: Host) -> Finding:
 
 
 def _mesh_tools(host: Host) -> Finding:
-    if not host.settings.mesh or host.settings.hypervisor == "none":
+    if not host.settings.mesh or (host.settings.hypervisor == "none" and not host.settings.ingress.is_on):
         return ok("not needed with these settings")
     problems = [] if find_program("nft") else [("nft is not installed", install_hint("nft"))]
+    if not _can_open_tun():
+        problems.append((f"cannot open {TUN}", _TUN_FIX))
+    if (jail := find_jail()).kind is Kind.NONE:
+        problems.append((jail.why, jail.fix))
+    effect = "VMs cannot join the mesh" if problems else "the mesh connects only the VMs of this node"
     if not _kernel_has_wireguard():
         try:
             userspace.find_program()
         except FormationError as exc:
             problems.append((f"the kernel has no WireGuard, and {exc.message}", exc.hint))
-    if not _can_open_tun():
-        problems.append((f"cannot open {TUN}", _TUN_FIX))
-    if (jail := find_jail()).kind is Kind.NONE:
-        problems.append((jail.why, jail.fix))
-    return _warn_of("VMs cannot join the mesh", problems) or ok("nftables and WireGuard are available")
+    return _warn_of(effect, problems) or ok("nftables and WireGuard are available")
 
 
 def _warn_of(effect: str, problems: list[tuple[str, str]]) -> Finding | None:
