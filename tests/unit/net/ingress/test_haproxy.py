@@ -144,7 +144,7 @@ async def test_ambiguous_requests_are_rejected_or_repaired(tmp_path: Path) -> No
         for head in REJECTED:
             client = await it.connect()
             await client.send_all(f"{head}\r\n".encode("latin-1") + GET)
-            answer = await read_all(client)
+            answer = await read_message(client)
             assert (status_of(answer) // 100, answer.count(b"HTTP/1.1 "), log) == (4, 1, []), head[:100]
         assert status_of(await it.ask(f"{_POST}Expect: nothing\r\n\r\n".encode())) == 417
         assert status_of(await it.ask(f"{_GET}X: {'y' * 33_000}\r\n\r\n".encode())) == 431
