@@ -189,9 +189,8 @@ class Reconciler:
         runtime.is_draining = True
         if goal is Goal.LEAVING or (goal is Goal.MOVING and not self._migration.is_requested(vm_id)):
             await self._traffic.wait_turn(vm_id)
-        # A migration or snapshot only delays requests, which is better than rejecting them if no other replica serves.
-        if step not in (Step.MOVE, Step.FIT) or self._traffic.has_successor(vm_id):
-            await self._traffic.drain(vm_id, limit_s=LAPSED_DRAIN_S_MAX if goal is Goal.LAPSED else DRAIN_S_MAX)
+        limit_s = LAPSED_DRAIN_S_MAX if goal is Goal.LAPSED else DRAIN_S_MAX
+        await self._traffic.drain(vm_id, limit_s=limit_s, keeps_running=step in (Step.MOVE, Step.FIT))
         runtime.is_draining = False
         return self._observer.goal(vm_id) is goal and next_step(goal, self._observer.observe(vm_id)) is step
 

@@ -56,6 +56,8 @@ class _Guest:
     record: VmRecord
     """The last record seen, because a deleted VM has none."""
     drained_until_s: float = -math.inf
+    keeps_running: bool = False
+    """Whether the drain is for a migration or a snapshot, during which the guest can still serve."""
     published_ports: set[int] = field(default_factory=set)
     names_serial: int = -1
     """The serial of the name index for which `published_ports` was computed."""
@@ -97,16 +99,27 @@ class TrafficGate:
         if guest is not None and guest.vm.is_paused:
             if guest.record.spec.desired is Desired.PAUSED:
                 self._announcer.begin_drain(vm_id, has_successor=False)
-        elif guest is None or trio.current_time() >= guest.drained_until_s:
+        elif (
+            guest is None
+            or trio.current_time() >= guest.drained_until_s
+            or (guest.keeps_running and self._announcer.is_draining(vm_id) and not self._has_successor(guest))
+        ):
             self._announcer.end_drain(vm_id)
 
-    async def drain(self, vm_id: str, *, limit_s: float = DRAIN_S_MAX) -> None:
-        """Take a VM out of rotation until `release`, and wait for the requests in flight if it is published."""
+    async def drain(self, vm_id: str, *, limit_s: float = DRAIN_S_MAX, keeps_running: bool = False) -> None:
+        """Take a VM out of rotation until `release`, and wait for the requests in flight if it is published.
+
+        Args:
+          keeps_running: the guest will only pause briefly. It is then drained only for as long as another replica serves,
+            because delaying requests is better than rejecting them.
+        """
         guest = self._guest(vm_id)
         if guest is None:
             return
-        has_successor = self.has_successor(vm_id)
-        guest.drained_until_s = math.inf
+        has_successor = self._has_successor(guest)
+        if keeps_running and not has_successor:
+            return
+        guest.drained_until_s, guest.keeps_running = math.inf, keeps_running
         self._announcer.begin_drain(vm_id, has_successor=has_successor)
         if guest.vm.is_paused or not self._published_ports(guest):
             return
@@ -119,13 +132,6 @@ class TrafficGate:
         if (guest := self._guests.get(vm_id)) is not None:
             guest.drained_until_s = trio.current_time() + after_s
         self.update(vm_id)
-
-    def has_successor(self, vm_id: str) -> bool:
-        """Whether another replica of a running VM's service gets traffic."""
-        guest = self._guest(vm_id)
-        if guest is None or guest.record.spec.scaling is None:
-            return False
-        return has_live_sibling(self._names, guest.record.owner, guest.record.spec.scaling.service, vm_id)
 
     async def wait_turn(self, vm_id: str) -> None:
         """Wait until the previous replica that left this draining node serves again. Call `drain` right afterwards."""
@@ -142,6 +148,10 @@ class TrafficGate:
             await trio.sleep(TURN_POLL_S)
         self._last_to_leave = {key: each for key, each in self._last_to_leave.items() if self._is_under_way(each)}
         self._last_to_leave[service] = vm_id
+
+    def _has_successor(self, guest: _Guest) -> bool:
+        record, scaling = guest.record, guest.record.spec.scaling
+        return scaling is not None and has_live_sibling(self._names, record.owner, scaling.service, record.vm_id)
 
     def _is_under_way(self, vm_id: str) -> bool:
         record, machine = self._state.view.vm(vm_id), self._names.machine(vm_id)

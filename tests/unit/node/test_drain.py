@@ -1,0 +1,336 @@
+"""Draining and health gating on complete nodes. Only the ingress's data plane is replaced, by a counter of requests."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from trio.abc import Clock
+
+from formation.core.codec import encode
+from formation.core.errors import ConflictError, FormationError
+from formation.core.event import ClaimMade, Event, VmDeleted, VmDesired, VmScaled, VmUpdated
+from formation.core.health import HealthCheck
+from formation.core.ids import vm_id_of
+from formation.core.scaling import Scaling
+from formation.core.spec import Cordon, Desired, PortMap, Restart, VolumeSpec
+from formation.net.rotation.announcer import NON_MEMBER_WAIT_S_MAX
+from formation.net.rotation.wire import PROTOCOL, Watch
+from formation.node.wiring import Node
+from formation.p2p.router.framing import send_frame
+from formation.pack.guest import AGENT_PROGRAM
+from formation.state.change_feed import Level
+from formation.testing.guest_agent import FakeProgram
+from formation.testing.hypervisor import FakeVm
+from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
+from tests.sim.machines import run_inline
+from tests.unit.node.nodes import NO_IMAGE, Nodes, eventually, requested
+from tests.unit.vmm.fakes import FakePack
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_threads")]
+
+HOLDER, INGRESS, TARGET, FOLLOWER = 0, 1, 2, 4
+STOP = VmDesired(desired=Desired.STOPPED, generation=1)
+# Virtual time in which every message arrives, and no limit is reached.
+SOON_S = 2.0
+
+
+@pytest.fixture
+def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run blocking calls inline, so that the clock never jumps while one is running."""
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+
+
+class Requests:
+    """An ingress on which every VM has a request in flight until `finished` is set."""
+
+    def __init__(self) -> None:
+        self.drained: set[str] = set()
+        self.finished = trio.Event()
+
+    async def drain(self, vm_id: str) -> None:
+        self.drained.add(vm_id)
+        await self.finished.wait()
+
+    def resume(self, vm_id: str) -> None:
+        self.drained.discard(vm_id)
+
+
+class Shop(Nodes):
+    """Four voters and a follower. The replicas run on HOLDER, and INGRESS has `requests`."""
+
+    nursery: trio.Nursery
+    requests: Requests
+    ids: list[str]
+
+    def make(self, index: int) -> Node:
+        node = super().make(index)
+        node.pack.resolve_image = FakePack().resolve_image
+        if index == INGRESS:
+            node.rotation._ingress = self.requests = Requests()
+        return node
+
+    def guest(self, number: int = 0) -> FakeVm:
+        return self.worlds[HOLDER].processes[self.ids[number]]
+
+    def is_live(self, number: int = 0, *, at: int = INGRESS) -> bool:
+        names = self[at].dns.zone.names
+        return (machine := names.machine(self.ids[number])) is not None and names.is_live(machine)
+
+    async def submit(self, event: Event, object_id: str = "") -> str:
+        intent = self.sign(event, object_id)
+        with trio.fail_after(60):
+            await self[HOLDER].state.append_intent(intent, level=Level.FINAL)
+        return object_id or vm_id_of(intent.digest)
+
+    async def begin_stop(self) -> FakeVm:
+        guest = self.guest()
+        await self.submit(STOP, self.ids[0])
+        await eventually(lambda: self.ids[0] in self.requests.drained)
+        return guest
+
+
+@asynccontextmanager
+async def shop(folder: Path, *, count: int = 2, is_published: bool = True, **changes: Any) -> AsyncIterator[Shop]:
+    nodes = Shop(folder, voters=4, observers=1, hosts=frozenset({HOLDER, TARGET}))
+    async with trio.open_nursery() as nodes.nursery:
+        await nodes.start(nodes.nursery, HOLDER, INGRESS, 3)
+        policy = Scaling(service="web", replicas_min=count, replicas_max=count)
+        if is_published:
+            await nodes.submit(ClaimMade(ttl_ms=0, note="to=web:80"), "ingress/shop.example.org")
+        fields = {"scaling": policy, "publish": (PortMap(80, "tcp", 0),), **changes}
+        nodes.ids = [await nodes.submit(requested(NO_IMAGE, f"web-{n}", replica=n, **fields)) for n in range(1, count + 1)]
+        await eventually(lambda: all(map(nodes.is_live, range(count))))
+        await nodes.start(nodes.nursery, TARGET)
+        await trio.sleep(SOON_S)
+        yield nodes
+        nodes.nursery.cancel_scope.cancel()
+
+
+def answer_checks(guest: FakeVm, status: int) -> None:
+    async def check(_run: FakeProgram) -> int:
+        return status
+
+    guest.guest.programs[AGENT_PROGRAM] = check
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        STOP,
+        VmDesired(desired=Desired.PAUSED, generation=1),
+        VmDesired(desired=Desired.RUNNING, generation=1, boot_generation=1),
+        VmUpdated(env={"VERSION": "2"}),
+        VmDeleted(),
+        VmScaled(scaling=Scaling(service="web", replicas_min=1, replicas_max=1)),
+    ],
+    ids=["stop", "pause", "restart", "update", "delete", "scale-in"],
+)
+async def test_a_guest_is_not_touched_until_its_requests_have_finished(
+    tmp_path: Path, autojump_clock: Clock, event: Event
+) -> None:
+    async with shop(tmp_path) as nodes:
+        number = 1 if isinstance(event, VmScaled) else 0
+        guest = nodes.guest(number)
+        await nodes.submit(event, nodes.ids[0])
+        await trio.sleep(DRAIN_S_MAX / 2)
+        assert nodes.requests.drained == {guest.vm_id}
+        assert not guest.has_ended
+        assert not guest.is_paused
+        # Nodes without an ingress leave it out of their DNS answers too.
+        assert (nodes.is_live(number, at=3), nodes.is_live(1 - number, at=3)) == (False, True)
+        nodes.requests.finished.set()
+        await trio.sleep(SOON_S)
+        assert guest.has_ended or guest.is_paused
+        assert nodes.requests.drained == (set() if guest.has_ended else {guest.vm_id})
+
+
+@pytest.mark.parametrize(("count", "limit_s"), [(2, DRAIN_S_MAX), (1, SHORT_DRAIN_S_MAX)])
+async def test_an_endless_request_delays_a_stop_only_until_the_limit(
+    tmp_path: Path, autojump_clock: Clock, count: int, limit_s: float
+) -> None:
+    async with shop(tmp_path, count=count) as nodes:
+        guest = await nodes.begin_stop()
+        await trio.sleep(limit_s - SOON_S)
+        assert not guest.has_ended
+        await trio.sleep(2 * SOON_S)
+        assert guest.has_ended
+
+
+async def test_an_unpublished_vm_waits_for_nobody(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, is_published=False) as nodes:
+        guest = nodes.guest()
+        await nodes.submit(STOP, guest.vm_id)
+        await trio.sleep(SOON_S)
+        assert guest.has_ended
+
+
+async def test_a_dead_ingress_node_is_not_waited_for(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        guest = await nodes.begin_stop()
+        await nodes.stop(INGRESS)
+        await trio.sleep(SOON_S)
+        assert guest.has_ended
+
+
+async def test_a_silent_peer_that_is_no_member_delays_a_drain_briefly(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        await nodes.start(nodes.nursery, FOLLOWER)
+        stream = await nodes[FOLLOWER].p2p.open_stream(nodes.keys[HOLDER].node_id, PROTOCOL)
+        await send_frame(stream, encode(Watch(True)))
+        guest = await nodes.begin_stop()
+        nodes.requests.finished.set()
+        await trio.sleep(SOON_S)
+        assert not guest.has_ended
+        await trio.sleep(NON_MEMBER_WAIT_S_MAX)
+        assert guest.has_ended
+
+
+async def test_only_the_holder_can_drain_a_vm(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        nodes[3].rotation._announcer.begin_drain(nodes.ids[0], has_successor=False)
+        await trio.sleep(SOON_S)
+        assert nodes.is_live()
+        assert not nodes.requests.drained
+
+
+async def test_a_drain_ends_when_the_stop_is_withdrawn(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        guest = await nodes.begin_stop()
+        await nodes.submit(VmDesired(desired=Desired.RUNNING, generation=2), guest.vm_id)
+        await eventually(lambda: nodes.is_live() and not nodes.requests.drained)
+        assert not guest.has_ended
+
+
+async def test_a_drain_ends_when_the_holder_dies_and_begins_again_when_it_returns(
+    tmp_path: Path, autojump_clock: Clock
+) -> None:
+    async with shop(tmp_path) as nodes:
+        guest = await nodes.begin_stop()
+        await nodes.stop(HOLDER)
+        await eventually(lambda: not nodes.requests.drained)
+        assert not guest.has_ended
+        await nodes.start(nodes.nursery, HOLDER)
+        await eventually(lambda: guest.has_ended and nodes.is_live(1))
+
+
+async def test_a_restarted_ingress_node_learns_of_a_drain(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        nodes.requests.finished.set()
+        await nodes.submit(VmDesired(desired=Desired.PAUSED, generation=1), nodes.ids[0])
+        await nodes.phase(nodes.ids[0], "paused")
+        await nodes.stop(INGRESS)
+        await nodes.start(nodes.nursery, INGRESS)
+        await eventually(lambda: nodes.requests.drained == {nodes.ids[0]})
+        await nodes.submit(VmDesired(desired=Desired.RUNNING, generation=2), nodes.ids[0])
+        await eventually(lambda: nodes.is_live() and not nodes.requests.drained)
+
+
+async def test_a_holder_without_the_protocol_is_judged_by_its_status(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path) as nodes:
+        await nodes.stop(INGRESS)
+        nodes[HOLDER].p2p._transport.unserve_stream(PROTOCOL)
+        await nodes.start(nodes.nursery, INGRESS)
+        await eventually(nodes.is_live)
+        await nodes.submit(STOP, nodes.ids[0])
+        await eventually(lambda: not nodes.is_live())
+
+
+async def test_an_unhealthy_guest_is_drained_and_restarted_without_a_quorum(tmp_path: Path, autojump_clock: Clock) -> None:
+    """The replicated status stays `running` throughout."""
+    health = HealthCheck(port=80, interval_s=1, retries=2)
+    async with shop(tmp_path, health=health, restart=Restart.ALWAYS, failover_s=0) as nodes:
+        await nodes.stop(TARGET)
+        await nodes.stop(3)
+        guest = nodes.guest()
+        answer_checks(guest, 1)
+        await eventually(lambda: nodes.requests.drained == {guest.vm_id})
+        assert not guest.has_ended
+        nodes.requests.finished.set()
+        await eventually(lambda: guest.has_ended)
+        assert not nodes.is_live()
+        await eventually(lambda: nodes.is_live() and not nodes.requests.drained)
+
+
+async def test_an_unhealthy_guest_that_keeps_running_is_only_a_last_resort(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, health=HealthCheck(port=80, interval_s=1, retries=2), restart=Restart.NEVER) as nodes:
+        answer_checks(nodes.guest(), 1)
+        await eventually(lambda: not nodes.is_live())
+        assert not nodes.requests.drained
+        answer_checks(nodes.guest(), 0)
+        await eventually(nodes.is_live)
+
+
+async def test_a_guest_serves_only_once_its_published_port_accepts(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, is_published=False) as nodes:
+        answer_checks(nodes.guest(), 1)
+        await nodes.submit(ClaimMade(ttl_ms=0, note="to=web:80"), "ingress/shop.example.org")
+        await trio.sleep(10)
+        shown = [(await nodes.client(3).get(f"/v1/vms/{vm_id}")).json() for vm_id in nodes.ids]
+        assert [(vm["phase"], vm["serving"]) for vm in shown] == [("running", False), ("running", True)]
+        answer_checks(nodes.guest(), 0)
+        await eventually(nodes.is_live)
+
+
+async def test_a_drain_does_not_delay_the_end_of_a_lease(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, failover_s=30, volumes=(VolumeSpec(name="data", size_gib=1, path="/data"),)) as nodes:
+        guest = nodes.guest()
+        await nodes.stop(TARGET)
+        await nodes.stop(3)
+        await eventually(lambda: guest.vm_id in nodes.requests.drained or guest.has_ended)
+        await trio.sleep(0.3)
+        assert guest.has_ended
+        assert trio.current_time() < guest.runs_until_s
+
+
+async def test_a_failed_migration_is_undone(tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with shop(tmp_path) as nodes:
+        drained_meanwhile: set[str] = set()
+
+        async def fail(_open_channel: object) -> int:
+            drained_meanwhile.update(nodes.requests.drained)
+            raise ConflictError("the copy failed")
+
+        monkeypatch.setattr(nodes.guest(), "send", fail)
+        nodes.requests.finished.set()
+        with pytest.raises(FormationError, match="the copy failed"):
+            await nodes[HOLDER].vmm.move_vm(nodes.ids[0])
+        assert drained_meanwhile == {nodes.ids[0]}
+        await eventually(lambda: nodes.is_live() and not nodes.requests.drained)
+
+
+async def test_a_migrating_replica_returns_to_the_rotation_if_the_other_fails(
+    tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with shop(tmp_path, restart=Restart.NEVER) as nodes:
+        monkeypatch.setattr(nodes.guest(), "send", lambda _open_channel: trio.sleep_forever())
+        nodes.requests.finished.set()
+        nodes.nursery.start_soon(nodes[HOLDER].vmm.move_vm, nodes.ids[0])
+        await eventually(lambda: nodes.requests.drained == {nodes.ids[0]})
+        nodes.guest(1).crash("the kernel panicked")
+        await eventually(lambda: nodes.is_live() and not nodes.requests.drained, 10)
+
+
+async def test_the_last_replica_keeps_its_route_while_it_migrates(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, count=1) as nodes:
+        names = nodes[INGRESS].dns.zone.names
+        nodes.nursery.start_soon(nodes[HOLDER].vmm.move_vm, nodes.ids[0])
+        with trio.fail_after(60):
+            while (machine := names.machine(nodes.ids[0])).node_id != nodes.keys[TARGET].node_id or not nodes.is_live():
+                assert machine.reach.ports
+                assert not nodes.requests.drained
+                await trio.sleep(0.001)
+
+
+async def test_a_node_drain_moves_one_replica_at_a_time(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with shop(tmp_path, count=3) as nodes:
+        nodes.requests.finished.set()
+        await nodes[HOLDER].vmm.set_cordon(Cordon.DRAINING)
+        with trio.fail_after(120):
+            while len(nodes.worlds[TARGET].processes) < 3 or not all(map(nodes.is_live, range(3))):
+                assert sum(nodes.is_live(number, at=HOLDER) for number in range(3)) >= 2
+                await trio.sleep(0.005)
