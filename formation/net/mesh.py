@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -139,10 +139,8 @@ class MeshService:
         """The key in the replicated state, followed by the next key during a rotation."""
         self._is_rotating = False
         self._tell: Callable[[MeshEnd], Awaitable[None]] | None = None
-        self._owners: Mapping[str, str] = {}
-        """The owners of this node's VMs and devices, by address."""
-        self._accounts_near = cache(lambda owner: networks.associated_accounts([owner]))
-        """Computed on demand and cached until the next reconciliation, because it scans all associations."""
+        self._clients: Mapping[str, VmRecord] = {}
+        """This node's VMs and devices, by address."""
         self.name_server = str(name_server_address(network_id))
         self._fabric: Fabric | None = None
         self._lock = trio.Lock()
@@ -246,9 +244,9 @@ class MeshService:
         """The number of devices of this gateway. Each has this node's key in its configuration file."""
         return len(self._joined())
 
-    def accounts_of(self, address: str) -> Collection[str]:
-        """Return the owner of the local VM or device at an address, and the accounts with a network joined to the owner's."""
-        return self._accounts_near(self._owners[address]) if address in self._owners else ()
+    def client_at(self, address: str) -> VmRecord | None:
+        """Return the local VM or device at an IPv4 or IPv6 address. The firewall has verified a packet's source address."""
+        return self._clients.get(address)
 
     async def peers(self) -> list[tuple[NodeRecord, Peer | None]]:
         """Return every other node on the mesh, with the state of its tunnel.
@@ -401,8 +399,9 @@ class MeshService:
         is_needed = bool(self._attached or devices or published)
         vms = (*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else ()
         here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
-        self._owners = {self.vm_address(vm.vm_id): vm.owner for vm in here}
-        self._accounts_near.cache_clear()
+        self._clients = {
+            str(address): vm for vm in here for address in (self.vm_address(vm.vm_id), self.ipv4_address(vm.vm_id)) if address
+        }
         wanted = derive(
             own_id=self._node_id,
             network_id=self._network_id,

@@ -38,6 +38,7 @@ from formation.core.event import NodeAdvertised
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.text_file import decode_text
 from formation.net.config.firewall import DNS_PORT
+from formation.net.config.ipam import NAME_SERVER_IPV4
 from formation.net.dns.server import DnsService
 from formation.net.host.resolver import machine_resolvers
 from formation.net.linux.namespace import serve_in
@@ -157,9 +158,10 @@ async def _serve_mesh_dns(node: Node) -> None:
     mesh, settings = node.mesh, node.settings.dns
     if mesh.namespace is None:
         return
-    places = tuple((address, DNS_PORT) for address in (mesh.name_server, mesh.node_address(node.key.node_id)))
+    addresses = (mesh.name_server, str(NAME_SERVER_IPV4), mesh.node_address(node.key.node_id))
+    places, zone = tuple((address, DNS_PORT) for address in addresses), node.dns.zone
     settings = replace(settings, listen=places, must_listen=False, default_resolvers=machine_resolvers)
-    names = DnsService(node.dns.zone, settings, namespace=mesh.namespace, accounts_of=mesh.accounts_of)
+    names = DnsService(zone, settings, namespace=mesh.namespace, scope_of=lambda host: zone.scopes.of(mesh.client_at(host)))
     await serve_in(mesh.namespace, names.run)
 
 

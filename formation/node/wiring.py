@@ -17,9 +17,10 @@ from formation.core.units import GIB
 from formation.net.config.acl import Networks
 from formation.net.config.acl_feed import NetworksFeed
 from formation.net.config.external_peers import Devices
-from formation.net.config.ipam import vm_address
+from formation.net.config.ipam import vm_address, vm_prefix
 from formation.net.dns.index import Names
 from formation.net.dns.index_feed import NamesFeed
+from formation.net.dns.scope import Scopes
 from formation.net.dns.server import DnsService
 from formation.net.dns.zone import Zone
 from formation.net.host.resolved import HostDns
@@ -209,6 +210,7 @@ def assemble(
     names = Names(
         founders={voter.name: voter.node_id for voter in manifest.voters},
         mesh_address=partial(vm_address, manifest.network_id),
+        mesh_ipv4=lambda vm_id: state.view.guest_ipv4_address(vm_id),
         serial=clock.now_ns() // NS_PER_S,
     )
     mesh = MeshService(
@@ -251,7 +253,14 @@ def assemble(
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))
     names.set_live(key.node_id, True)
     names_feed = NamesFeed(names, state)
-    dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=settings.public_address), settings.dns)
+    scopes = Scopes(
+        names=names,
+        networks=networks,
+        node_id=key.node_id,
+        egress=settings.vm_reach,
+        ranges=lambda: (vm_prefix(manifest.network_id), state.view.ipv4_range()),
+    )
+    dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=settings.public_address, scopes=scopes), settings.dns)
     host_dns = HostDns(
         is_wanted=settings.dns_host, suffix=settings.dns.suffix, network_id=manifest.network_id, node_id=key.node_id
     )

@@ -43,7 +43,7 @@ def test_vms_of_one_owner_reach_one_another(formation: Commands, tmp_path: Path)
         if each.startswith("two.")
     )
     look_up = ("sh", "-c", f"nslookup -type=AAAA {name} $(awk 'NR == 1 {{ print $2 }}' /etc/resolv.conf)")
-    assert "REFUSED" in formation("vm", "exec", "foreign", "--", *look_up, status=None).stdout
+    assert "NXDOMAIN" in formation("vm", "exec", "foreign", "--", *look_up, status=None).stdout
     del network.env["FORMATION_ACCOUNT_KEY"]
     if own_key is not None:
         network.env["FORMATION_ACCOUNT_KEY"] = own_key

@@ -1,23 +1,32 @@
-"""DNS names of a real node and a real VM, queried with dnspython."""
+"""DNS names of real nodes and VMs, queried with dnspython from the host, and with glibc and musl from a guest."""
 
 from __future__ import annotations
 
+import shutil
 import socket
+import socketserver
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
 from urllib.request import urlopen
 
 import dns.message
 import dns.query
 import dns.rcode
+import dns.rdatatype
+import dns.rrset
 import pytest
 
 from formation.cli.demo.local_network import local_network
-from formation.core.manifest import Draft
+from formation.core.manifest import Draft, read_draft
 from tests.e2e.conftest import ROOT, Commands, wait_for
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 SUFFIX = "formation.internal"
 TIMEOUT_S = 30
+MANY = [f"192.0.2.{number}" for number in range(1, 41)]
 
 
 def free_port() -> int:
@@ -69,3 +78,103 @@ def test_a_vm_is_found_by_its_name() -> None:
         formation("vm", "delete", "web", "--yes", "--force")
         wait_for(lambda: ask("web.ada") == ("NXDOMAIN", []), what="the name is gone with its VM")
         assert ask("shop") == ("NOERROR", [])
+
+
+class _Upstream(socketserver.BaseRequestHandler):
+    """Answers every A query with 192.0.2.1, and for `many.example` with more addresses than fit into 512 bytes."""
+
+    def handle(self) -> None:
+        data, server = self.request
+        answer = dns.message.make_response(dns.message.from_wire(data), recursion_available=True)
+        (question,) = answer.question
+        if question.rdtype == dns.rdatatype.A:
+            addresses = MANY if question.name.to_text().lower() == "many.example." else MANY[:1]
+            answer.answer.append(dns.rrset.from_text_list(question.name, 0, "IN", "A", addresses))
+        server.sendto(answer.to_wire(), self.client_address)
+
+
+@pytest.fixture
+def upstream() -> Iterator[str]:
+    with socketserver.UDPServer(("127.0.0.1", 0), _Upstream) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+def lookup_context(directory: Path) -> Path:
+    """Return a build context with the lookup program, linked once to this host's glibc and once to musl."""
+    context = Path(shutil.copytree(Path(__file__).with_name("names_guest"), directory / "context"))
+    programs = context / "root" / "opt"
+    programs.mkdir()
+    for name, compiler in (("glibc", ("cc",)), ("musl", ("musl-gcc", "-static"))):
+        subprocess.run([*compiler, "-w", "-o", programs / name, context / "lookup.c"], check=True)
+    for name, library in (("ld.so", "ld-linux-x86-64.so.2"), ("libc.so.6", "libc.so.6")):
+        shutil.copy(subprocess.check_output(["cc", f"-print-file-name={library}"], text=True).strip(), programs / name)
+    return context
+
+
+def check_net_why(formation: Commands) -> None:
+    servers = "httpd -p 127.0.0.1:81 && httpd -p [::]:82 && echo 1 >/proc/sys/net/ipv6/bindv6only && httpd -p [::]:83"
+    formation("vm", "exec", "shop-db", "--", "sh", "-c", f"{servers} && /opt/musl")
+    for port, status, text in (
+        ((), 0, "shop-db listens on port 80/tcp"),
+        (("81",), 1, "only at 127.0.0.1"),
+        (("82",), 0, "shop-db listens on port 82/tcp"),
+        (("83",), 1, "only at ::, but the traffic arrives over IPv4"),
+        (("--port", "5432"), 1, "nothing in shop-db listens on port 5432/tcp"),
+        (("53/udp",), 0, "shop-db listens on port 53/udp"),
+    ):
+        assert text in formation("net", "why", "web", "db", *port, status=status).stdout
+
+
+def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) -> None:
+    """With the guest's own DNS server on port 53, with the node down, and after the node has restarted without a quorum."""
+    with local_network(read_draft(ROOT / "peers" / "demo.toml"), node_settings=(f'dns_forward = ["{upstream}"]',)) as network:
+        formation, (first, second, *others) = Commands(network), network.nodes
+        formation("image", "build", str(lookup_context(tmp_path)))
+        formation("account", "handle", "ada")
+        formation("vm", "create", "lookup", "shop-db", "--alias", "db", "--require", f"node={second.name}")
+        formation("vm", "create", "lookup", "web", "--require", f"node={first.name}")
+        formation("net", "attach", "shop-db", "default", "--alias", "db", "--alias", "shop_db_1")
+        web, db = (formation.json("vm", "show", name) for name in ("web", "shop-db"))
+        assert db["names"] == ["shop-db", "db", "shop_db_1", f"shop-db.ada.mesh.{SUFFIX}"]
+        address = formation.json("net", "why", "web", "db")["address"]
+        assert "." in address
+
+        def resolves(name: str, *addresses: str) -> None:
+            """Wait until glibc over UDP, glibc over TCP, and musl all give these addresses."""
+            url, found = f"http://127.0.0.1:{web['status']['ports'][0][2]}/cgi-bin/lookup?{name}", []
+
+            def agree() -> bool:
+                with urlopen(url, timeout=2 * TIMEOUT_S) as page:
+                    found[:] = [sorted(line.split()) for line in page.read().decode().splitlines()]
+                return found == [sorted(addresses)] * 3
+
+            try:
+                wait_for(agree, what=f"{name} resolves to {addresses}")
+            except AssertionError as error:
+                raise AssertionError(f"{error}, but got {found}") from None
+
+        # The guest's own server also stands in for the host's resolver.
+        formation("vm", "exec", "web", "--", "sh", "-c", "/opt/musl && ifconfig lo:1 10.0.2.3 netmask 255.255.255.255")
+        for name in ("db", "shop_db_1", f"shop-db.ada.{SUFFIX}"):
+            resolves(name, address)
+        resolves(f"shop-db.ada.mesh.{SUFFIX}", address, db["mesh_address"])
+        resolves("nobody", "unknown")
+        resolves("www.example", MANY[0])
+        look_up_many = ("/opt/ld.so", "--library-path", "/opt", "/opt/glibc", "many.example")
+        assert sorted(formation("vm", "exec", "web", "--", *look_up_many).stdout.split()) == sorted(MANY)
+        assert address in formation("vm", "exec", "web", "--", "nslookup", "db").stdout
+        assert formation("vm", "exec", "web", "--", "wget", "-q", "-O", "-", "http://db/cgi-bin/lookup?db").stdout
+        check_net_why(formation)
+
+        for node in (first, *others):
+            network.kill(node)
+        resolves("www.example", "192.0.2.99")
+        resolves("db", address)
+        resolves("nobody", "unknown")
+
+        network.start(first)
+        # The guest has never asked for this name, so the answer is the node's.
+        resolves("shop-db", address)
+        resolves("www.example", MANY[0])

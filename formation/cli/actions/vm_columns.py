@@ -142,6 +142,7 @@ VM_FIELDS = (
     Column("Ports", lambda vm: "\n".join(port_texts(vm))),
     Column("Mesh address", lambda vm: str(vm.get("mesh_address", ""))),
     Column("Mesh IPv4", lambda vm: str(vm.get("mesh_ipv4", ""))),
+    Column("Names", lambda vm: "\n".join(vm.get("names") or ())),
     Column("Networks", lambda vm: ", ".join(_spec(vm).get("networks") or ())),
     Column("Image", lambda vm: f"{_image(vm)} ({_spec(vm).get('image', '')})"),
     Column("Entrypoint", lambda vm: process_text(vm, "entrypoint")),

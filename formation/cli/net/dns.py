@@ -25,6 +25,7 @@ NAME_COLUMNS = (
     Column("PORTS", lambda each: _ports(each)),
     Column("HEALTHY", lambda each: _health(each), released="WELL"),
     Column("OWNER", lambda each: str(each["owner"]), wide=True, whole=True),
+    Column("FROM A VM", lambda each: ", ".join(each.get("short_names", ()))),
 )
 RECORD_COLUMNS = (
     Column("NAME", lambda record: str(record["name"])),
@@ -36,7 +37,10 @@ RECORD_COLUMNS = (
 
 @command(group, "list", examples=("formation dns list", "formation dns list -o json"), aliases=("ls",))
 def list_names(cli: Cli) -> None:
-    """List DNS names."""
+    """List DNS names.
+
+    The last column shows the short names that work from a VM in the same network.
+    """
     rows = cli.client.rows("/v1/dns/names", "names")
     cli.out.rows(rows, NAME_COLUMNS, name="name", empty="No names yet. VMs, services and nodes get names automatically.")
     if cli.out.is_for_people:

@@ -5,6 +5,7 @@ Each of these is stored as a signed value of the account. The nodes that run the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -17,11 +18,14 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.cli.net.check import group
 from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import (
     DEFAULT_NETWORK,
+    Aliases,
     Association,
     Network,
     Rule,
+    check_aliases,
     check_network_name,
     network_key,
     parse_port,
@@ -33,7 +37,9 @@ if TYPE_CHECKING:
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
 Other = Annotated[str, typer.Argument(metavar="OTHER", help="Another of your networks, or ACCOUNT/NETWORK.")]
-Vm = Annotated[str, typer.Argument(metavar="VM", help="VM name, id or id prefix.", autocompletion=complete_vms)]
+Member = Annotated[
+    str, typer.Argument(metavar="VM", help="VM name, id or id prefix, or a service.", autocompletion=complete_vms)
+]
 Target = Annotated[str, typer.Argument(metavar="TARGET", help="A VM, or a network to cover all its VMs.")]
 Ports = Annotated[list[str], typer.Argument(metavar="PORT...", help="Ports such as 5432 or 53/udp, or all.")]
 Source = Annotated[
@@ -54,6 +60,7 @@ NETWORK_COLUMNS = (
 NETWORK_FIELDS = (
     Column("Name", lambda row: str(row["name"])),
     Column("VMs", lambda row: "\n".join(map(_member, row["vms"])) or "none"),
+    Column("Aliases", lambda row: "\n".join(f"{each['target_name']}: {', '.join(each['names'])}" for each in _aliases(row))),
     Column("Devices", lambda row: "\n".join(map(_device, row["devices"])) or "none"),
     Column(
         "Associations",
@@ -95,7 +102,7 @@ def show_network(cli: Cli, name: Name) -> None:
 def delete_network(cli: Cli, name: Name) -> None:
     """Delete an empty network.
 
-    Its rules and associations are deleted too.
+    Its rules, aliases and associations are deleted too.
     """
     from formation.cli.account.value import remove_value
 
@@ -117,6 +124,7 @@ def delete_network(cli: Cli, name: Name) -> None:
         for other in found["associations"]
         if other["is_wanted"]
     ]
+    keys += [Aliases(Network(own_id(cli), name), each["target"]).key for each in found.get("aliases", ())]
     for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
         remove_value(cli, key)
     if cli.out.is_for_people:
@@ -125,26 +133,52 @@ def delete_network(cli: Cli, name: Name) -> None:
         cli.out.record({"name": name, "deleted": True}, (), name="name")
 
 
-@command(group, "attach", examples=("formation net attach db back",))
-def attach_vm(cli: Cli, vm: Vm, name: Name) -> None:
+@command(
+    group,
+    "attach",
+    examples=("formation net attach db back", "formation net attach shop-db shop --alias db    VMs in shop find it as db"),
+)
+def attach_vm(
+    cli: Cli,
+    vm: Member,
+    name: Name,
+    alias: Annotated[
+        list[str] | None,
+        typer.Option("--alias", metavar="NAME", help="Another name for it in this network. Replaces its aliases there."),
+    ] = None,
+    no_alias: Annotated[bool, typer.Option("--no-alias", help="Remove its aliases in this network.")] = False,
+) -> None:
     """Attach a VM to a network.
 
     The VM stays in its other networks and needs no restart.
     """
+    from formation.cli.actions.aliases import put_aliases
     from formation.core.event import NetworkAttached
 
-    _change(cli, vm, NetworkAttached(name=check_network_name(name, what="NETWORK")))
+    event, aliases = NetworkAttached(name=check_network_name(name, what="NETWORK")), check_aliases(alias or ())
+    if aliases and no_alias:
+        raise UsageError("--alias and --no-alias contradict each other", hint="give only one of them")
+    target, vms = _find_member(cli, vm)
+    # A change of aliases alone does not change the VM.
+    _change(cli, [each for each in vms if not (aliases or no_alias) or name not in each["spec"]["networks"]], event)
+    put_aliases(cli, target, aliases, networks=(name,))
+    if no_alias:
+        _remove_aliases(cli, target, name)
+    _print_member(cli, vms)
 
 
 @command(group, "detach", examples=("formation net detach db default",))
-def detach_vm(cli: Cli, vm: Vm, name: Name) -> None:
+def detach_vm(cli: Cli, vm: Member, name: Name) -> None:
     """Detach a VM from a network.
 
-    A VM that is in no network is isolated from all other VMs.
+    Its aliases there are removed. A VM that is in no network is isolated from all other VMs.
     """
     from formation.core.event import NetworkDetached
 
-    _change(cli, vm, NetworkDetached(name=name))
+    target, vms = _find_member(cli, vm)
+    _change(cli, vms, NetworkDetached(name=name))
+    _remove_aliases(cli, target, name)
+    _print_member(cli, vms)
 
 
 @command(
@@ -279,18 +313,47 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
         cli.out.rows(_rules(cli, identity), RULE_COLUMNS, name="key")
 
 
-def _change(cli: Cli, vm: str, event: VmChange) -> None:
-    from formation.cli.actions.lookup import find_vm, label_of
-    from formation.cli.actions.vm_columns import VM_FIELDS
+def _find_member(cli: Cli, wanted: str) -> tuple[str, list[dict[str, Any]]]:
+    """Return a VM's id and that VM, or a service's name and its replicas."""
+    from formation.cli.actions.lookup import find_vm
+    from formation.cli.vm.service import find_replicas
+
+    try:
+        vm = find_vm(cli, wanted)
+    except NotFoundError:
+        if replicas := find_replicas(cli, wanted):
+            return wanted, replicas
+        raise
+    return str(vm["vm_id"]), [vm]
+
+
+def _change(cli: Cli, vms: Sequence[Row], event: VmChange) -> None:
     from formation.cli.vm.resize import send_change
 
-    vm_id = str(find_vm(cli, vm)["vm_id"])
-    send_change(cli, vm_id, event)
-    found = find_vm(cli, vm_id)
+    for vm in vms:
+        send_change(cli, str(vm["vm_id"]), event)
+
+
+def _remove_aliases(cli: Cli, target: str, name: str) -> None:
+    from formation.cli.account.value import remove_value
+
+    entries = [each for network in _networks(cli) if network["name"] == name for each in network.get("aliases", ())]
+    if any(each["target"] == target for each in entries):
+        remove_value(cli, Aliases(Network(own_id(cli), name), target).key)
+
+
+def _print_member(cli: Cli, vms: Sequence[Row]) -> None:
+    from formation.cli.actions.lookup import find_vm, label_of
+    from formation.cli.actions.vm_columns import VM_FIELDS
+
+    found = [find_vm(cli, str(vm["vm_id"])) for vm in vms]
     if cli.out.is_for_people:
-        cli.out.line(f"{label_of(found)} is in {', '.join(found['spec']['networks']) or 'no network'}.")
+        for vm in found:
+            cli.out.line(f"{label_of(vm)} is in {', '.join(vm['spec']['networks']) or 'no network'}.")
+    elif len(found) == 1:
+        cli.out.record(found[0], VM_FIELDS, name="vm_id")
     else:
-        cli.out.record(found, VM_FIELDS, name="vm_id")
+        cli.out.rows(found, VM_FIELDS, name="vm_id")
 
 
 def _networks(cli: Cli) -> list[dict[str, Any]]:
@@ -360,6 +423,11 @@ def _association(other: Row) -> str:
     if other["is_joined"]:
         return _name_of(other)
     return f"{_name_of(other)}: {'awaiting its approval' if other['is_wanted'] else 'awaiting your approval'}"
+
+
+def _aliases(network: Row) -> list[Row]:
+    """Return a network's aliases, without those of deleted VMs, which have no name."""
+    return [each for each in network.get("aliases", ()) if not is_vm_id(each["target_name"])]
 
 
 def _member(vm: Row) -> str:

@@ -67,6 +67,9 @@ def create_vm(
         list[str] | None,
         typer.Option("--network", metavar="NETWORK", help="Attach to this VM network. Default: default."),
     ] = None,
+    alias: Annotated[
+        list[str] | None, typer.Option("--alias", metavar="NAME", help="Another name for it in each of its networks.")
+    ] = None,
     volume: Annotated[
         list[str] | None,
         typer.Option("--volume", "-v", metavar="NAME=SIZE[:PATH[:ro]]", help="Add a volume, mounted at PATH or /mnt/NAME."),
@@ -175,7 +178,9 @@ def create_vm(
     from formation.cli.vm.launch import launch_vm
     from formation.cli.vm.request_builder import RequestBuilder
     from formation.cli.vm.secrets import read_secrets, upload_secrets
+    from formation.core.model.vm_networks import check_aliases
 
+    aliases = check_aliases(alias or ())
     timeout_s = parse_duration_s(timeout, what="--timeout")
     environment = parse_env(env or [], env_file or [], warn=cli.out.warn)
     builder = RequestBuilder(name, cpus, memory, disk, publish or [], no_publish, environment, restart, no_start)
@@ -200,11 +205,15 @@ def create_vm(
         scaling = make_scaling(
             request.name, replicas=replicas, target_cpu=target_cpu, cooldown_out=cooldown_out, cooldown_in=cooldown_in
         )
-        status = create_service(cli, request, scaling, dry_run=dry_run, no_start=no_start, no_wait=no_wait, timeout_s=timeout_s)
+        status = create_service(
+            cli, request, scaling, aliases=aliases, dry_run=dry_run, no_start=no_start, no_wait=no_wait, timeout_s=timeout_s
+        )
     elif dry_run:
         return print_placement(cli, cli.client.ask_placement(make_intent(cli, request).intent.signed.raw))
     else:
-        status = launch_vm(cli, request, no_start=no_start, no_wait=no_wait, started_s=started_s, timeout_s=timeout_s)
+        status = launch_vm(
+            cli, request, aliases=aliases, no_start=no_start, no_wait=no_wait, started_s=started_s, timeout_s=timeout_s
+        )
     if failover is not None and not dry_run:
         keep_chosen_default(cli, request)
     return status

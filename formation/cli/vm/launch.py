@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from formation.cli.actions.aliases import put_aliases
 from formation.cli.actions.follow import follow_intent
 from formation.cli.actions.progress import Progress
 from formation.cli.actions.signing import make_intent, node_names
@@ -23,13 +24,21 @@ _HTTP_PORTS = (80, 3000, 5000, 8000, 8080)
 
 
 def launch_vm(
-    cli: Cli, request: VmRequested, *, no_start: bool = False, no_wait: bool = False, started_s: float, timeout_s: float
+    cli: Cli,
+    request: VmRequested,
+    *,
+    aliases: tuple[str, ...] = (),
+    no_start: bool = False,
+    no_wait: bool = False,
+    started_s: float,
+    timeout_s: float,
 ) -> int:
     """Submit a VM request, wait until the VM is ready unless `no_start` or `no_wait` is set, and print the result.
 
     `started_s` is the monotonic time at which the timeout began.
     """
     made = make_intent(cli, request)
+    put_aliases(cli, made.object_id, aliases, networks=request.networks)
     watch = IntentTracker(
         goal=Goal.RUNNING,
         vm_id=made.object_id,

@@ -90,9 +90,18 @@ def replica_of(request: VmRequested, scaling: Scaling, number: int) -> VmRequest
 
 
 def create_service(
-    cli: Cli, request: VmRequested, scaling: Scaling, *, dry_run: bool, no_start: bool, no_wait: bool, timeout_s: float
+    cli: Cli,
+    request: VmRequested,
+    scaling: Scaling,
+    *,
+    aliases: tuple[str, ...],
+    dry_run: bool,
+    no_start: bool,
+    no_wait: bool,
+    timeout_s: float,
 ) -> int:
     """Request all replicas of a service, and wait until the minimum number is running."""
+    from formation.cli.actions.aliases import put_aliases
     from formation.cli.actions.progress import Progress
     from formation.cli.actions.signing import make_intent
     from formation.cli.vm.placement import print_placement
@@ -109,6 +118,7 @@ def create_service(
     made = [make_intent(cli, replica_of(request, scaling, number)) for number in range(1, scaling.replicas_max + 1)]
     if dry_run:
         return print_placement(cli, cli.client.ask_placement(made[0].intent.signed.raw))
+    put_aliases(cli, scaling.service, aliases, networks=request.networks)
     with Progress(cli.out) as progress:
         _send_all(cli, made)
         if not (no_wait or no_start):

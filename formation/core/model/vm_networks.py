@@ -1,4 +1,4 @@
-"""VM networks, their rules and their devices, as stored in an account's key-value store.
+"""VM networks with their rules, devices and aliases, as stored in an account's key-value store.
 
 Each statement is a separate entry (`ValuePut`), so concurrent changes do not conflict:
 
@@ -8,6 +8,7 @@ Each statement is a separate entry (`ValuePut`), so concurrent changes do not co
 | `net/NAME/with/ACCOUNT/OTHER` | empty | NAME is joined with that network once the other side agrees |
 | `net/TARGET/in/PORT/SOURCE` | `allow` or `deny` | whether SOURCE may reach that port of TARGET |
 | `net/NAME/device/DEVICE` | see `Device` | a laptop or phone without a node is in NAME |
+| `net/NAME/alias/MEMBER` | names, separated by spaces | further DNS names in NAME for MEMBER, a VM id or a service |
 
 TARGET is a network or a VM id, PORT is like `5432-tcp` or `any`, and SOURCE is `any` or `ACCOUNT/NAME`. A VM's spec lists its
 networks. Accounts can store arbitrary entries, so invalid ones are ignored.
@@ -16,6 +17,7 @@ networks. Accounts can store arbitrary entries, so invalid ones are ignored.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -32,8 +34,14 @@ DEFAULT_NETWORK = "default"
 NETWORK_NAME_LENGTH_MAX = 24
 # Per VM. Each network adds to the state on the nodes of the VM's peers.
 NETWORK_COUNT_MAX = 8
+# Per VM or service, and network. Compose files use two or three.
+ALIAS_COUNT_MAX = 16
+# RFC 1035 section 2.3.4.
+ALIAS_LENGTH_MAX = 253
 ANY = "any"
 
+# Compose allows underscores and dots in the names of services and containers.
+_ALIAS = re.compile(r"[a-z0-9_][a-z0-9_-]{0,62}(\.[a-z0-9_][a-z0-9_-]{0,62})*")
 _PORT = re.compile(r"([1-9][0-9]{0,4})(?:[/-](tcp|udp))?")
 _PORT_MAX = 65_535
 _ALLOW, _DENY = b"allow", b"deny"
@@ -127,7 +135,27 @@ class Device:
         return f"{self.gateway} {self.invitation} {self.expires_s} {self.proof.hex()}".encode()
 
 
-Statement = Network | Association | Rule | Device
+@dataclass(frozen=True, slots=True)
+class Aliases:
+    """Further DNS names of a VM or service within one network."""
+
+    network: Network
+    target: str
+    """Id of a VM, or name of a service."""
+    names: tuple[str, ...] = ()
+
+    @property
+    def key(self) -> str:
+        """The key in the account's key-value store."""
+        return f"{KEY_PREFIX}{self.network.name}/alias/{self.target}"
+
+    @property
+    def value(self) -> bytes:
+        """The value in the account's key-value store."""
+        return " ".join(self.names).encode()
+
+
+Statement = Network | Association | Rule | Device | Aliases
 
 
 def network_key(name: str) -> str:
@@ -168,6 +196,20 @@ def check_networks(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
+def check_aliases(names: Iterable[str]) -> tuple[str, ...]:
+    """Return aliases in lower case without duplicates, or raise UsageError if they are invalid or too many."""
+    found = tuple(dict.fromkeys(name.lower() for name in names))
+    if len(found) > ALIAS_COUNT_MAX:
+        raise UsageError(f"alias: too many ({len(found)})", hint=f"a VM can have at most {ALIAS_COUNT_MAX} in each network")
+    for name in found:
+        if len(name) > ALIAS_LENGTH_MAX or not _ALIAS.fullmatch(name) or name.rpartition(".")[2] == "localhost":
+            raise UsageError(
+                f"alias: {name[:80]!r} is not a valid name",
+                hint="use letters, digits, _ and -, with at most 63 between dots; localhost is reserved",
+            )
+    return found
+
+
 def parse_port(text: str) -> Port | None:
     """Parse `5432` or `53/udp`, or return None for `all`. Raises UsageError for anything else."""
     if text == "all":
@@ -190,6 +232,10 @@ def read_statement(account: str, key: str, value: bytes | None) -> Statement | N
                 return Association(Network(account, check_network_name(name, what="name")), _read_network(other))
             case [name, "device", device]:
                 return _read_device(Network(account, check_network_name(name, what="name")), device, value)
+            case [name, "alias", target]:
+                network = Network(account, check_network_name(name, what="name"))
+                names = check_aliases(value.decode("ascii", "replace").split())
+                return Aliases(network, check_label(target, what="target"), names)
             case [target, "in", port, *source] if value in (_ALLOW, _DENY):
                 if not is_vm_id(target):
                     check_network_name(target, what="target")

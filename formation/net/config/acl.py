@@ -16,6 +16,7 @@ from typing import TypeVar
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import (
     DEFAULT_NETWORK,
+    Aliases,
     Association,
     Device,
     Network,
@@ -55,6 +56,10 @@ class Access:
             return Access(most.ports - some.ports, True)
         return Access(self.ports | other.ports)
 
+    def allows(self, port: Port) -> bool:
+        """Return whether a port is open."""
+        return (port in self.ports) != self.is_rest_open
+
     def changed(self, rule: Rule) -> Access:
         """Return the access after applying one more rule."""
         if rule.port is None:
@@ -79,7 +84,7 @@ class Group:
 
 
 class Networks:
-    """An index of all accounts' networks, associations, rules and devices."""
+    """An index of all accounts' networks, associations, rules, devices and aliases."""
 
     def __init__(self) -> None:
         self._statements: dict[str, Statement] = {}
@@ -97,6 +102,10 @@ class Networks:
         """Cached results of `devices_of` until the next change."""
         self._invited: dict[str, set[Device]] = {}
         """Keyed by the invitation's public key."""
+        self._aliases: dict[Network, set[Aliases]] = {}
+        self._alias_targets: dict[tuple[Network, str], set[str]] = {}
+        self._near: dict[str, set[str]] = {}
+        """Cached results for `are_associated` until the next change."""
 
     def put(self, value_id: str, value: bytes | None) -> bool:
         """Apply the current content of an account's value, and return whether anything changed.
@@ -112,6 +121,7 @@ class Networks:
         self._joined.clear()
         self._known.clear()
         self._counted.clear()
+        self._near.clear()
         if before is not None:
             del self._statements[value_id]
             self._drop(before)
@@ -158,6 +168,19 @@ class Networks:
             return (Rule(account, target, port=None, source=None),)
         return tuple(sorted(rules, key=lambda rule: rule.key))
 
+    def aliases(self, network: Network) -> list[Aliases]:
+        """Return a network's aliases, sorted by target."""
+        return sorted(self._aliases.get(network, ()), key=lambda entry: entry.target)
+
+    def aliases_of(self, network: Network, target: str) -> tuple[str, ...]:
+        """Return the aliases of a VM id or service name in a network."""
+        found = self._statements.get(f"{network.account}/{Aliases(network, target).key}")
+        return found.names if isinstance(found, Aliases) else ()
+
+    def alias_targets(self, network: Network, name: str) -> list[str]:
+        """Return the VM ids and service names that have this alias in a network, sorted."""
+        return sorted(self._alias_targets.get((network, name), ()))
+
     def devices(self) -> tuple[Device, ...]:
         """Return the devices of all accounts."""
         return tuple(device for account in sorted(self._devices) for device in self.devices_of(account))
@@ -185,6 +208,12 @@ class Networks:
         for network in [each for each in self._others if each.account in near]:
             near.update(other.account for other in self.joined(network))
         return near
+
+    def are_associated(self, account: str, other: str) -> bool:
+        """Return whether two accounts are the same or have joined networks."""
+        if account not in self._near:
+            self._near[account] = self.associated_accounts([account])
+        return other in self._near[account]
 
     def access(self, source: Group, target: Group, exposed: frozenset[Port]) -> Access:
         """Return the ports that the source group may reach on a VM of the target group."""
@@ -215,6 +244,10 @@ class Networks:
             case Device():
                 self._devices.setdefault(statement.network.account, set()).add(statement)
                 self._invited.setdefault(statement.invitation, set()).add(statement)
+            case Aliases():
+                self._aliases.setdefault(statement.network, set()).add(statement)
+                for name in statement.names:
+                    self._alias_targets.setdefault((statement.network, name), set()).add(statement.target)
 
     def _drop(self, statement: Statement) -> None:
         match statement:
@@ -225,6 +258,10 @@ class Networks:
             case Device():
                 _drop_from(self._invited, statement.invitation, statement)
                 _drop_from(self._devices, statement.network.account, statement)
+            case Aliases():
+                _drop_from(self._aliases, statement.network, statement)
+                for name in statement.names:
+                    _drop_from(self._alias_targets, (statement.network, name), statement.target)
 
 
 def _drop_from(sets: dict[K, set[V]], key: K, value: V) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 from formation.core.errors import UsageError
 from formation.core.private_ranges import PRIVATE_NETWORKS
@@ -20,6 +20,7 @@ from formation.net.config.firewall import DNS_PORT
 PLACE_COUNT_MAX = 64
 # 0.0.0.0 also reaches this machine.
 _THIS_MACHINE = ("127.0.0.0/8", "0.0.0.0/8")
+_BLOCKED = tuple(map(IPv4Network, (*_THIS_MACHINE, *PRIVATE_NETWORKS)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +56,13 @@ def parse_egress_targets(texts: Sequence[str], *, what: str) -> tuple[EgressTarg
     return tuple(found)
 
 
+def may_reach(address: IPv4Address | IPv6Address, allowed: Iterable[EgressTarget], *, is_own: bool) -> bool:
+    """Return whether a guest may reach any port at an address outside the mesh. `is_own`: it is this machine's address."""
+    if address.version != 4:
+        return False
+    return any(address in each.network for each in allowed) or not (is_own or any(address in each for each in _BLOCKED))
+
+
 def reach_rules(allowed: Iterable[EgressTarget], *, own: Iterable[str], resolvers: Iterable[str]) -> list[str]:
     """Return the egress rules in the format that the sandbox's `restrict` expects.
 
@@ -63,7 +71,7 @@ def reach_rules(allowed: Iterable[EgressTarget], *, own: Iterable[str], resolver
       resolvers: the addresses of the host's resolvers; IPv6 ones are ignored.
     """
     asked = [EgressTarget(IPv4Network(address), DNS_PORT) for address in resolvers if ":" not in address]
-    near = [EgressTarget(IPv4Network(text)) for text in (*_THIS_MACHINE, *PRIVATE_NETWORKS, *own)]
+    near = [EgressTarget(network) for network in (*_BLOCKED, *map(IPv4Network, own))]
     return [
         f"{int(each.network.network_address)}/{int(each.network.netmask)}/{each.port}/{passes:d}"
         for passes, places in ((True, (*allowed, *asked)), (False, near))

@@ -14,7 +14,7 @@ OWNER is the account's handle or its `key_label`, and NODE may also be a node id
 2. A top-level label has one owner, and only that owner has names under it. Key labels cannot be claimed. Between a handle and
    a claimed name, the earlier in the final order (by fence) wins.
 3. Nodes choose their own names. A duplicated name resolves to the founder of that name, or to no node.
-4. Public addresses with published ports (`reach_of`) and mesh addresses (`_on_mesh`) have separate names, because a client
+4. Public addresses with published ports (`reach_of`) and mesh addresses (`on_mesh`) have separate names, because a client
    that combined one's address with the other's port would reach the wrong service.
 """
 
@@ -23,13 +23,14 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, TypeVar
 
 from formation.core.errors import UsageError
-from formation.core.ids import check_label
+from formation.core.failover import HANDED_OVER
+from formation.core.ids import check_label, is_vm_id
 from formation.core.model.dns_alias import MESH_LABEL, NODES_LABEL, RESERVED_LABELS, Address, Alias, alias_in
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord
 from formation.state.machine.claims import Lease
@@ -53,6 +54,13 @@ class MachineAddress:
     ports: tuple[PortMap, ...] = ()
     is_well: bool = False
     """Whether the machine reports itself as healthy."""
+    ipv4: IPv4Address | None = None
+    """A VM's IPv4 address on the mesh, beside the IPv6 address in `address`."""
+
+    @property
+    def addresses(self) -> list[Address]:
+        """All of the machine's addresses."""
+        return [address for address in (self.address, self.ipv4) if address is not None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,10 +75,11 @@ class Machine:
     service: str = ""
     """The service that this VM is a replica of; empty if none."""
     node_id: str
+    networks: tuple[str, ...] = ()
     created_ms: int = 0
     reach: MachineAddress
     is_on_mesh: bool = False
-    """For a node, whether it is on the mesh. For a VM, whether this entry is its mesh view."""
+    """For a node, whether its VMs are on the mesh. For a VM, whether this entry is its mesh view."""
 
 
 Behind = tuple[Machine, ...] | Alias
@@ -114,6 +123,14 @@ def reach_at(place: str, *, ports: tuple[PortMap, ...] = (), is_well: bool = Tru
     return MachineAddress() if address.is_unspecified else MachineAddress(address=address, ports=ports, is_well=is_well)
 
 
+def is_local(place: Address | str) -> bool:
+    """Return whether an address or hostname leads every client to its own machine."""
+    if isinstance(place, str):
+        return place.rpartition(".")[2] == "localhost"
+    address = (place.ipv4_mapped or place) if isinstance(place, IPv6Address) else place
+    return address.is_loopback or address.is_unspecified
+
+
 def is_host_name(text: str) -> bool:
     """Return whether the text is a valid DNS hostname."""
     return len(text) <= NAME_LENGTH_MAX and all(map(_is_label, text.split(".")))
@@ -137,15 +154,22 @@ class Names:
 
     Args:
       founders: maps each founding node's name to its NodeId.
-      mesh_address: returns a VM's mesh address by id.
+      mesh_address: returns a VM's IPv6 mesh address by id.
+      mesh_ipv4: returns a VM's IPv4 mesh address by id, or None while its guest has none. It may change without `serial`.
       serial: the initial serial, which must exceed any used before a restart.
     """
 
     def __init__(
-        self, *, founders: Mapping[str, str], mesh_address: Callable[[str], Address] | None = None, serial: int = 1
+        self,
+        *,
+        founders: Mapping[str, str],
+        mesh_address: Callable[[str], Address] | None = None,
+        mesh_ipv4: Callable[[str], IPv4Address | None] = lambda _: None,
+        serial: int = 1,
     ) -> None:
         self.serial = serial
         self._mesh_address = mesh_address
+        self.mesh_ipv4 = mesh_ipv4
         self._founders = dict(founders)
         self._machines: dict[str, Machine] = {}
         self._owners: dict[str, _Owner] = {}
@@ -161,6 +185,7 @@ class Names:
         """Ingress claims by hostname or port."""
         self._published_by: dict[str, set[str]] = {}
         self._claimed: dict[str, tuple[Lease, Alias]] = {}
+        self._claimed_by: dict[str, set[str]] = {}
         self._above: Counter[str] = Counter()
         """The ancestors of claimed names, which must exist in DNS too."""
         self._live: set[str] = set()
@@ -174,12 +199,17 @@ class Names:
         if vm is None or not _is_label(vm.spec.name):
             self._put(vm_id, None)
             return
+        is_handed_over = vm.placement is not None and vm.placement.why == HANDED_OVER
+        if is_handed_over and vm_id in self._machines and vm.status.phase is VmPhase.PLACING and not vm.status.reason:
+            # A live-migrated VM keeps its entry until its new node has reported it, because it keeps serving.
+            return
         machine = Machine(
             identity=vm_id,
             name=vm.spec.name,
             owner=vm.owner,
             service=vm.spec.scaling.service if vm.spec.scaling is not None else "",
             node_id=vm.placement.node_id if vm.placement is not None else "",
+            networks=vm.spec.networks,
             created_ms=vm.created_ms,
             reach=reach_of(vm),
         )
@@ -189,7 +219,7 @@ class Names:
         """Update a node; None removes it."""
         machine = None
         if node is not None and _is_label(node.name):
-            reach, is_on_mesh = reach_at(node.public_address), node.mesh is not None
+            reach, is_on_mesh = reach_at(node.public_address), node.has_vm_mesh
             machine = Machine(identity=node_id, name=node.name, node_id=node_id, reach=reach, is_on_mesh=is_on_mesh)
         self._put(node_id, machine)
 
@@ -213,9 +243,11 @@ class Names:
             before, _ = self._claimed.pop(key, (None, None))
             if before is not None:
                 self._above.subtract(_names_above(key))
+                _discard(self._claimed_by, before.owner, key)
             if lease is not None:
                 self._claimed[key] = (lease, alias_in(lease.note))
                 self._above.update(_names_above(key))
+                self._claimed_by.setdefault(lease.owner, set()).add(key)
         self.serial += before != lease
 
     def set_live(self, node_id: str, is_live: bool) -> None:
@@ -288,7 +320,7 @@ class Names:
             if len(below) == 1:
                 return ()
             found = None if below[-2] in RESERVED_LABELS else self.behind(below[:-1])
-            return tuple(map(self._on_mesh, found)) if isinstance(found, tuple) else None
+            return tuple(map(self.on_mesh, found)) if isinstance(found, tuple) else None
         if top == NODES_LABEL:
             return self._of_nodes(below[0]) if len(below) == 2 else () if len(below) == 1 else None
         name = ".".join(below)
@@ -374,13 +406,41 @@ class Names:
             return tuple(self._machines[vm_id] for vm_id in sorted(owner.services[name]))
         return None
 
-    def _on_mesh(self, machine: Machine) -> Machine:
-        """Return a VM's mesh view, with unmapped guest ports. It has no address while its node is off the mesh."""
+    def of_target(self, account: str, target: str) -> tuple[Machine, ...]:
+        """Return an account's VM with this id, or the replicas of its service with this name."""
+        owner = self._owners.get(account)
+        vm_ids = (target,) if is_vm_id(target) else sorted(owner.services.get(target, ())) if owner is not None else ()
+        return tuple(vm for vm_id in vm_ids if (vm := self._machines.get(vm_id)) is not None and vm.owner == account)
+
+    def custom_short_name(self, account: str, name: str) -> Alias | None:
+        """Return the target of the account's claim on `NAME.OWNER`, or else on `NAME`."""
+        for key in (f"{name}.{self.owner_label(account)}", name):
+            if key in self._claimed_by.get(account, ()) and self.account_at(key.rpartition(".")[2]) == account:
+                return self._claimed[key][1]
+        return None
+
+    def custom_labels(self, account: str, targets: Collection[str]) -> list[str]:
+        """Return the first labels of an account's claimed names that point at one of these VM or service names."""
+        keys = self._claimed_by.get(account, ())
+        return sorted({key.partition(".")[0] for key in keys if self._claimed[key][1].target in targets})
+
+    def vm_at(self, account: str, address: Address) -> Machine | None:
+        """Return the account's VM that has this mesh address."""
+        owner, address_of = self._owners.get(account), self.mesh_ipv4 if address.version == 4 else self._mesh_address
+        if owner is None or address_of is None:
+            return None
+        return next(
+            (self._machines[vm_id] for ids in owner.vms.values() for vm_id in ids if address_of(vm_id) == address), None
+        )
+
+    def on_mesh(self, machine: Machine) -> Machine:
+        """Return a VM's mesh view, with unmapped guest ports. It has addresses unless its node is off the mesh."""
         node = self._machines.get(machine.node_id)
         reach = MachineAddress()
-        if self._mesh_address is not None and machine.owner and machine.reach != reach and node is not None and node.is_on_mesh:
+        if self._mesh_address is not None and machine.owner and (node is None or node.is_on_mesh):
             ports = tuple(PortMap(port.guest_port, port.transport, port.guest_port) for port in machine.reach.ports)
-            reach = MachineAddress(address=self._mesh_address(machine.identity), ports=ports, is_well=machine.reach.is_well)
+            address, ipv4 = self._mesh_address(machine.identity), self.mesh_ipv4(machine.identity)
+            reach = MachineAddress(address=address, ipv4=ipv4, ports=ports, is_well=machine.reach.is_well)
         return replace(machine, reach=reach, is_on_mesh=True)
 
     def _of_nodes(self, name: str) -> tuple[Machine, ...] | None:

@@ -19,7 +19,7 @@ import errno
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.net.dns.forwarder import Forwarder
+from formation.net.dns.scope import Scope
 from formation.net.dns.wire import (
     QUESTION_SIZE_MAX_BYTES,
     TCP_SIZE_MAX_BYTES,
@@ -93,7 +94,7 @@ class DnsService:
       zone: the zone to serve, which the caller keeps up to date.
       namespace: the network namespace to listen in instead of the host's. Its clients have passed the mesh firewall, are
         rate-limited individually, and are treated as local.
-      accounts_of: maps a client address to the accounts whose mesh names it may resolve.
+      scope_of: returns the view of the client at a mesh address.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class DnsService:
         settings: DnsSettings,
         *,
         namespace: Path | None = None,
-        accounts_of: Callable[[str], Collection[str]] = lambda _: (),
+        scope_of: Callable[[str], Scope | None] = lambda _: None,
     ) -> None:
         self.zone = zone
         self.forwarder = Forwarder(lambda: settings.resolvers or settings.default_resolvers())
@@ -116,7 +117,7 @@ class DnsService:
         self.fault_count = 0
         self._settings = settings
         self._namespace = namespace
-        self._accounts_of = accounts_of
+        self._scope_of = scope_of
         share = SHARE_PER_MINUTE_MAX if namespace is None else GUEST_PER_MINUTE_MAX
         self._rate = Rate(count_max=REMOTE_PER_MINUTE_MAX, per_key_max=share)
         self._connections: Counter[str] = Counter()
@@ -200,7 +201,7 @@ class DnsService:
         is_guest = self._namespace is not None
         if not (self._rate.take(host, now_s=trio.current_time()) if is_guest else self._may(host)):
             return self._slip(data)
-        return self.responder.respond(data, is_here=is_guest, accounts=self._accounts_of(host))
+        return self.responder.respond(data, is_here=is_guest, scope=self._scope_of(host))
 
     def _may(self, host: str) -> bool:
         """Apply the rate limit for a remote client's network (IPv4 /24 or IPv6 /56)."""
@@ -254,7 +255,7 @@ class DnsService:
             size = 2 + int.from_bytes(received[:2], "big")
             packet = bytes(received[2:size])
             del received[:size]
-            reply = self.responder.respond(packet, is_here=is_here, is_stream=True, accounts=self._accounts_of(client))
+            reply = self.responder.respond(packet, is_here=is_here, is_stream=True, scope=self._scope_of(client))
             if isinstance(reply, Question):
                 reply = await self.forwarder.respond(packet, reply, size_max_bytes=TCP_SIZE_MAX_BYTES)
             if reply is None:

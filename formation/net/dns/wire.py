@@ -6,6 +6,7 @@ prebuilt bytes, without an object per name and record. Packets that are not quer
 
 Repeated queries differ only in their id, so `Responder` caches whole answers by the remaining bytes until the zone's serial
 changes, and most answers cost a lookup and a copy. If a name has several machines, the query's id selects their order.
+Answers for clients on the mesh depend on the client, and bypass that cache.
 
 | case | behaviour | source |
 |---|---|---|
@@ -19,12 +20,12 @@ changes, and most answers cost a lookup and a copy. If a name has several machin
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
 from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
 from formation.net.dns.records import NAME_SIZE_MAX_BYTES, Kind, Record
+from formation.net.dns.scope import Scope
 from formation.net.dns.zone import TTL_NEGATIVE_S, LookupResult, Zone
 
 HEADER_SIZE_BYTES = 12
@@ -190,7 +191,7 @@ def write_answer(
     asked = data[HEADER_SIZE_BYTES : question.end]
     body = b"".join(_record(record, _ASKED) for record in found.answers)
     authority = b""
-    if not found.answers:
+    if not found.answers and found.apex:
         apex = _ASKED + len(asked) - 4 - len(found.apex)
         authority = _record(Record(Kind.SOA, TTL_NEGATIVE_S, soa), apex)
     has_edns = question.edns_size_bytes > 0
@@ -286,12 +287,12 @@ class Responder:
         self._soa = b""
 
     def respond(
-        self, data: bytes, *, is_here: bool, is_stream: bool = False, accounts: Collection[str] = ()
+        self, data: bytes, *, is_here: bool, is_stream: bool = False, scope: Scope | None = None
     ) -> bytes | Question | None:
         """Return the response to a packet, None to send nothing, or the parsed query if it must be forwarded.
 
         Args:
-          accounts: the accounts whose mesh names the client may resolve.
+          scope: the view of a client on the mesh.
         """
         names = self._zone.names
         if self._serial != names.serial:
@@ -299,15 +300,16 @@ class Responder:
             self._kept.clear()
         # One extra byte separates local from remote clients, which is cheaper than a tuple key.
         key = data[2:] + (b"\1" if is_here else b"\0")
-        made = None if is_stream else self._kept.get(key)
+        is_shared = scope is None and not is_stream
+        made = self._kept.get(key) if is_shared else None
         if made is not None and made.order_count > 1:
             made = self._kept.get(key + _order(data, made.order_count))
         if made is None:
-            fresh = self._make(data, is_here=is_here, is_stream=is_stream, accounts=accounts)
+            fresh = self._make(data, is_here=is_here, is_stream=is_stream, scope=scope)
             if not isinstance(fresh, BuiltResponse):
                 return fresh
             made = fresh
-            if made.may_keep and not is_stream:
+            if made.may_keep and is_shared:
                 self._keep(key, data, made)
         self.counts[made.code] += 1
         return data[:2] + made.answer
@@ -319,9 +321,7 @@ class Responder:
         if made.order_count > 1:
             self._kept[key + _order(data, made.order_count)] = made
 
-    def _make(
-        self, data: bytes, *, is_here: bool, is_stream: bool, accounts: Collection[str]
-    ) -> BuiltResponse | Question | None:
+    def _make(self, data: bytes, *, is_here: bool, is_stream: bool, scope: Scope | None) -> BuiltResponse | Question | None:
         try:
             question = read_question(data)
         except BadQuestion as bad:
@@ -329,12 +329,15 @@ class Responder:
         if question is None:
             return None
         recurses = self._recurses and is_here
-        found = self._zone.find(question.labels, question.kind, is_here=is_here, seed=_seed(data))
+        found = self._zone.find(question.labels, question.kind, is_here=is_here, seed=_seed(data), scope=scope)
         if found is None and recurses:
             return question
         owner = self._zone.private_to(question.labels)
         may_keep = not question.has_options and owner is None
-        if found is None or (owner is not None and owner not in accounts):
+        if owner is not None and scope is not None and not scope.may_see(owner):
+            # musl ignores REFUSED, and would wait for its timeout.
+            found = LookupResult(exists=False, apex=b"")
+        if found is None or (owner is not None and scope is None):
             refusal = write_code(data, Code.REFUSED, end=question.end, has_edns=question.edns_size_bytes > 0)
             return BuiltResponse(Code.REFUSED, refusal[2:], may_keep)
         size_max_bytes = TCP_SIZE_MAX_BYTES if is_stream else udp_size_max_bytes(question)

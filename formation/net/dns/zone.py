@@ -5,7 +5,7 @@
 | `A`, `AAAA` | its address; `CNAME` if its node has a hostname | the same |
 | `SRV` | its published ports; `_80._tcp.NAME` or `_http._tcp.NAME` selects guest port 80 | – |
 | `TXT` | ids and ports, for information | its id |
-| `PTR` | – | the nodes at an address |
+| `PTR` | the VM at a mesh address, for clients on the mesh | the nodes at an address |
 
 1. A name exists if it has a target or a descendant. A missing type then yields NODATA, and a missing name NXDOMAIN (RFC 8020).
    There are no wildcards.
@@ -13,6 +13,7 @@
    because a doubtful address is better than none.
 3. Node addresses and ports are not secret, so any client gets them, except that loopback addresses go only to local clients.
    Names under `mesh` are visible only to the VMs and devices of their owner and of joined accounts (`private_to`).
+4. A client on the mesh has a `Scope`, which adds short names and chooses addresses that this client can use.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from math import gcd
 
 from formation.core.model.dns_alias import MESH_LABEL, SERVER_LABEL, Address, Alias
 from formation.core.spec import PortMap
-from formation.net.dns.index import Machine, Names, reach_at
+from formation.net.config.acl import Networks
+from formation.net.dns.index import Behind, Machine, Names, is_local, reach_at
 from formation.net.dns.records import (
     Kind,
     Record,
@@ -33,11 +35,14 @@ from formation.net.dns.records import (
     text_record,
     write_name,
 )
+from formation.net.dns.scope import Scope, Scopes
 
 # Short enough that a moved VM is found soon, and long enough that a busy client rarely queries.
 TTL_S = 30
 # For answers that may already be wrong; about as long as a client waits before retrying.
 TTL_UNSURE_S = 5
+# For mesh addresses. Replicas come and go, and a guest asks only its own node.
+TTL_MESH_S = 5
 # The negative caching time (RFC 2308). It is short, because users wait for a new VM's name.
 TTL_NEGATIVE_S = 30
 # Eight addresses fit into the minimum UDP size of 512 bytes, and more would not help.
@@ -52,6 +57,8 @@ PORT_NAMES = {
 _REVERSE4 = (b"in-addr", b"arpa")
 _REVERSE6 = (b"ip6", b"arpa")
 _DIGITS = frozenset(b"%x" % digit for digit in range(16))
+# The types that a validating resolver in a guest needs for top-level domains: NS, SOA, DS and DNSKEY.
+_DELEGATION_KINDS = frozenset({Kind.NS, Kind.SOA, 43, 48})
 # The response to an ANY query (RFC 8482 section 4.2).
 _ANYTHING = Record(Kind.HINFO, 3600, b"\x07RFC8482\x00")
 
@@ -65,7 +72,7 @@ class LookupResult:
     extra: tuple[Record, ...] = ()
     """Address records for the names in the answers."""
     apex: bytes
-    """The name of the zone that contains the queried name."""
+    """The name of the zone that contains the queried name; empty if a negative answer must not be cached."""
     order_count: int = 1
     """The number of answer variants. The client's seed modulo this number selected this one."""
 
@@ -76,16 +83,20 @@ class Zone:
     Args:
       suffix: the zone's name, such as `formation.internal`.
       server: this node's DNS address for clients that follow a delegation; empty if there is none.
+      scopes: creates the views of clients on the mesh; by default, only the default networks exist.
     """
 
-    def __init__(self, names: Names, *, suffix: str, server: str = "") -> None:
+    def __init__(self, names: Names, *, suffix: str, server: str = "", scopes: Scopes | None = None) -> None:
         self.names = names
+        self.scopes = scopes or Scopes(names=names, networks=Networks())
         self.suffix = suffix
         self.apex = write_name(suffix)
         self._labels = tuple(label.encode() for label in suffix.split("."))
         self._server = reach_at(server).address
 
-    def find(self, labels: tuple[bytes, ...], kind: int, *, is_here: bool, seed: int = 0) -> LookupResult | None:
+    def find(
+        self, labels: tuple[bytes, ...], kind: int, *, is_here: bool, seed: int = 0, scope: Scope | None = None
+    ) -> LookupResult | None:
         """Look up a name. Return None if this zone is not authoritative for it.
 
         Args:
@@ -93,22 +104,21 @@ class Zone:
           kind: the record type, which may be any number.
           is_here: whether the client is on this machine.
           seed: a client-chosen random number that selects among equivalent machines.
+          scope: the view of a client on the mesh, which is never on this machine.
         """
+        is_here = is_here and scope is None
+        found: LookupResult | None
         if labels[-len(self._labels) :] == self._labels:
             below = tuple(label.decode("latin-1") for label in labels[: -len(self._labels)])
-            found = (
-                self._find_below(below, kind, is_here=is_here, seed=seed) if below else self._find_apex(kind, is_here=is_here)
-            )
+            if below:
+                found = self._find_below(below, kind, is_here=is_here, seed=seed, scope=scope)
+            else:
+                found = self._find_apex(kind, is_here=is_here)
+        elif (address := address_of_reverse(labels)) is not None:
+            found = self._find_reverse(labels, address, kind, is_here=is_here, scope=scope)
         else:
-            address = address_of_reverse(labels)
-            nodes = () if address is None else self.names.nodes_at(address)
-            if not nodes or address is None or not _is_disclosed(address, is_here=is_here):
-                return None
-            # Each address is its own reverse zone, because the owner of the neighbouring addresses is unknown.
-            names = (self._name(self.names.name_of(node)) for node in nodes) if kind == Kind.PTR else ()
-            apex = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
-            found = LookupResult(answers=tuple(Record(Kind.PTR, TTL_S, name) for name in names)[:CHOSEN_COUNT_MAX], apex=apex)
-        if kind == Kind.ANY and found.exists:
+            found = None if scope is None else self._find_short(labels, kind, scope, seed=seed)
+        if kind == Kind.ANY and found is not None and found.exists:
             return LookupResult(answers=(_ANYTHING,), apex=found.apex)
         return found
 
@@ -118,6 +128,13 @@ class Zone:
         if len(below) < 2 or below[-1] != MESH_LABEL.encode() or labels[len(below) :] != self._labels:
             return None
         return self.names.account_at(below[-2].decode("latin-1")) or ""
+
+    def guest_names(self, vm_id: str) -> list[str]:
+        """Return a VM's short names and its name under `mesh`; none if other VMs cannot reach it."""
+        machine = self.names.machine(vm_id)
+        if machine is None or not machine.networks or (on_mesh := self.names.on_mesh(machine)).reach.address is None:
+            return []
+        return [*self.scopes.short_names(machine), f"{self.names.name_of(on_mesh)}.{self.suffix}"]
 
     def soa(self) -> bytes:
         """Return the SOA record data: server, contact, serial, refresh, retry, expiry and negative TTL."""
@@ -134,7 +151,34 @@ class Zone:
             return self._found([Record(Kind.NS, TTL_S, server)], addresses)
         return self._found()
 
-    def _find_below(self, below: tuple[str, ...], kind: int, *, is_here: bool, seed: int) -> LookupResult:
+    def _find_reverse(
+        self, labels: tuple[bytes, ...], address: Address, kind: int, *, is_here: bool, scope: Scope | None
+    ) -> LookupResult | None:
+        if scope is not None and scope.is_mesh_address(address):
+            # Servers such as sshd and MySQL look up each client, and no upstream resolver knows these addresses.
+            name = scope.name_at(address)
+            answers = (Record(Kind.PTR, TTL_MESH_S, write_name(name)),) if name and kind == Kind.PTR else ()
+            return LookupResult(exists=name is not None, answers=answers, apex=b"")
+        nodes = self.names.nodes_at(address)
+        if not nodes or not _is_disclosed(address, is_here=is_here):
+            return None
+        # Each address is its own reverse zone, because the owner of the neighbouring addresses is unknown.
+        names = (self._name(self.names.name_of(node)) for node in nodes) if kind == Kind.PTR else ()
+        apex = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
+        return LookupResult(answers=tuple(Record(Kind.PTR, TTL_S, name) for name in names)[:CHOSEN_COUNT_MAX], apex=apex)
+
+    def _find_short(self, labels: tuple[bytes, ...], kind: int, scope: Scope, *, seed: int) -> LookupResult | None:
+        """Look up a name outside the suffix. An unknown single label does not exist: no upstream resolver may define `db`."""
+        if not labels or labels == (b"localhost",) or (len(labels) == 1 and kind in _DELEGATION_KINDS):
+            return None
+        behind = scope.look_up(b".".join(labels).decode("latin-1"))
+        if behind is None:
+            return LookupResult(exists=False, apex=b"") if len(labels) == 1 else None
+        if isinstance(behind, tuple):
+            behind = scope.on_mesh(behind, has_both_families=False)
+        return replace(self._find_target(behind, (), kind, is_here=False, seed=seed), apex=b"")
+
+    def _find_below(self, below: tuple[str, ...], kind: int, *, is_here: bool, seed: int, scope: Scope | None) -> LookupResult:
         if below == (SERVER_LABEL,):
             return self._found(_of_kind(self._servers(is_here), kind, TTL_S))
         service_length = next((at for at, label in enumerate(below) if not label.startswith("_")), len(below))
@@ -143,19 +187,23 @@ class Zone:
         behind = self.names.behind(below[service_length:])
         if behind is None:
             return self._none()
+        if isinstance(behind, tuple) and below[-1] == MESH_LABEL:
+            behind = scope.on_mesh(behind, has_both_families=True) if scope is not None else behind if is_here else ()
+        elif isinstance(behind, tuple) and scope is not None:
+            behind = scope.usable(behind)
+        return self._find_target(behind, below[:service_length], kind, is_here=is_here, seed=seed)
+
+    def _find_target(self, behind: Behind, service: tuple[str, ...], kind: int, *, is_here: bool, seed: int) -> LookupResult:
         if isinstance(behind, Alias):
             places = [address for address in behind.addresses if _is_disclosed(address, is_here=is_here)]
-            return self._none() if service_length else self._found(_of_kind(places, kind, TTL_S))
+            return self._none() if service else self._found(_of_kind(places, kind, TTL_S))
         told, ttl_s = self._select(behind, is_here=is_here)
         machines = choose(told, seed)
-        if service_length:
-            found = self._find_service(below[:service_length], machines, kind, ttl_s)
-        else:
-            found = self._find_machines(machines, kind, ttl_s)
+        found = self._find_service(service, machines, kind, ttl_s) if service else self._find_machines(machines, kind, ttl_s)
         return found if len(told) < 2 else replace(found, order_count=order_count(len(told)))
 
     def _find_machines(self, machines: Sequence[Machine], kind: int, ttl_s: int) -> LookupResult:
-        addresses = [machine.reach.address for machine in machines if machine.reach.address is not None]
+        addresses = [address for machine in machines for address in machine.reach.addresses]
         if machines and not addresses:
             # A CNAME cannot coexist with other records, including another CNAME (RFC 1034 section 3.6.2).
             return self._found([Record(Kind.CNAME, ttl_s, write_name(machines[0].reach.host))])
@@ -191,22 +239,18 @@ class Zone:
             # RFC 2782: the target must not be an alias.
             target = write_name(reach.host) if reach.host else self._name(self.names.name_of(machine))
             answers += [service_record(port, target, ttl_s) for port in ports]
-            if ports and reach.address is not None:
-                extra.append(address_record(reach.address, ttl_s, name=target))
+            extra += [address_record(address, ttl_s, name=target) for address in reach.addresses if ports]
         return self._found(answers, extra)
 
     def _select(self, machines: Sequence[Machine], *, is_here: bool) -> tuple[list[Machine], int]:
         """Return the machines to include in an answer, and the TTL."""
-        reached = [
-            machine
-            for machine in machines
-            if _is_disclosed(machine.reach.address or machine.reach.host, is_here=is_here)
-            and (is_here or not machine.is_on_mesh)
-        ]
+        reached = [each for each in machines if _is_disclosed(each.reach.address or each.reach.host, is_here=is_here)]
         well = [machine for machine in reached if self.names.is_live(machine)]
         if well:
-            return well, TTL_S
-        return [machine for machine in reached if not self.names.is_draining(machine)] or reached, TTL_UNSURE_S
+            return well, TTL_MESH_S if well[0].owner and well[0].is_on_mesh else TTL_S
+        # Standby replicas have mesh addresses too, but no node.
+        placed = [machine for machine in reached if machine.node_id] or reached
+        return [machine for machine in placed if not self.names.is_draining(machine)] or placed, TTL_UNSURE_S
 
     def _servers(self, is_here: bool) -> list[Address]:
         return [self._server] if self._server is not None and _is_disclosed(self._server, is_here=is_here) else []
@@ -252,9 +296,7 @@ def address_of_reverse(labels: tuple[bytes, ...]) -> Address | None:
 
 def _is_disclosed(place: Address | str | None, *, is_here: bool) -> bool:
     """Return whether an address or hostname may be disclosed to this client."""
-    if isinstance(place, str) or place is None:
-        return bool(place)
-    return is_here or not place.is_loopback
+    return place is not None and place != "" and (is_here or not is_local(place))
 
 
 def _of_kind(addresses: Iterable[Address], kind: int, ttl_s: int) -> list[Record]:

@@ -54,6 +54,7 @@ class DnsApi:
                 "name": f"{each.name}.{self._dns.zone.suffix}",
                 "kind": each.kind,
                 "owner": each.owner,
+                "short_names": self._dns.zone.scopes.short_names_of_entry(each),
                 "addresses": [str(address) for address in each.behind.addresses] if isinstance(each.behind, Alias) else [],
                 "machines": [] if isinstance(each.behind, Alias) else [self._machine(machine) for machine in each.behind],
             }

@@ -39,7 +39,7 @@ class NetworksApi:
         return (ApiRoute("GET", "/v1/networks", self.get_networks, query=("account",), answer=ROWS),)
 
     async def get_networks(self, request: RouteRequest) -> RouteResponse:
-        """List an account's networks with their VMs, devices, associations and rules.
+        """List an account's networks with their VMs, devices, associations, aliases and rules.
 
         Raises:
           UsageError: `account` is missing.
@@ -133,6 +133,10 @@ def _show(networks: Networks, network: Network, vms: Iterable[Member], handle_of
         "associations": [
             shown(other) | {"is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
             for other in sorted(said | asked)
+        ],
+        "aliases": [
+            {"target": each.target, "target_name": names.get(each.target, each.target), "names": list(each.names)}
+            for each in networks.aliases(network)
         ],
         "rules": [shown_rule(rule) for target in (network.name, *names) for rule in networks.rules(network.account, target)],
     }

@@ -55,12 +55,13 @@ class RecordsApi:
         return [self._reads.vm(record) for record in self._reads.state.view.vms()]
 
     async def get_vm(self, request: RouteRequest) -> RouteResponse:
-        """Get a VM.
+        """Get a VM, with the names that other VMs can use for it.
 
         Raises:
           NotFoundError, ConflictError: no VM matches, or several do.
         """
-        return self._reads.vm(self._reads.find_vm(request.path["ref"]))
+        vm = self._reads.find_vm(request.path["ref"])
+        return self._reads.vm(vm) | {"names": self._reads.dns.zone.guest_names(vm.vm_id)}
 
     async def post_intent(self, request: RouteRequest) -> RouteResponse:
         """Submit a signed intent, and wait until it takes effect. Submitting the same intent again, on any node, is safe.

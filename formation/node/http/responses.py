@@ -58,6 +58,8 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     mesh_ipv4: str
     """The IPv4 address on the mesh; also empty if the VM has none, or its guest runs without it."""
     service: Service | None
+    names: tuple[str, ...] = ()
+    """The DNS names that lead other VMs to it. Lists of VMs omit them."""
 
 
 class ShownNode(NodeRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):

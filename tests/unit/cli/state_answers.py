@@ -172,7 +172,7 @@ def dns() -> dict[str, Any]:
             | {"name": f"shop.ada.{end}", "kind": "service"}
             | {"machines": [machine("a", 1), machine("b", 2, is_well=False)]},
             row | {"name": f"shop.{end}", "kind": "name", "addresses": ["192.0.2.77", "2001:db8::7"]},
-            row | {"name": f"web.ada.{end}", "kind": "vm", "machines": [machine("web", 1)]},
+            row | {"name": f"web.ada.{end}", "kind": "vm", "machines": [machine("web", 1)], "short_names": ["web", "www"]},
         ],
         "dns/query": {
             "name": srv["name"],

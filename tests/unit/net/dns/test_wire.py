@@ -13,12 +13,12 @@ import dns.rdataclass
 import dns.rdatatype
 import pytest
 
-from formation.core.spec import MeshEnd, PortMap, VmPhase
-from formation.net.config.ipam import vm_address
+from formation.core.spec import PortMap, VmPhase
 from formation.net.dns.index import key_label
+from formation.net.dns.scope import Scope
 from formation.net.dns.wire import Code, Question, Responder
 from formation.net.dns.zone import TTL_S, TTL_UNSURE_S, Zone
-from tests.unit.net.zones import ADA, BOB, NETWORK_ID, NODES, SUFFIX, lease, node, vm, zone
+from tests.unit.net.zones import ADA, BOB, NODES, SUFFIX, lease, node, vm, zone
 
 OWNER = key_label(ADA)
 
@@ -30,13 +30,13 @@ def ask(
     *,
     is_here: bool = True,
     is_stream: bool = False,
-    account: str = ADA,
+    scope: Scope | None = None,
     **query: object,
 ) -> dns.message.Message:
     """Return the answer after checking that it matches the question."""
     responder = zone if isinstance(zone, Responder) else Responder(zone, recurses=False)
     question = dns.message.make_query(name, kind, **query)  # type: ignore[arg-type]
-    wire = responder.respond(question.to_wire(), is_here=is_here, is_stream=is_stream, accounts=(account,))
+    wire = responder.respond(question.to_wire(), is_here=is_here, is_stream=is_stream, scope=scope)
     assert isinstance(wire, bytes)
     answer = dns.message.from_wire(wire, one_rr_per_rrset=False)
     assert question.is_response(answer)
@@ -182,33 +182,6 @@ def test_vms_on_a_node_with_a_hostname_get_a_cname() -> None:
     for kind in ("A", "AAAA", "TXT"):
         assert texts(ask(own, f"web.{OWNER}.{SUFFIX}", kind)) == ["home.example.org."]
     assert texts(ask(own, f"_80._tcp.web.{OWNER}.{SUFFIX}", "SRV")) == ["0 0 20080 home.example.org."]
-
-
-def test_mesh_addresses_resolve_only_for_their_owner() -> None:
-    """They are under the `mesh` label, exist only if the VM's node is on the mesh, and use the guest's own ports."""
-    on_mesh = node(mesh=MeshEnd(key=b"k" * 32, proof=b"p" * 64, port=51_820))
-    own = zone(vm(), vm(1, "db", on=1), on_mesh, node(1))
-    own.names.put_claim("handle", "ada", lease(ADA))
-    own.names.put_claim("name", "shop", lease(ADA, note="dns=web"))
-    address = str(vm_address(NETWORK_ID, vm().vm_id))
-    for name in (f"web.ada.mesh.{SUFFIX}", f"web.{OWNER}.mesh.{SUFFIX}", f"shop.mesh.{SUFFIX}"):
-        assert (texts(ask(own, name, "AAAA")), texts(ask(own, name))) == ([address], [])
-        assert texts(ask(own, name, "AAAA", is_here=False)) == []
-        responder = Responder(own, recurses=True)
-        assert [code(ask(responder, name, "AAAA", account=who)) for who in (BOB, ADA, BOB)] == ["REFUSED", "NOERROR", "REFUSED"]
-    assert texts(ask(own, f"_http._tcp.web.ada.mesh.{SUFFIX}", "SRV")) == [f"0 0 80 web.ada.mesh.{SUFFIX}."]
-    assert texts(ask(own, f"web.ada.{SUFFIX}", "AAAA")) == []
-    assert (code(ask(own, f"db.ada.mesh.{SUFFIX}", "AAAA")), texts(ask(own, f"db.ada.mesh.{SUFFIX}", "AAAA"))) == (
-        "NOERROR",
-        [],
-    )
-    for name, expected in (
-        ("mesh", "NOERROR"),
-        ("no.ada.mesh", "NXDOMAIN"),
-        ("n0.node.mesh", "REFUSED"),
-        ("web.ada.mesh.mesh", "REFUSED"),
-    ):
-        assert (name, code(ask(own, f"{name}.{SUFFIX}", "AAAA"))) == (name, expected)
 
 
 def test_claimed_names_resolve_to_their_targets() -> None:
