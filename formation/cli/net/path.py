@@ -12,7 +12,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.cli.net.check import group
 from formation.cli.node.doctor import finding_lines
-from formation.core.errors import FormationError, NotFoundError
+from formation.core.errors import FormationError, NotFoundError, UsageError
 
 Node = Annotated[str, typer.Argument(metavar="NODE", help="Name, id, or unique id prefix.", show_default=False)]
 End = Annotated[str, typer.Argument(metavar="VM|NODE", help="Name, id, or unique id prefix.", show_default=False)]
@@ -75,17 +75,31 @@ def show_path(cli: Cli, node: Node) -> None:
     "why",
     examples=(
         "formation net why web db        two VMs",
+        "formation net why web db 5432   and whether db listens on this port",
         "formation net why node1 node2   two nodes",
         "formation net why web db -o json",
     ),
 )
-def why(cli: Cli, one: End, other: End) -> None:
+def why(
+    cli: Cli,
+    one: End,
+    other: End,
+    port: Annotated[
+        str | None, typer.Argument(metavar="[PORT]", help="Such as 5432 or 53/udp. Default: the exposed ports.")
+    ] = None,
+    port_option: Annotated[str | None, typer.Option("--port", metavar="PORT", help="The same as the PORT argument.")] = None,
+) -> None:
     """Explain connectivity between VMs or nodes.
 
     Shows whether the first can reach the second, and suggests fixes. Exits with status 1 if something blocks the traffic.
     """
-    found = cli.client.get("/v1/net/why", {"from": one, "to": other})
-    findings = list(found["findings"])
+    from formation.cli.net.listeners import listener_findings
+
+    if port is not None and port_option not in (None, port):
+        raise UsageError("two ports are given", hint="give either the PORT argument or --port")
+    port = port_option if port is None else port
+    found = cli.client.get("/v1/net/why", {"from": one, "to": other} | ({} if port is None else {"port": port}))
+    findings = [*found["findings"], *listener_findings(cli, found, is_port_given=port is not None)]
     ends = found["from"], found["to"]
     if ends[0]["node_id"] == ends[1]["node_id"] != "":
         text = "both are on the same node, so packets stay local"

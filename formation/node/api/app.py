@@ -31,6 +31,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.units import format_size
 from formation.node.api.cells import CellApi
+from formation.node.api.connectivity import ConnectivityApi
 from formation.node.api.devices import DeviceApi
 from formation.node.api.disks import DiskApi
 from formation.node.api.dns import DnsApi
@@ -145,6 +146,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *NetworksApi(reads).routes(),
         *IngressApi(reads).routes(),
         *MeshApi(reads).routes(),
+        *ConnectivityApi(reads).routes(),
         *DeviceApi(reads).routes(),
         *DnsApi(reads).routes(),
         *DoctorApi(reads).routes(),

@@ -1,4 +1,4 @@
-"""API routes for the mesh: tunnels, their paths, and connectivity diagnosis. Findings have the same form as the doctor's."""
+"""API routes for the mesh: tunnels and their paths. Findings have the same form as the doctor's."""
 
 from __future__ import annotations
 
@@ -10,14 +10,11 @@ import msgspec
 import trio
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import ConflictError, NotFoundError, QuorumError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, QuorumError, UnavailableError, UsageError
 from formation.core.ids import NodeId
-from formation.core.model.vm_networks import Port
-from formation.core.spec import NodeRecord, VmPhase, VmRecord
+from formation.core.spec import NodeRecord
 from formation.core.units import format_duration
-from formation.net.config.acl import NOTHING, Access
-from formation.net.config.acl_feed import read_networks
-from formation.net.config.plan import MTU, SILENT_MS, holder_of
+from formation.net.config.plan import MTU, SILENT_MS
 from formation.net.nat.peer import PathReport
 from formation.net.wireguard.device import Peer
 from formation.node.advertise import publish_change
@@ -61,7 +58,6 @@ class MeshApi:
             ApiRoute("GET", "/v1/net/mesh", self.get_mesh),
             ApiRoute("POST", "/v1/net/mesh/{ref}/ping", self.post_ping),
             ApiRoute("POST", "/v1/net/mesh/key", self.post_key, body=KeyWish),
-            ApiRoute("GET", "/v1/net/why", self.get_why, query=("from", "to")),
         )
 
     async def get_mesh(self, _: RouteRequest) -> RouteResponse:
@@ -217,88 +213,6 @@ class MeshApi:
             here, there = (NAT_TEXTS.get(nat, nat) for nat in (self._nat(), row["nat"]))
             yield "NAT", ok(f"{own}: {here}; {name}: {there}")
         yield "packets", ok(f"MTU {row['mtu']} bytes, which fits every path")
-
-    async def get_why(self, request: RouteRequest) -> RouteResponse:
-        """Explain whether one VM or node can reach another, according to the replicated state.
-
-        Raises:
-          UsageError: `from` or `to` is missing.
-          NotFoundError, ConflictError: no VM or node matches, or several do.
-        """
-        ends = [self._end(request.query.get(name, "")) for name in ("from", "to")]
-        one, other = ends
-        findings = [*self._admitted(one), *self._admitted(other), *self._policy(one, other)]
-        return {
-            "from": self._shown_end(one),
-            "to": self._shown_end(other),
-            "asked_node_id": self._reads.node_id,
-            "findings": [finding_json(name, finding) for name, finding in findings],
-        }
-
-    def _end(self, wanted: str) -> VmRecord | NodeRecord:
-        if not wanted:
-            raise UsageError("the from and to parameters are required", hint="/v1/net/why?from=A&to=B")
-        try:
-            return self._reads.find_vm(wanted)
-        except NotFoundError as exc:
-            try:
-                record = self._reads.state.view.node(self._find_node(wanted))
-            except NotFoundError:
-                raise exc from None
-            if record is None:
-                raise
-            return record
-
-    def _admitted(self, end: VmRecord | NodeRecord) -> Iterator[tuple[str, Finding]]:
-        """Yield findings on whether a VM or node is on the mesh."""
-        if isinstance(end, NodeRecord):
-            yield end.name, self._node_on_mesh(end)
-            return
-        name, node = end.spec.name, self._reads.state.view.node(NodeId(holder_of(end)))
-        if node is None:
-            yield name, Finding(mark=Mark.FAIL, text="not placed on any node", fix=f"formation vm show {name} shows the cause")
-            return
-        if end.status.phase is not VmPhase.RUNNING:
-            text = f"{end.status.phase.value} on {node.name}"
-            yield name, Finding(mark=Mark.FAIL, text=text, fix=f"formation vm start {name}")
-        else:
-            yield name, ok(f"running on {node.name}, address {self._mesh.vm_address(end.vm_id)}")
-        if node.mesh is None:
-            yield node.name, self._node_on_mesh(node)
-
-    def _node_on_mesh(self, node: NodeRecord) -> Finding:
-        if node.mesh is not None:
-            return ok(f"on the mesh, address {self._mesh.node_address(node.node_id)}")
-        fix = f"run formation doctor on {node.name}"
-        return Finding(mark=Mark.FAIL, text=f"{node.name} is not on the mesh", fix=fix)
-
-    def _policy(self, one: VmRecord | NodeRecord, other: VmRecord | NodeRecord) -> Iterator[tuple[str, Finding]]:
-        if isinstance(one, VmRecord) and isinstance(other, VmRecord):
-            networks = read_networks(self._reads.state.view)
-            exposed = frozenset(Port(*each) for each in other.spec.expose)
-            access = networks.access(networks.group_of(one), networks.group_of(other), exposed)
-            yield "policy", _verdict(access, source=one.spec.name, target=other.spec.name)
-        elif isinstance(one, VmRecord) or isinstance(other, VmRecord):
-            text = "the mesh does not carry traffic between nodes and VMs"
-            yield "policy", Finding(mark=Mark.FAIL, text=text, fix="specify two VMs or two nodes")
-
-    def _shown_end(self, end: VmRecord | NodeRecord) -> dict[str, str]:
-        if isinstance(end, NodeRecord):
-            return {"kind": "node", "name": end.name, "id": end.node_id, "node_id": end.node_id, "node": end.name}
-        node_id = holder_of(end)
-        node = self._reads.node_name(node_id) if node_id else ""
-        return {"kind": "vm", "name": end.spec.name, "id": end.vm_id, "node_id": node_id, "node": node}
-
-
-def _verdict(access: Access, *, source: str, target: str) -> Finding:
-    ports = ", ".join(map(str, sorted(access.ports)))
-    if access == NOTHING:
-        fix = (
-            f"formation net list shows the VMs' networks; open ports of {target} with formation net attach, associate or allow"
-        )
-        return Finding(mark=Mark.FAIL, text=f"no port of {target} is open to {source}", fix=fix)
-    which = f"ports {ports}" if not access.is_rest_open else f"all ports except {ports}" if ports else "all ports"
-    return ok(f"open to {source}: {which} of {target}")
 
 
 _FAULT_NAMES = {"direct": "direct way", "call": "call", "relay": "relay"}
