@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import random
 import resource
+import shutil
 import socket
 from collections import Counter
 from collections.abc import Mapping
@@ -58,6 +59,8 @@ class Relay:
         self._connections = trio.Semaphore(self._count_max)
         self._busy: Counter[str] = Counter()
         self._avoided_until_s: dict[Backend, float] = {}
+        # The sockets of an earlier node process.
+        shutil.rmtree(folder, ignore_errors=True)
 
     def has_connection(self, vm_id: str) -> bool:
         """Return whether a connection to a VM is open or being opened."""

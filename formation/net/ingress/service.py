@@ -215,7 +215,8 @@ class IngressService:
         assert data_dir is not None
         supervisor = Supervisor(data_dir / DIRECTORY, self.settings.limits)
         try:
-            self._hold_mesh(supervisor.adopt())
+            supervisor.adopt()
+            self._hold_mesh(supervisor.is_running)
             async with trio.open_nursery() as nursery:
                 self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self._streams, nursery)
                 nursery.start_soon(self._keep_proofs)
@@ -246,8 +247,7 @@ class IngressService:
             if seen != (inputs := self._inputs()):
                 seen, config = inputs, await self.orders()
                 if config != self._config:
-                    self._config, wanted = config, plan.derive(config.table)
-                self._hold_mesh(bool(config.table.hosts or config.table.ports))
+                    self._config, wanted = config, await trio.to_thread.run_sync(plan.derive, config.table)
             if wanted is not previous or pems != self._certificates.pems:
                 certificates = plan.select_certificates(wanted, self._certificates.pems)
             pause_s = max(LOOK_S, _PAUSE_RATIO * (trio.current_time() - began_s))
@@ -257,6 +257,7 @@ class IngressService:
                 problems["relay"] = exc.strerror or str(exc)
             await supervisor.apply(self._config.places, wanted, certificates, self._mesh.namespace if self._mesh else None)
             relay.keep_only(wanted.relayed)
+            self._hold_mesh(supervisor.is_running and bool(wanted.maps["http"] or wanted.maps["port"]))
             applied.set()
             if is_polling:
                 began_s = trio.current_time()

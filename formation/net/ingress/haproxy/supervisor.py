@@ -3,7 +3,7 @@
 Rules:
 
 1. The node owns the listening sockets. Connections wait in their queues while HAProxy is replaced or restarted.
-2. Routes and certificates change through the runtime API. Only a change of `Layout` or namespace starts a new process.
+2. Routes and certificates change through the runtime API. Only a new `Layout`, program or namespace starts a new process.
 3. A replaced process stops accepting, but gets all further changes until its last connection has closed. It answers the next
    request on an idle connection, and only then closes it.
 4. HAProxy outlives the node by `Limits.orphan_s`. The next node process takes its listeners and replaces it.
@@ -16,6 +16,7 @@ import errno
 import os
 import resource
 import socket
+import stat
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -58,7 +59,8 @@ _OWN_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS
 class _Current:
     runtime: Runtime
     layout: Layout
-    namespace_id: object
+    environment: object
+    """The result of `_identify` when the process started."""
     listeners: set[Listening]
     """Those of the layout that are still open."""
 
@@ -83,8 +85,13 @@ class Supervisor:
         self._start_at_s = float("-inf")
         self._challenges: tuple[str, ...] = ()
 
-    def adopt(self) -> bool:
-        """Take over the processes and listeners that an earlier node process left, and return whether there are any."""
+    @property
+    def is_running(self) -> bool:
+        """Whether there is any process."""
+        return bool(self._runtimes())
+
+    def adopt(self) -> None:
+        """Take over the processes and listeners that an earlier node process left."""
         for found in process.find_all(self._root):
             try:
                 copies = found.copy_listeners()
@@ -97,7 +104,6 @@ class Supervisor:
                     copy.close()
             self._retired[Runtime(found)] = trio.current_time()
             log.info("ingress.adopted", pid=found.pid)
-        return bool(self._retired)
 
     def close(self, *, keeps_serving: bool) -> None:
         """End the processes, or leave them serving for the next node process."""
@@ -122,16 +128,14 @@ class Supervisor:
             if runtime.process.has_exited():
                 self._remove(runtime, "it exited")
         program = find_program(PROGRAM)
-        if program is None and not self._runtimes():
-            self._listen(())
-            self._note_start(f"not installed: {install_hint(PROGRAM)}")
-            return
-        self._listen(listeners)
+        self._listen(listeners if program is not None or self.is_running else ())
         if self._current is not None:
             await self._sync(self._current.runtime, wanted, certificates)
-        if not self._is_outdated(wanted, namespace):
+        if program is None:
+            self._note_start(f"not installed: {install_hint(PROGRAM)}")
+        elif not self._is_outdated(wanted, _identify(program, namespace)):
             self._note_start("")
-        elif program is not None and trio.current_time() >= self._start_at_s:
+        elif trio.current_time() >= self._start_at_s:
             await self._replace(program, wanted, certificates, namespace)
         for runtime in self._runtimes():
             await self._sync(runtime, wanted, certificates)
@@ -184,11 +188,11 @@ class Supervisor:
             except OSError as exc:
                 self._bind_problems[f"{kind} port {port}"] = exc.strerror or str(exc)
 
-    def _is_outdated(self, wanted: Wanted, namespace: Path | None) -> bool:
+    def _is_outdated(self, wanted: Wanted, environment: object) -> bool:
         current = self._current
         return (
             current is None
-            or current.namespace_id != _identify(namespace)
+            or current.environment != environment
             or not current.listeners >= self._listeners.keys()
             or (bool(wanted.maps["tls"]) and not current.layout.passes_tls)
             or current.runtime.is_full
@@ -213,10 +217,12 @@ class Supervisor:
             thread_count=max(1, min(THREAD_COUNT_MAX, len(os.sched_getaffinity(0)) - 1)),
             file_count=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         )
-        namespace_id = _identify(namespace)
-        try:
-            if namespace is not None:
+        environment = _identify(program, namespace)
+        if namespace is not None:
+            # A container may have a read-only /proc/sys.
+            with contextlib.suppress(HostError, OSError):
                 write_setting(namespace, *_RETRANSMISSIONS)
+        try:
             started = await self._start(program, layout, wanted, certificates, namespace)
         except (HostError, OSError) as exc:
             self._start_at_s = trio.current_time() + RESTART_S
@@ -225,7 +231,7 @@ class Supervisor:
         if self._current is not None:
             self._retired[self._current.runtime] = trio.current_time()
         self._current = _Current(
-            runtime=Runtime(started), layout=layout, namespace_id=namespace_id, listeners=set(layout.listeners)
+            runtime=Runtime(started), layout=layout, environment=environment, listeners=set(layout.listeners)
         )
         self._note_start("")
         log.info("ingress.haproxy_started", pid=started.pid, retired_count=len(self._retired))
@@ -291,13 +297,14 @@ class Supervisor:
         self._start_problem = problem
 
 
-def _identify(namespace: Path | None) -> object:
-    """Return a value that changes when a namespace is replaced."""
-    with contextlib.suppress(OSError):
-        if namespace is not None:
-            state = namespace.stat()
-            return state.st_ino, state.st_mtime_ns if namespace.is_socket() else 0
-    return None
+def _identify(program: str, namespace: Path | None) -> object:
+    """Return a value that changes when HAProxy is upgraded or the namespace is replaced."""
+    try:
+        states = [os.stat(path) for path in (program, namespace) if path is not None]
+    except OSError:
+        return None
+    # A namespace's own times are not stable.
+    return [(state.st_ino, state.st_mtime_ns if state.st_size or stat.S_ISSOCK(state.st_mode) else 0) for state in states]
 
 
 def _open_listener(host: str, port: int) -> socket.socket:

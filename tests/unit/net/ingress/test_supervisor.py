@@ -209,7 +209,7 @@ async def test_the_next_node_process_takes_over_without_a_gap(tmp_path: Path) ->
         try:
             assert (await it.ask(POST)).endswith(b"one")
             it.supervisor = Supervisor(it.root, Limits())
-            assert it.supervisor.adopt()
+            it.supervisor.adopt()
             await it.publish(await it.guest(page("two")))
             assert it.supervisor.report().lacks == {}
             assert (await it.ask()).endswith(b"two")
