@@ -5,14 +5,20 @@ from __future__ import annotations
 import http.client
 import os
 import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import read_draft
+from formation.net.ingress.haproxy.process import short_path
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 from tests.e2e.test_names import free_port
+from tests.unit.net.ingress.world import pids_under
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -20,8 +26,20 @@ HOST = "shop.example.org"
 TIMEOUT_S = 30
 
 
+def direct_server_count(folder: Path) -> int:
+    """Return the number of guest addresses at which HAProxy has a working server."""
+    for path in folder.rglob("haproxy-*/control.sock"):
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as control, short_path(path) as address:
+            control.connect(address)
+            control.sendall(b"show servers state\n")
+            with control.makefile() as answer:
+                rows = [line.split() for line in answer if line[0].isdigit() and " " in line]
+            return len({row[4] for row in rows if ".relay." not in row[3] and row[5] == "2"})
+    return 0
+
+
 def test_a_service_is_reached_by_its_hostname() -> None:
-    """Replicas on any node serve requests, also after one is killed. Without a replica the response is 503."""
+    """Replicas on any node serve requests, also after one is killed, and while the ingress node's process restarts."""
     http_port, tcp_port = free_port(), free_port()
     settings = (f"ingress_http = {http_port}", "ingress_https = 0", 'ingress_proof = "off"', 'ingress_tcp = ["1-65535"]')
     network = LocalCluster.found(read_draft(ROOT / "peers" / "demo.toml"), node_settings=settings)
@@ -58,6 +76,24 @@ def test_a_service_is_reached_by_its_hostname() -> None:
         # The replicas are on different nodes, so at least one is not on the ingress node.
         held = {vm["node"]: vm["vm_id"] for vm in formation.json("vm", "list")}
         assert len(held) == 2
+
+        # Only the mesh can serve requests while the node process is down.
+        ingress = network.nodes[0]
+        wait_for(lambda: direct_server_count(ingress.folder) >= 2, what="HAProxy reaches both replicas over the mesh")
+        with ThreadPoolExecutor(1) as pool:
+            is_done = threading.Event()
+            statuses = pool.submit(lambda: [page()[0] for _ in iter(lambda: is_done.wait(0.05), True)])
+            try:
+                (before,) = pids_under(ingress.folder)
+                network.kill(ingress)
+                assert {page(port)[0] for port in (http_port, tcp_port) * 10} == {200}
+                network.start(ingress)
+                wait_for(lambda: before not in pids_under(ingress.folder), what="the node has replaced its earlier HAProxy")
+            finally:
+                is_done.set()
+            assert set(statuses.result()) == {200}
+        wait_for(lambda: healthy_counts() == {2}, what="both replicas are healthy again")
+
         for process in hypervisors_of(next(vm_id for name, vm_id in held.items() if name != "n1")):
             os.kill(process, signal.SIGKILL)
         assert {page()[0] for _ in range(50)} == {200}
@@ -66,3 +102,4 @@ def test_a_service_is_reached_by_its_hostname() -> None:
         wait_for(lambda: page()[0] == 404, what="the hostname is unknown again")
     finally:
         network.close()
+    assert not pids_under(network.folder)
