@@ -29,7 +29,6 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, TypeVar
 
 from formation.core.errors import UsageError
-from formation.core.failover import HANDED_OVER
 from formation.core.ids import check_label, is_vm_id
 from formation.core.model.dns_alias import MESH_LABEL, NODES_LABEL, RESERVED_LABELS, Address, Alias, alias_in
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord
@@ -198,10 +197,6 @@ class Names:
         """Update a VM; None removes it."""
         if vm is None or not _is_label(vm.spec.name):
             self._put(vm_id, None)
-            return
-        is_handed_over = vm.placement is not None and vm.placement.why == HANDED_OVER
-        if is_handed_over and vm_id in self._machines and vm.status.phase is VmPhase.PLACING and not vm.status.reason:
-            # A live-migrated VM keeps its entry until its new node has reported it, because it keeps serving.
             return
         machine = Machine(
             identity=vm_id,

@@ -172,9 +172,11 @@ def write_code(data: bytes, code: Code, *, end: int = 0, has_edns: bool = False,
     return _header(data, flags, counts) + data[HEADER_SIZE_BYTES : end or HEADER_SIZE_BYTES] + (_opt(code) if has_edns else b"")
 
 
-def write_truncated(data: bytes, question: Question) -> bytes:
+def write_truncated(data: bytes, question: Question, *, is_forwarded: bool = False) -> bytes:
     """Build an empty response with the TC flag, which makes the client retry over TCP."""
-    return write_code(data, Code.OK, end=question.end, has_edns=question.edns_size_bytes > 0, flags=_TC)
+    # glibc discards an empty response that has neither flag, before it looks at TC.
+    flags = _TC | (_RA if is_forwarded else _AA)
+    return write_code(data, Code.OK, end=question.end, has_edns=question.edns_size_bytes > 0, flags=flags)
 
 
 def write_answer(
@@ -221,7 +223,7 @@ def write_upstream(
     has_edns = question.edns_size_bytes > 0
     opt = _opt(0, is_dnssec_ok=question.is_dnssec_ok) if has_edns else b""
     if question.end + len(records) + len(opt) > size_max_bytes:
-        return write_truncated(data, question)
+        return write_truncated(data, question, is_forwarded=True)
     flags = _QR | question.flags & (_RD | _CD) | _RA | code
     return _header(data, flags, (1, *counts, int(has_edns))) + data[HEADER_SIZE_BYTES : question.end] + records + opt
 
