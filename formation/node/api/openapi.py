@@ -45,6 +45,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "object": (str, "Id of the object that the event concerns."),
     "owner": (str, "Account id or node id."),
     "peer": (str, "Node id, name or unique prefix."),
+    "port": (str, "A port of the destination VM, such as `5432` or `53/udp`."),
     "prefix": (str, "Key prefix."),
     "record": (RecordKind, "Kind of record that the event concerns."),
     "reference": (str, "External image reference, in the syntax of a Formfile's FROM."),

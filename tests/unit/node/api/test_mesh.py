@@ -6,6 +6,9 @@ from pathlib import Path
 
 import trio
 
+from formation.core.event import ValuePut
+from formation.core.model.vm_networks import Port, Rule
+from tests.unit.node.api.test_networks import say
 from tests.unit.node.nodes import OTHER, USER, Nodes, running
 
 
@@ -32,6 +35,25 @@ async def test_why_explains_the_network_policy(tmp_path: Path, jumping_clock: tr
         assert (await why(nodes, "web", "n0"))["policy"][0] == "fail"
         for query, status in (("from=web&to=nobody", 404), ("from=web", 400)):
             assert (await nodes.client().get("/v1/net/why", query)).status == status
+
+
+async def test_why_checks_a_port_against_the_policy(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+    """The target is what the name means in the source VM, although another account uses it too."""
+    async with running(tmp_path) as nodes:
+        await nodes.boot("web")
+        image = await nodes.build()
+        db, foreign = [await nodes.create(image, "db", key=key) for key in (USER, OTHER)]
+        for vm_id in (db, foreign):
+            await nodes.phase(vm_id, "running")
+        rule = Rule(USER.account_id, db, Port(22, "tcp"), None)
+        assert (await say(nodes, ValuePut(value=rule.value), f"{USER.account_id}/{rule.key}")).status == 202
+        found = (await nodes.client().get("/v1/net/why", "from=web&to=db&port=53/udp")).json()
+        assert (found["to"]["id"], found["ports"], found["address"]) == (db, ["53/udp"], found["to"]["addresses"][0])
+        assert (await why(nodes, "web", "db&port=22"))["22/tcp"] == ("fail", "port 22/tcp of db is closed to web")
+        for query in (f"from=web&to={foreign}&port=80", "from=web&to=db&port=22"):
+            assert (await nodes.client().get("/v1/net/why", query)).json()["ports"] == []
+        for query in ("from=web&to=db&port=65536", "from=n0&to=n0&port=80"):
+            assert (await nodes.client().get("/v1/net/why", query)).status == 400
 
 
 async def test_a_node_without_a_mesh_reports_it_and_cannot_ping(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
