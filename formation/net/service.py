@@ -1,40 +1,89 @@
-"""Leases host ports and a network interface to each VM.
+"""Leases host ports and a network interface to each VM, and keeps the published ports reachable.
+
+The hypervisor always listens on a VM's ports, which reserves them and serves them through user-mode networking. On a root node
+with the mesh, the kernel diverts their traffic to the VM's tap once the guest is ready and has agreed (`configure_ports`).
 
 Rules: (1) a lease is on disk before it is used, and survives restarts of the VM and the node until `detach_nic`; (2)
 `attach_nic` must be called while the hypervisor is not running, because it tests ports by binding them; (3) if another process
-takes a port before the hypervisor does, the hypervisor fails and the caller attaches again.
+takes a port before the hypervisor does, the hypervisor fails and the caller attaches again; (4) a lease's address is one at
+which its ports are served, or else empty.
 """
 
 from __future__ import annotations
 
-import errno
-import ipaddress
+import contextlib
 import random
-import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
+from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
-from formation.core.errors import HostError
+from formation.core.errors import FormationError, HostError
 from formation.core.files.atomic_write import holds, replace_durably
 from formation.core.files.formats import encode_file, read_list
+from formation.core.private_ranges import own_addresses
 from formation.core.spec import PortMap
+from formation.net.config.egress import EgressTarget
+from formation.net.config.port_rules import Guest, Publication
 from formation.net.config.ports import DYNAMIC_PORT_COUNT, plan_ports
+from formation.net.host.kernel_ports import KernelPorts
+from formation.net.host.public_address import ANY_IPV4, ANY_IPV6, LOOPBACK, is_local, is_port_free, listening_of, source_address
+from formation.net.linux.namespace import is_namespace
 from formation.net.mesh import MeshNic, MeshService, mac_of
+from formation.p2p.transport import TaskStatus
 
 log = structlog.get_logger(__name__)
 
 GUEST_ADDRESS = "10.0.2.15"
 """The address that libslirp's DHCP assigns to the guest, and the target of forwarded ports."""
 
+# How soon the kernel path notices a guest's exit or a flushed rule set. A check takes about a millisecond.
+SWEEP_S = 1.0
+# The delay after the kernel or a guest failed. The ports are served by the hypervisor meanwhile.
+RETRY_S = 30.0
+# One process in an emulated guest on a busy host. The VM is reported as ready only afterwards.
+GUEST_TIMEOUT_S = 15.0
+NOTICE_START = "its published ports"
+"""The first words of each notice in a VM's status."""
+
+_STOP_TIMEOUT_S = 4.0
 _FILE_NAME = "leases.json"
 _REPAIR_HINT = "remove the file, then restart this node's VMs so that their ports are reserved again"
-# Used when the public address is not local, as behind a NAT.
-_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - published ports are public
-_LOOPBACK = "127.0.0.1"
+_RESTART = "restart the VM with: formation vm restart"
+
+
+class TapOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a guest is asked to do about its published ports."""
+
+    address: str
+    """Serve them on this IPv4 mesh address."""
+    routes_udp: bool
+    """Send IPv4 datagrams from the published UDP ports through the tap."""
+
+
+class TapAnswer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A guest's answer to a `TapOffer`."""
+
+    is_accepted: bool
+    has_ipv6: bool = False
+    """No published port listens on IPv4 alone."""
+
+
+class RunningGuest(Protocol):
+    """The operations on a running VM that its published ports need."""
+
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...]) -> TapAnswer:
+        """Ask the guest's agent. Raises `FormationError` if it does not respond."""
+        ...
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        """Make the hypervisor listen on another IPv4 address. Raises `FormationError` if it cannot."""
+        ...
 
 
 class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -54,6 +103,9 @@ class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Queue pairs. More than one requires a multi-queue tap."""
     mesh: MeshNic | None = None
     """The VM's mesh interface; None if the node is not on the mesh."""
+    offer: TapOffer | None = None
+    """The last offer that the running guest answered."""
+    answer: TapAnswer | None = None
 
     @property
     def netdev(self) -> str:
@@ -74,17 +126,61 @@ class NetService:
       data_dir: the service's directory, created if missing.
       public_address: the hostname or IP address shown to users.
       rng: picks the start of the dynamic port search, so that nodes on one machine rarely collide.
+      reach: the operator's exceptions to the guests' egress policy.
+      mesh_ipv6: the mesh's IPv6 prefixes.
+      guest_ipv4: returns a VM's IPv4 mesh address if its guest has it.
     """
 
-    def __init__(self, *, data_dir: Path, public_address: str, rng: random.Random) -> None:
+    def __init__(
+        self,
+        *,
+        data_dir: Path,
+        public_address: str,
+        rng: random.Random,
+        reach: tuple[EgressTarget, ...] = (),
+        mesh_ipv6: tuple[IPv6Network, ...] = (),
+        guest_ipv4: Callable[[str], IPv4Address | None] = lambda _: None,
+    ) -> None:
         self._path = data_dir / _FILE_NAME
         self._public_address = public_address
-        self._bind_address = _bind_address(public_address)
+        self._listening = listening_of(public_address)
+        self._bind_address = self._listening.ipv4
+        self._reach = reach
+        self._mesh_ipv6 = mesh_ipv6
+        self._guest_ipv4 = guest_ipv4
         self._rng = rng
         self._lock = trio.Lock()
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._leases = {lease.vm_id: lease for lease in read_list(self._path, "leases", NicLease, fix=_REPAIR_HINT)}
         self._mesh: MeshService | None = None
+        self._kernel: KernelPorts | None = None
+        self._kernel_retry_at = 0.0
+        self.kernel_error = ""
+        """Why the kernel path failed on this node; empty if it works, or the node does not have it."""
+        self._on_tap: frozenset[str] = frozenset()
+        """The VMs whose ports take the kernel path."""
+        self._guest_retry_at: dict[str, float] = {}
+        self._unmoved: dict[str, str] = {}
+        """Why a VM's hypervisor still listens on a previous address, by VM id."""
+
+    async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Maintain the kernel path until cancelled; it stays for the guests that keep running. Start the mesh first."""
+        namespace = self._mesh.namespace if self._mesh is not None else None
+        if namespace is None or not is_namespace(namespace):
+            task_status.started(None)
+            return
+        self._kernel = KernelPorts(namespace)
+        try:
+            async with self._lock:
+                await self._sync_kernel()
+            task_status.started(None)
+            while True:
+                await trio.sleep(SWEEP_S)
+                async with self._lock:
+                    await self._sync_kernel()
+        finally:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + _STOP_TIMEOUT_S):
+                await self._sync_kernel()
 
     def vms_on_mesh(self) -> tuple[str, ...]:
         """Return the ids of the VMs that have a mesh interface."""
@@ -104,6 +200,7 @@ class NetService:
         """
         async with self._lock:
             before = self._leases.get(vm_id)
+            self._unmoved.pop(vm_id, None)
             others = frozenset((p.transport, p.host_port) for o in self._leases.values() if o.vm_id != vm_id for p in o.ports)
             ports = plan_ports(
                 publish,
@@ -114,7 +211,7 @@ class NetService:
             )
             lease = NicLease(
                 vm_id=vm_id,
-                address=self._public_address,
+                address=source_address(self._bind_address) if self._listening.needs_ipv6 else self._public_address,
                 bind_address=self._bind_address,
                 ports=ports,
                 mac=mac_of(vm_id, device=0),
@@ -123,6 +220,7 @@ class NetService:
             if lease != before:
                 await self._write({**self._leases, vm_id: lease})
                 log.info("net.attached", vm_id=vm_id, ports=[p.host_port for p in ports])
+            await self._sync_kernel()
             return lease
 
     async def detach_nic(self, vm_id: str) -> None:
@@ -134,9 +232,42 @@ class NetService:
         async with self._lock:
             if vm_id in self._leases:
                 await self._write({other: lease for other, lease in self._leases.items() if other != vm_id})
+                self._unmoved.pop(vm_id, None)
+                self._guest_retry_at.pop(vm_id, None)
+                await self._sync_kernel()
                 if self._mesh is not None:
                     self._mesh.detach_nowait(vm_id)
                 log.info("net.detached", vm_id=vm_id)
+
+    def has_stale_ports(self, vm_id: str) -> bool:
+        """Return whether a running VM needs `configure_ports` again, as after a change of the public address."""
+        lease = self._leases.get(vm_id)
+        if lease is None:
+            return False
+        return self._must_move(lease) or self._next_offer(lease) is not None or lease.address != self._announcement(lease)[0]
+
+    async def configure_ports(self, vm_id: str, guest: RunningGuest) -> str:
+        """Serve a ready guest's ports on the current public address, on the kernel path if possible, and update its lease.
+
+        Returns:
+          A notice for the VM's status if its ports are not served as configured; otherwise an empty string.
+
+        Raises:
+          HostError: the lease cannot be written.
+        """
+        if (lease := self._leases.get(vm_id)) is None:
+            return ""
+        if self._must_move(lease):
+            await self._move(lease, guest)
+        # The second round withdraws the guest's UDP rules if the kernel rejected the path in the first.
+        for _ in range(2):
+            if (lease := self._leases.get(vm_id)) is not None and (offer := self._next_offer(lease)) is not None:
+                await self._ask(lease, guest, offer)
+        if (lease := self._leases.get(vm_id)) is None:
+            return ""
+        address, notice = self._announcement(lease)
+        await self._update(vm_id, address=address)
+        return notice
 
     def lease(self, vm_id: str) -> NicLease | None:
         """The VM's lease, if it has one."""
@@ -145,9 +276,12 @@ class NetService:
     def published_address(self, vm_id: str, guest_port: int) -> tuple[str, int] | None:
         """Return the local address of a VM's published TCP port, or None if it is not published on this node."""
         lease = self._leases.get(vm_id)
-        for port in lease.ports if lease is not None else ():
+        if lease is None:
+            return None
+        for port in lease.ports:
             if (port.guest_port, port.transport) == (guest_port, "tcp"):
-                return (_LOOPBACK if self._bind_address == _ANY_ADDRESS else self._bind_address), port.host_port
+                address = self._bind_address if vm_id in self._on_tap else lease.bind_address
+                return (LOOPBACK if address == ANY_IPV4 else address), port.host_port
         return None
 
     @property
@@ -155,26 +289,140 @@ class NetService:
         """The IPv4 address that published ports listen on; `0.0.0.0` means all."""
         return self._bind_address
 
+    @property
+    def listen_addresses(self) -> tuple[str, ...]:
+        """The IPv4 and IPv6 addresses that the ingress listens on."""
+        ipv6 = ANY_IPV6 if self._bind_address == ANY_IPV4 and is_local(ANY_IPV6) else self._listening.ipv6
+        return (self._bind_address, ipv6) if ipv6 else (self._bind_address,)
+
     def leases(self) -> tuple[NicLease, ...]:
         """All leases, by VM id."""
         return tuple(self._leases[vm_id] for vm_id in sorted(self._leases))
 
     def _is_free(self, transport: str, port: int) -> bool:
-        kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
-        with socket.socket(socket.AF_INET, kind) as probe:
-            # As in libslirp. Without this option, a port with a connection in TIME_WAIT would appear to be in use.
-            if transport == "tcp":
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((self._bind_address, port))
-            except PermissionError as exc:
-                hint = "publish a port from 1024 up, or use port 0 for any free one"
-                raise HostError(
-                    f"cannot publish port {port}/{transport}: it is privileged, and this node does not run as root", hint=hint
-                ) from exc
-            except OSError:
-                return False
-        return True
+        # The kernel path would take an IPv6 port away from the process that has bound it.
+        addresses = (self._bind_address, self._listening.ipv6 if self._kernel is not None else "")
+        return all(is_port_free(address, transport, port) for address in addresses if address)
+
+    def _must_move(self, lease: NicLease) -> bool:
+        return lease.bind_address != self._bind_address and lease.vm_id not in self._unmoved
+
+    async def _move(self, lease: NicLease, guest: RunningGuest) -> None:
+        try:
+            if lease.ports:
+                await guest.move_ports(lease.ports, old=lease.bind_address, new=self._bind_address)
+        except FormationError as exc:
+            log.warning("net.ports_not_moved", vm_id=lease.vm_id, reason=exc.message)
+            self._unmoved[lease.vm_id] = exc.message
+        else:
+            await self._update(lease.vm_id, bind_address=self._bind_address)
+
+    def _next_offer(self, lease: NicLease) -> TapOffer | None:
+        """Return the offer that the guest has yet to answer, if any."""
+        if lease.mesh is None or not lease.ports or (address := self._guest_ipv4(lease.vm_id)) is None:
+            return None
+        has_udp = any(port.transport == "udp" for port in lease.ports)
+        # Without the kernel path, a migrated or restored guest may still have UDP rules to withdraw.
+        if (self._kernel is None and not has_udp) or trio.current_time() < self._guest_retry_at.get(lease.vm_id, 0.0):
+            return None
+        is_possible = self._kernel is not None and not self.kernel_error and self._has_ports(lease)
+        offer = TapOffer(address=str(address), routes_udp=has_udp and is_possible)
+        return offer if offer != lease.offer else None
+
+    async def _ask(self, lease: NicLease, guest: RunningGuest, offer: TapOffer) -> None:
+        try:
+            with trio.fail_after(GUEST_TIMEOUT_S):
+                answer = await guest.offer_tap(offer, lease.ports)
+        except (FormationError, trio.TooSlowError) as exc:
+            log.warning("net.guest_not_asked", vm_id=lease.vm_id, error=str(exc) or "timeout")
+            self._guest_retry_at[lease.vm_id] = trio.current_time() + RETRY_S
+        else:
+            await self._update(lease.vm_id, offer=offer, answer=answer)
+
+    def _has_ports(self, lease: NicLease) -> bool:
+        """Return whether no other process has the VM's ports on the current address."""
+        # A wildcard overlaps with the hypervisor's own listener, so it cannot be tested.
+        if lease.bind_address == self._bind_address or ANY_IPV4 in (lease.bind_address, self._bind_address):
+            return True
+        return all(is_port_free(self._bind_address, port.transport, port.host_port) for port in lease.ports)
+
+    def _announcement(self, lease: NicLease) -> tuple[str, str]:
+        """Return the address at which a running VM's ports are served, and a notice if that is not as configured."""
+        is_on_tap, old = lease.vm_id in self._on_tap, lease.bind_address
+        why = self._unmoved.get(lease.vm_id, "the public address has changed")
+        if old not in (self._bind_address, ANY_IPV4) and not is_on_tap:
+            return old if is_local(old) else "", f"{NOTICE_START} do not listen on {self._public_address}: {why}; {_RESTART}"
+        if self._listening.needs_ipv6 and lease.ports and (cause := self._why_not_ipv6(lease)):
+            return source_address(self._bind_address), f"{NOTICE_START} do not listen on {self._public_address}: {cause}"
+        if old != self._bind_address and is_local(old):
+            return self._public_address, f"{NOTICE_START} also listen on {old}: {why}; {_RESTART}"
+        return self._public_address, ""
+
+    def _why_not_ipv6(self, lease: NicLease) -> str:
+        if self._kernel is None or self.kernel_error or not self._listening.ipv6:
+            cause = self.kernel_error or "IPv6 needs a node that runs as root, with the mesh"
+            return f"{cause}; set node.public_address to an IPv4 address"
+        if lease.vm_id not in self._on_tap or lease.answer is None:
+            return f"the guest does not serve them on its mesh interface; {_RESTART}"
+        return "" if lease.answer.has_ipv6 else "the service listens only on IPv4; make it listen on [::]"
+
+    async def _update(self, vm_id: str, **changes: object) -> None:
+        async with self._lock:
+            if (lease := self._leases.get(vm_id)) is not None and (changed := replace(lease, **changes)) != lease:
+                await self._write({**self._leases, vm_id: changed})
+                await self._sync_kernel()
+
+    async def _sync_kernel(self) -> None:
+        """Make the kernel path match the leases of the running guests. A failure leaves the ports to the hypervisors."""
+        if self._kernel is None or trio.current_time() < self._kernel_retry_at:
+            return
+        try:
+            guests = self._tap_guests(self._kernel)
+            if (wanted := self._publication(guests.values())) is None:
+                self._on_tap = frozenset()
+                await self._kernel.remove()
+            else:
+                await self._kernel.apply(wanted)
+                self._on_tap, self.kernel_error = frozenset(guests), ""
+        except (HostError, OSError) as exc:
+            reason = exc.message if isinstance(exc, HostError) else str(exc)
+            if reason != self.kernel_error:
+                log.warning("net.kernel_path_unavailable", reason=reason, hint="formation doctor")
+            self._on_tap, self.kernel_error = frozenset(), reason
+            self._kernel_retry_at = trio.current_time() + RETRY_S
+            with contextlib.suppress(HostError, OSError):
+                await self._kernel.remove()
+
+    def _tap_guests(self, kernel: KernelPorts) -> dict[str, Guest]:
+        guests = {
+            lease.vm_id: Guest(
+                tap=lease.mesh.tap,
+                ipv4=IPv4Address(lease.offer.address),
+                ipv6=IPv6Address(lease.mesh.address),
+                ports=lease.ports,
+            )
+            for lease in self.leases()
+            if lease.mesh and lease.offer and lease.answer and lease.answer.is_accepted and self._has_ports(lease)
+            if lease.offer.address == str(self._guest_ipv4(lease.vm_id))
+        }
+        running = kernel.running_taps() if guests else frozenset()
+        return {vm_id: guest for vm_id, guest in guests.items() if guest.tap in running}
+
+    def _publication(self, guests: Collection[Guest]) -> Publication | None:
+        if not guests or self._mesh is None or (mesh_ipv4 := self._mesh.ipv4_range()) is None:
+            return None
+        has_udp = any(port.transport == "udp" for guest in guests for port in guest.ports)
+        source = IPv4Address(source_address(self._bind_address)) if has_udp else None
+        return Publication(
+            guests=tuple(guests),
+            ipv4=IPv4Address(self._bind_address),
+            ipv6=IPv6Address(self._listening.ipv6) if self._listening.ipv6 else None,
+            mesh_ipv4=mesh_ipv4,
+            mesh_ipv6=self._mesh_ipv6,
+            source=source if source is not None and not source.is_loopback else None,
+            own=tuple(map(IPv4Address, own_addresses())) if has_udp else (),
+            allowed=self._reach,
+        )
 
     async def _write(self, leases: dict[str, NicLease]) -> None:
         data = encode_file({"leases": [leases[vm_id] for vm_id in sorted(leases)]})
@@ -186,19 +434,3 @@ class NetService:
             self._leases = leases if holds(self._path, data) else self._leases
             raise HostError(f"cannot write {self._path.name}: {exc.strerror}", hint="check that the disk is not full") from exc
         self._leases = leases
-
-
-def _bind_address(public_address: str) -> str:
-    """Return the public address if it is a local IPv4 address (libslirp forwards only IPv4), otherwise 0.0.0.0."""
-    try:
-        ipaddress.IPv4Address(public_address)
-    except ValueError:
-        return _ANY_ADDRESS
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((public_address, 0))
-        except OSError as exc:
-            if exc.errno != errno.EADDRNOTAVAIL:
-                log.warning("net.address_not_bindable", address=public_address, error=exc.strerror)
-            return _ANY_ADDRESS
-    return public_address

@@ -137,6 +137,7 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     await services.start(node.names_feed.run)
     await services.start(node.rotation.run)
     await services.start(node.mesh.run)
+    await services.start(node.net.run)
     await services.start(node.vmm.run)
     await services.start(node.dns.run)
     await services.start(node.host_dns.run, node.dns.places)

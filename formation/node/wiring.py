@@ -17,7 +17,7 @@ from formation.core.units import GIB
 from formation.net.config.acl import Networks
 from formation.net.config.acl_feed import NetworksFeed
 from formation.net.config.external_peers import Devices
-from formation.net.config.ipam import vm_address, vm_prefix
+from formation.net.config.ipam import node_prefix, vm_address, vm_prefix
 from formation.net.dns.index import Names
 from formation.net.dns.index_feed import NamesFeed
 from formation.net.dns.scope import Scopes
@@ -189,7 +189,14 @@ def assemble(
         """Exclude dismissed nodes, which may still be connected but cannot claim a VM."""
         return liveness.is_live(node_id) and state.view.may_write(node_id)
 
-    net = NetService(data_dir=settings.data_dir / "net", public_address=settings.public_address, rng=rng)
+    net = NetService(
+        data_dir=settings.data_dir / "net",
+        public_address=settings.public_address,
+        rng=rng,
+        reach=settings.vm_reach,
+        mesh_ipv6=(vm_prefix(manifest.network_id), node_prefix(manifest.network_id)),
+        guest_ipv4=lambda vm_id: state.view.guest_ipv4_address(vm_id),
+    )
     networks = Networks()
     relay = RelayService(
         p2p=p2p,

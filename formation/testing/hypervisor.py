@@ -16,7 +16,7 @@ from trio.testing import memory_stream_pair
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
-from formation.core.spec import Snapshot
+from formation.core.spec import PortMap, Snapshot
 from formation.p2p.transport import ByteStream, TaskStatus
 from formation.testing.guest_agent import FakeGuestAgent
 from formation.vmm.guest.agent import GuestAgent
@@ -146,6 +146,10 @@ class FakeVm:
                 how = StopHow.KILL
         self.crash(POWERED_OFF if how is not StopHow.KILL else "the hypervisor was killed by signal 9 (SIGKILL)")
         return how
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        """See `BootedVm`. A fake VM has no listeners to move."""
+        await trio.lowlevel.checkpoint()
 
     async def pause(self) -> None:
         """See `BootedVm`."""

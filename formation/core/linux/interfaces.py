@@ -83,7 +83,12 @@ def set_queue_length(name: str, packet_count: int) -> None:
 
 def count_running(prefix: str) -> int:
     """Count the interfaces with this name prefix that have a carrier."""
-    return sum(bool(_ioctl(_GET_FLAGS, name) & _IS_RUNNING) for _, name in _socket.if_nameindex() if name.startswith(prefix))
+    return len(running_names(prefix))
+
+
+def running_names(prefix: str) -> list[str]:
+    """Return the interfaces with this name prefix that have a carrier."""
+    return [name for _, name in _socket.if_nameindex() if name.startswith(prefix) and _ioctl(_GET_FLAGS, name) & _IS_RUNNING]
 
 
 def _ioctl(request: int, name: str, value: int = 0) -> int:

@@ -18,6 +18,7 @@ from formation.core.errors import HostError
 from formation.core.ids import NodeId
 from formation.core.linux.interfaces import count_running
 from formation.net.config.firewall import TAP_PREFIX
+from formation.net.host.kernel_ports import remove_port_rules
 from formation.net.host.kernel_relay import remove_relay_rules
 from formation.net.linux.namespace import NETNS_DIRECTORY, is_namespace, make_namespace, remove_namespace, within
 
@@ -77,8 +78,9 @@ def remove_end(name: str) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         remove_namespace(name)
-        with contextlib.suppress(HostError):
-            remove_relay_rules(name)
+        for remove_rules in (remove_port_rules, remove_relay_rules):
+            with contextlib.suppress(HostError):
+                remove_rules(name)
     except BlockingIOError:
         return False
     finally:

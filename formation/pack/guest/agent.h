@@ -89,6 +89,7 @@ int await_ready(void);
 int prepare_root(void);
 /* mesh.c: `agent mesh HOME` configures the mesh interface. */
 int join_mesh(void);
+int answer_ports(char **arguments);
 /* button.c: `agent button` sends SIGTERM to its parent when the power button is pressed. */
 int watch_power_button(void);
 /* refresh.c: set the clock and reseed the random generator from the host's message. */

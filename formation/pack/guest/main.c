@@ -14,6 +14,7 @@ int main(int count, char **arguments) {
         home = arguments[2];
         if (!strcmp(command, "prepare")) return prepare_root();
         if (!strcmp(command, "mesh")) return join_mesh();
+        if (!strcmp(command, "ports")) return count > 4 ? answer_ports(arguments + 3) : 2;
         if (!strcmp(command, "supervise")) return supervise();
         if (!strcmp(command, "service")) return begin_service();
         if (!strcmp(command, "ready")) return await_ready();

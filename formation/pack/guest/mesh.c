@@ -18,12 +18,12 @@
 #include "agent.h"
 
 /* From linux/rtnetlink.h and linux/fib_rules.h, which musl does not ship. */
-enum { NEW_ADDRESS = 20, NEW_ROUTE = 24, NEW_RULE = 32, REQUEST_ACK_CREATE = 0x405 };
+enum { NEW_ADDRESS = 20, NEW_ROUTE = 24, NEW_RULE = 32, DELETE_RULE = 33, REQUEST_ACK = 5, REQUEST_ACK_CREATE = 0x405 };
 enum { ADDRESS_LOCAL = 2, ROUTE_DESTINATION = 1, ROUTE_INTERFACE = 4, ROUTE_GATEWAY = 5 };
-enum { RULE_SOURCE = 2, RULE_PRIORITY = 6, RULE_PROTOCOL = 22, RULE_SOURCE_PORTS = 23 };
+enum { RULE_SOURCE = 2, RULE_PRIORITY = 6, RULE_SUPPRESS_LENGTH = 14, RULE_PROTOCOL = 22, RULE_SOURCE_PORTS = 23 };
 enum { MAIN_TABLE = 254, PROTOCOL_STATIC = 4, UNICAST = 1, TO_TABLE = 1, ON_LINK = 4 };
 
-enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, RULE_PORT_MAX = 65534 };
+enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RULE_PORT_MAX = 65534 };
 
 #define INTERFACE "eth1"
 #define GATEWAY_4 "169.254.1.1"
@@ -154,6 +154,8 @@ int join_mesh(void) {
     char address[64], prefix[64], *ipv6 = read_file(home, "/vm/mesh", &size), *ipv4 = read_file(home, "/vm/mesh_ipv4", &size);
     if (!(interface = if_nametoindex(INTERFACE))) return 0;
     netlink = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, 0);
+    /* Tells the host that this agent has the command `ports`. */
+    symlink("agent", in_home("agent-ports"));
     bring_up();
     if (ipv4 && sscanf(ipv4, "%63s %63s", address, prefix) == 2) {
         set_up_ipv4(address, prefix);
@@ -162,4 +164,90 @@ int join_mesh(void) {
     if (ipv6 && sscanf(ipv6, "%63s %63s", address, prefix) == 2) set_up_ipv6(address, prefix);
     if (failure) printf("formation: the mesh interface is not fully configured: %s\n", strerror(failure));
     return failure != 0;
+}
+
+/* Route IPv4 datagrams from a port like other packets, except that the reply table replaces the default route. */
+static void add_udp_rules(uint16_t port) {
+    for (uint32_t step = 0; step < 2; step++) {
+        struct route rule = {AF_INET, .table = step ? REPLY_TABLE : MAIN_TABLE, .type = TO_TABLE};
+        begin(NEW_RULE, &rule, sizeof rule);
+        attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
+        attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
+        attribute(RULE_SOURCE_PORTS, (uint16_t[]){port, port}, 4);
+        if (!step) attribute(RULE_SUPPRESS_LENGTH, &(uint32_t){0}, 4);
+        submit();
+    }
+}
+
+static void remove_udp_rules(void) {
+    for (uint32_t step = 0; step < 2; step++, failure = 0)
+        while (!failure) {
+            begin(DELETE_RULE, &(struct route){AF_INET}, sizeof(struct route));
+            message.flags = REQUEST_ACK;
+            attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
+            attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
+            submit();
+        }
+}
+
+enum { ON_ETH0 = 1, ON_OTHER_IPV4 = 2, ON_IPV6 = 4 };
+
+/* Return where a port listens, apart from the loopback interface. */
+static int listeners_of(const char *transport, unsigned port) {
+    char path[32], line[256], address[33];
+    unsigned local_port, remote_port;
+    int found = 0;
+    for (int is_ipv6 = 0; is_ipv6 < 2; is_ipv6++) {
+        snprintf(path, sizeof path, "/proc/net/%s%s", transport, is_ipv6 ? "6" : "");
+        FILE *file = fopen(path, "re");
+        while (file && fgets(line, sizeof line, file)) {
+            if (sscanf(line, " %*d: %32[0-9A-F]:%x %*[0-9A-F]:%x", address, &local_port, &remote_port) != 3) continue;
+            /* The kernel lists the listening TCP sockets first. */
+            if (remote_port && *transport == 't') break;
+            if (remote_port || local_port != port) continue;
+            /* Java binds an IPv4 address with an IPv6 socket. */
+            const char *ipv4 = !is_ipv6 ? address : !strncmp(address, "0000000000000000FFFF0000", 24) ? address + 24 : NULL;
+            if (!ipv4) found |= strcmp(address, "00000000000000000000000001000000") ? ON_IPV6 : 0;
+            else found |= !strcmp(ipv4, "0F02000A") ? ON_ETH0 : strcmp(ipv4, "0100007F") ? ON_OTHER_IPV4 : 0;
+        }
+        if (file) fclose(file);
+    }
+    return found;
+}
+
+static bool starts_with(const char *path, const char *text) {
+    char content[64] = "";
+    FILE *file = fopen(path, "re");
+    if (file) fgets(content, sizeof content, file), fclose(file);
+    return !strncmp(content, text, strlen(text));
+}
+
+/* `agent ports HOME ADDRESS ROUTES_UDP TRANSPORT:PORT...`: answers whether the published ports can be served on eth1.
+ *
+ * A UDP server on the wildcard address replies without a source address, so only a rule for its port can send the reply to
+ * eth1. The rule must not exist on a node that forwards the port to eth0, so each node sets or withdraws it.
+ */
+int answer_ports(char **arguments) {
+    char transport[4], own[64];
+    unsigned port;
+    bool has_ipv6 = true, routes_udp = !strcmp(arguments[1], "1");
+    netlink = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, 0);
+    remove_udp_rules();
+    snprintf(own, sizeof own, "%s ", arguments[0]);
+    if (!starts_with(in_home("ipv4"), own)) return puts("it does not have its mesh address"), 1;
+    /* The replies of a container or nested VM are routed by its own address, so they would leave through eth0. */
+    if (starts_with("/proc/sys/net/ipv4/ip_forward", "1")) return puts("it forwards packets"), 1;
+    for (char **each = arguments + 2; *each && sscanf(*each, "%3[a-z]:%u", transport, &port) == 2; each++) {
+        int found = listeners_of(transport, port);
+        if (found == ON_ETH0) return printf("port %u listens only on eth0\n", port), 1;
+        has_ipv6 &= !found || (found & ON_IPV6);
+    }
+    for (char **each = arguments + 2; routes_udp && *each; each++)
+        if (sscanf(*each, "udp:%u", &port) == 1) {
+            if (port > RULE_PORT_MAX) failure = ERANGE;
+            else add_udp_rules(port);
+        }
+    if (failure) return printf("cannot add a routing rule: %s\n", strerror(failure)), remove_udp_rules(), 1;
+    puts(has_ipv6 ? "ipv4 ipv6" : "ipv4");
+    return 0;
 }

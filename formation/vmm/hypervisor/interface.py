@@ -26,7 +26,7 @@ from typing import Protocol
 import trio
 
 from formation.core.errors import ConflictError, HostError, NotFoundError
-from formation.core.spec import Snapshot
+from formation.core.spec import PortMap, Snapshot
 from formation.net.service import NicLease
 from formation.p2p.transport import ByteStream, TaskStatus
 from formation.vmm.guest.agent import GuestAgent
@@ -238,6 +238,10 @@ class BootedVm(Protocol):
 
     async def remove_disk(self, name: str) -> None:
         """Detach a volume once the guest has released it, and keep its file. Needs PLUG_DISK."""
+        ...
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        """Listen for the published ports on another IPv4 address. Open connections stay. Idempotent."""
         ...
 
     async def use(self) -> HostUsage:

@@ -189,6 +189,8 @@ class VmObserver:
         is_gathered = record is None or runtime.gathered == boot_digest(record.spec)
         is_to_be_restored = record is not None and is_restore_pending(held, record.spec)
         has_files = vm_id in self._hypervisor.inventory()
+        reported = self.reported(vm_id, generation)
+        is_address_stale = vm is not None and reported is ReportedStatus.READY and self._is_address_stale(vm_id, generation)
         return Observed(
             is_held=self.is_held(vm_id) or self._must_report_gone(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
@@ -206,10 +208,19 @@ class VmObserver:
             is_outdated=vm is not None and record is not None and (is_outdated(vm, record.spec) or is_to_be_restored),
             is_fitted=record is None or self.fitted_revision(vm_id) == record.spec.revision,
             failure=runtime.failure if runtime.failure_generation == generation else "",
-            said=self.reported(vm_id, generation),
+            said=ReportedStatus.UNDER_WAY if is_address_stale else reported,
             is_gone_reported=vm_id in self._reported_gone,
             is_lapse_reported=runtime.is_lapse_reported,
         )
+
+    def _is_address_stale(self, vm_id: str, generation: int) -> bool:
+        """Whether a ready VM's ports must be configured again, or the node restarted before it reported their address."""
+        if self._net.has_stale_ports(vm_id):
+            return True
+        if self.runtime(vm_id).reported_generation == generation:
+            return False
+        lease, shown = self._net.lease(vm_id), self._state.view.vm(vm_id, Level.OBSERVED)
+        return lease is not None and shown is not None and shown.status.address != lease.address
 
     def reported(self, vm_id: str, generation: int) -> ReportedStatus:
         """Return the last status reported for this generation, from memory or from the state."""

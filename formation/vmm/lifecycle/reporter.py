@@ -16,12 +16,13 @@ from formation.core.event import Event, VmBooted, VmGone, VmReady, VmScheduled, 
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
-from formation.net.service import NetService
+from formation.net.service import NOTICE_START, NetService
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.leases import LAPSED_REASON
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.observer import VmObserver
+from formation.vmm.lifecycle.published_ports import GuestPorts
 from formation.vmm.plan import Goal, ReportedStatus, Step
 
 log = structlog.get_logger(__name__)
@@ -97,16 +98,24 @@ class StatusReporter:
         """Report that the guest is ready, and has passed its health check if it has one."""
         runtime = self._observer.runtime(record.vm_id)
         vm = runtime.vm
-        lease = self._net.lease(record.vm_id)
         if vm is None or vm.boot_ms is None:
             return
+        try:
+            ports_notice = await self._net.configure_ports(record.vm_id, GuestPorts(vm))
+        except FormationError as exc:
+            raise ReportError(exc.message, hint=exc.hint) from exc
+        lease = self._net.lease(record.vm_id)
+        if lease is not None and self._is_shown(record, lease.address, ports_notice):
+            runtime.note_reported(ReportedStatus.READY, generation=record.spec.generation)
+            return
+        notices = (self._observer.retention.notice(record), runtime.remark, ports_notice)
         event = VmReady(
             **status_fields(record),
             address=lease.address if lease is not None else "",
             ports=lease.ports if lease is not None else (),
             boot_ms=vm.boot_ms,
             # A failure here means that a requested change, such as a pause, did not work.
-            reason=runtime.failure or "; ".join(filter(None, (self._observer.retention.notice(record), runtime.remark))),
+            reason=runtime.failure or "; ".join(filter(None, notices)),
         )
         await self.report(event, record.vm_id)
         runtime.note_reported(ReportedStatus.READY, generation=record.spec.generation)
@@ -114,6 +123,14 @@ class StatusReporter:
         took_ms = self._clock.now_ns() // NS_PER_MS - record.created_ms
         fence = self._observer.fence(record.vm_id)
         log.info("vm.ready", vm_id=record.vm_id, fence=fence, boot_ms=vm.boot_ms, since_created_ms=took_ms)
+
+    def _is_shown(self, record: VmRecord, address: str, ports_notice: str) -> bool:
+        """Whether the VM is reported as ready, and configuring its ports again has changed nothing in its status."""
+        shown = self._state.view.vm(record.vm_id, Level.OBSERVED)
+        if shown is None or self._observer.reported(record.vm_id, record.spec.generation) is not ReportedStatus.READY:
+            return False
+        reason = shown.status.reason
+        return shown.status.address == address and (ports_notice in reason if ports_notice else NOTICE_START not in reason)
 
     async def report_stopped(self, record: VmRecord) -> None:
         """Report that the VM has stopped, on request or because it lost its memory while paused."""

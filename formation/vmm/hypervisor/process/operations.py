@@ -17,6 +17,7 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, FormationError
+from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
@@ -50,6 +51,10 @@ class MutableVm(VmProcess, ABC):
     def is_paused(self) -> bool:
         """See `BootedVm`."""
         return self._is_paused
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        """See `BootedVm`."""
+        raise ConflictError(f"{self.program_name} cannot move the ports of a running VM", hint="formation vm restart")
 
     async def pause(self) -> None:
         """See `BootedVm`."""

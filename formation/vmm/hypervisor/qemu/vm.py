@@ -12,12 +12,15 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import HostError
+from formation.core.spec import PortMap
 from formation.core.units import MIB
+from formation.net.service import GUEST_ADDRESS
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
+from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
@@ -99,6 +102,31 @@ class QemuVm(MutableVm):
 
     async def _read_disk_use(self) -> Mapping[str, DiskUse]:
         return await read_disk_use(self.control)
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        """See `BootedVm`. If one port is taken on the new address, all return to the old one."""
+        async with self._changing():
+            taken = await self._listen(ports, on=new, instead_of=old)
+            if taken:
+                await self._listen(ports, on=old, instead_of=new)
+            await trio.to_thread.run_sync(set_backlogs, self._folder.path)
+        if taken:
+            raise HostError(f"port {taken[0]} is already in use on {new}", hint="stop the process that uses it")
+
+    async def _listen(self, ports: tuple[PortMap, ...], *, on: str, instead_of: str) -> list[str]:
+        """Replace the forwarding rules, and return the ports that could not be bound. QMP has no command for this."""
+        taken = []
+        for port in ports:
+            for address in (instead_of, on):
+                await self._monitor(f"hostfwd_remove nic0 {port.transport}:{address}:{port.host_port}")
+            if await self._monitor(
+                f"hostfwd_add nic0 {port.transport}:{on}:{port.host_port}-{GUEST_ADDRESS}:{port.guest_port}"
+            ):
+                taken.append(f"{port.host_port}/{port.transport}")
+        return taken
+
+    async def _monitor(self, command: str) -> str:
+        return str(await self.control.execute("human-monitor-command", {"command-line": command}))
 
     async def snapshot(self, folder: Path) -> None:
         """See `BootedVm`."""

@@ -1,0 +1,274 @@
+"""nftables rules that carry published ports between the host and the guests' taps. No I/O.
+
+The host neither forwards nor routes these packets, so its settings, addresses and routes stay as they are. A veth pair without
+addresses joins it to the mesh namespace:
+
+    client -> host input firewall -> `dup` to the veth -> DNAT in the namespace -> tap
+    client <- `dup` to the client's route <- host prerouting <- veth <- tap
+
+Rules: (1) the host diverts only what its own firewall has accepted; (2) the namespace tracks only packets from the veth, and
+packets from a publishing guest to addresses outside the mesh; (3) a guest can send out only replies, and datagrams from a
+published UDP port to destinations that the egress policy allows; (4) no client appears to a guest with a mesh address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from hashlib import blake2b
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+
+from formation.core.private_ranges import PRIVATE_NETWORKS
+from formation.core.spec import PortMap
+from formation.net.config.egress import EgressTarget
+from formation.net.config.firewall import TAP_PREFIX, TRUSTED_MARK
+from formation.net.config.ipam import GATEWAY_IPV4, NAME_SERVER_IPV4
+
+MESH_TABLE = "formation_ports"
+UPLINK = "host0"
+"""The veth's end in the mesh namespace."""
+ROUTE_MARK = TRUSTED_MARK - 0x100
+"""Routes an IPv4 packet to `UPLINK`."""
+LOCAL_CLIENT_IPV4 = IPv4Address("169.254.1.2")
+"""The address that a guest sees for a client on the host's loopback, or in a range that the guest routes elsewhere."""
+LOCAL_CLIENT_IPV6 = IPv6Address("100::1")
+"""The address that a guest sees for ::1. It is in the discard prefix (RFC 6666), so no real client has it."""
+
+# Loopback addresses cannot be routed, so 127.x.y.z crosses the veth as this reserved range's 240.x.y.z.
+_LOOPBACK_ALIAS = "240.0.0.0"
+_USER_MODE_NETWORK = "10.0.2.0/24"
+_LINK_NETWORK = "169.254.1.0/24"
+_NEVER_REACHED = ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3")
+# After the input chains of iptables (0), firewalld (10), SELinux (50) and source NAT (100).
+_AFTER_FIREWALL = 1000
+# Zone 0 is the default zone.
+_ZONE_COUNT = 0xFFFF
+
+Connection = tuple[IPv4Address, int, int]
+"""A TCP connection to a published port: the client's address, its port, and the host port."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Guest:
+    """A running guest whose published ports take the kernel path."""
+
+    tap: str
+    ipv4: IPv4Address
+    ipv6: IPv6Address
+    ports: tuple[PortMap, ...]
+
+    @property
+    def zone(self) -> int:
+        """The conntrack zone. It changes with the ports, so a reused port does not inherit another guest's UDP flows."""
+        udp = sorted((port.transport, port.host_port, port.guest_port) for port in self.ports if port.transport == "udp")
+        return int.from_bytes(blake2b(f"{self.tap}{self.ipv4}{udp}".encode(), digest_size=4).digest()) % _ZONE_COUNT + 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Publication:
+    """Everything that a node publishes on the kernel path."""
+
+    guests: tuple[Guest, ...]
+    ipv4: IPv4Address
+    """The host's address; 0.0.0.0 means all."""
+    ipv6: IPv6Address | None
+    """The host's address; :: means all, and None means none."""
+    mesh_ipv4: IPv4Network
+    mesh_ipv6: tuple[IPv6Network, ...]
+    source: IPv4Address | None = None
+    """The source address of datagrams that a guest sends from a published port on its own; None blocks them."""
+    own: tuple[IPv4Address, ...] = ()
+    """The host's addresses, which those datagrams must not reach."""
+    allowed: tuple[EgressTarget, ...] = ()
+    """The operator's exceptions to the egress policy."""
+
+
+def host_table_of(name: str) -> str:
+    """Return the name of the host's tables for a mesh namespace."""
+    return f"{MESH_TABLE}_{name}"
+
+
+def clear_host_rules(table: str) -> str:
+    """Return the nft(8) commands that remove the host's tables, whether or not they exist."""
+    return "".join(f"table {family} {table}\ndelete table {family} {table}\n" for family in ("ip", "ip6"))
+
+
+def clear_mesh_rules() -> str:
+    """Return the nft(8) commands that remove the namespace's table, whether or not it exists."""
+    return f"table inet {MESH_TABLE}\ndelete table inet {MESH_TABLE}\n"
+
+
+def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: bool, exempt: Collection[Connection]) -> str:
+    """Return one transaction that replaces the host's tables. There is one per family, because `dup` requires that.
+
+    Args:
+      link: the veth's end in the host.
+      has_nat: whether the host translates addresses. Translated connections stay on the user-mode path, because replies from
+        the veth would not be translated back.
+      exempt: connections that the hypervisor's listener accepted, and that stay with it.
+    """
+    ports = _set(f"{port.transport} . {port.host_port}" for guest in wanted.guests for port in guest.ports)
+    has_udp = any(port.transport == "udp" for guest in wanted.guests for port in guest.ports)
+    # The rule turns on the host's connection tracking, whose reassembly fragmented datagrams need. It is omitted if possible.
+    translated = "ct status & (snat | dnat) != 0 accept" if has_nat or has_udp else ""
+    kept = _set(f"{address} . {client_port} . {port}" for address, client_port, port in sorted(exempt))
+
+    def divert(family: str, address: IPv4Address | IPv6Address, skips: Iterable[str], next_hop: str) -> str:
+        return f"""
+  chain divert {{
+    type filter hook input priority {_AFTER_FIREWALL}
+    meta pkttype host {"" if address.is_unspecified else f"{family} daddr {address}"} meta l4proto . th dport {ports} goto guest
+  }}
+  chain guest {{
+    {"; ".join(filter(None, skips))}
+    dup to {next_hop} device "{link}"
+    # A dropped packet never confirms its conntrack entry, and a stateful firewall would then reject the connection's later
+    # packets. The original therefore continues as a reset, which the host's TCP stack ignores.
+    # `tcp flags set` would also write the header length, which newer kernels refuse.
+    meta l4proto tcp @th,104,8 set 0x04 accept
+    drop
+  }}"""
+
+    skips = (
+        f"ip saddr {_LOOPBACK_ALIAS}/8 drop",
+        translated,
+        f"ip saddr . tcp sport . tcp dport {kept} accept" if exempt else "",
+    )
+    rules = f"""{clear_host_rules(table)}
+table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4))}
+  chain to_guest {{
+    type filter hook postrouting priority raw
+    oifname != "{link}" accept
+    ip saddr 127.0.0.0/8 ip saddr set ip saddr & 0.255.255.255 | {_LOOPBACK_ALIAS}
+  }}
+  chain from_guest {{
+    type filter hook prerouting priority raw
+    iifname != "{link}" accept
+    # Conntrack would leave a checksum state that makes a receiver behind another veth drop the copy.
+    meta l4proto udp notrack
+    ip daddr {_LOOPBACK_ALIAS}/8 ip daddr set ip daddr & 0.255.255.255 | 127.0.0.0
+  }}
+  # After connection tracking, and before reverse path filters.
+  chain reply {{
+    type filter hook prerouting priority -190
+    iifname "{link}" dup to ip daddr drop
+  }}
+}}
+"""
+    if wanted.ipv6 is None:
+        return rules
+    skips = (
+        f"ip6 saddr {_set(map(str, (*wanted.mesh_ipv6, LOCAL_CLIENT_IPV6)))} drop",
+        "ip6 saddr fe80::/10 accept",
+        translated,
+    )
+    # The multicast route is the only one that an interface without addresses has.
+    return f"""{rules}
+table ip6 {table} {{{divert("ip6", wanted.ipv6, skips, "ff02::1")}
+  chain to_guest {{
+    type filter hook postrouting priority raw
+    oifname != "{link}" accept
+    ip6 saddr ::1 ip6 saddr set {LOCAL_CLIENT_IPV6}
+    ip6 daddr ::1 ip6 daddr set {LOCAL_CLIENT_IPV6 + 1}
+  }}
+  chain from_guest {{
+    type filter hook prerouting priority raw
+    iifname != "{link}" accept
+    meta l4proto udp notrack
+    ip6 daddr {LOCAL_CLIENT_IPV6} ip6 daddr set ::1
+    ip6 saddr {LOCAL_CLIENT_IPV6 + 1} ip6 saddr set ::1
+  }}
+  chain reply {{
+    type filter hook prerouting priority -190
+    iifname "{link}" dup to ip6 daddr drop
+  }}
+}}
+"""
+
+
+def write_mesh_rules(wanted: Publication) -> str:
+    """Return one transaction that replaces the namespace's table."""
+    ports = [(guest, port, f"{port.transport} . {port.host_port}") for guest in wanted.guests for port in guest.ports]
+    port_zones = _set(f"{key} : {guest.zone}" for guest, _, key in ports)
+    tap_zones = _set(f'"{guest.tap}" : {guest.zone}' for guest in wanted.guests)
+    to_ipv4 = _set(f"{key} : {guest.ipv4} . {port.guest_port}" for guest, port, key in ports)
+    to_ipv6 = _set(f"{key} : {guest.ipv6} . {port.guest_port}" for guest, port, key in ports)
+    senders = [(guest, port) for guest, port, _ in ports if port.transport == "udp" and wanted.source is not None]
+    may_send = "; ".join(f"ip saddr {guest.ipv4} udp sport {port.guest_port} goto egress" for guest, port in senders)
+    send_as = "; ".join(
+        f'oifname "{UPLINK}" ip saddr {guest.ipv4} udp sport {port.guest_port} snat ip to {wanted.source}:{port.host_port}'
+        for guest, port in senders
+    )
+    allowed = "; ".join(
+        f"ip daddr {target.network} {f'udp dport {target.port}' if target.port else ''} goto trust" for target in wanted.allowed
+    )
+    blocked = "; ".join(f"ip daddr {network} drop" for network in (*_NEVER_REACHED, *PRIVATE_NETWORKS, *wanted.own))
+    disguised = "; ".join(
+        f'iifname "{UPLINK}" ip saddr {network} snat ip to {LOCAL_CLIENT_IPV4}'
+        for network in (f"{_LOOPBACK_ALIAS}/8", wanted.mesh_ipv4, _LINK_NETWORK, _USER_MODE_NETWORK)
+    )
+    return f"""{clear_mesh_rules()}
+table inet {MESH_TABLE} {{
+  # A packet that has a zone is exempt from the mesh firewall's `notrack`.
+  chain track {{
+    type filter hook prerouting priority raw - 10
+    ip daddr {wanted.mesh_ipv4} iifname != "{UPLINK}" accept
+    ip6 daddr {_set(map(str, (*wanted.mesh_ipv6, "fe80::/10", "ff00::/8")))} iifname != "{UPLINK}" accept
+    # IPv6 packets arrive in multicast frames.
+    iifname "{UPLINK}" meta pkttype set host ct zone set meta l4proto . th dport map {port_zones} accept
+    iifname "{UPLINK}" drop
+    ip daddr != {{ {GATEWAY_IPV4}, {NAME_SERVER_IPV4} }} ct zone set iifname map {tap_zones}
+    meta nfproto ipv6 ct zone set iifname map {tap_zones}
+  }}
+  chain steer {{
+    type filter hook prerouting priority mangle
+    ct state != untracked iifname "{TAP_PREFIX}*" meta mark set {ROUTE_MARK}
+  }}
+  chain to_guest {{
+    type nat hook prerouting priority dstnat
+    iifname "{UPLINK}" meta nfproto ipv4 dnat ip to meta l4proto . th dport map {to_ipv4}
+    iifname "{UPLINK}" meta nfproto ipv6 dnat ip6 to meta l4proto . th dport map {to_ipv6}
+  }}
+  chain sources {{
+    type nat hook postrouting priority srcnat
+    {disguised}
+    {send_as}
+  }}
+  chain to_node {{
+    type filter hook input priority filter - 5
+    iifname "{UPLINK}" drop
+  }}
+  # The host would pass on even multicast.
+  chain from_node {{
+    type filter hook output priority filter - 5
+    oifname "{UPLINK}" drop
+  }}
+  chain through {{
+    type filter hook forward priority filter - 5
+    iifname "{UPLINK}" goto inbound
+    oifname "{UPLINK}" goto outbound
+  }}
+  chain inbound {{
+    oifname "{TAP_PREFIX}*" ct status & (snat | dnat) != 0 goto trust
+    drop
+  }}
+  chain outbound {{
+    ct status dnat ct direction reply goto trust
+    {may_send}
+    drop
+  }}
+  chain egress {{
+    ct state invalid,untracked drop
+    {allowed}
+    {blocked}
+    goto trust
+  }}
+  chain trust {{
+    meta mark set {TRUSTED_MARK}
+  }}
+}}
+"""
+
+
+def _set(elements: Iterable[str]) -> str:
+    return f"{{ {', '.join(elements)} }}"
