@@ -1,0 +1,134 @@
+"""A real guest's published ports: the kernel path, its fallback, a killed node, a migration and a new public address."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from formation.net.config.port_rules import LOCAL_CLIENT_IPV4
+from formation.net.linux.namespace import open_socket
+from tests.e2e.conftest import Commands, hypervisors_of, wait_for
+from tests.e2e.lab_cluster import CLIENT_NUMBER, START_TIMEOUT_S, lab_cluster
+from tests.e2e.nat_lab import public_ip
+from tests.unit.net.guests import family_of, run
+
+pytestmark = [
+    pytest.mark.vm,
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(os.geteuid() != 0, reason="creates network namespaces"),
+]
+
+TCP_PORT, UDP_PORT = 8080, 8053
+FIRST, SECOND, CLIENT, RENUMBERED = map(public_ip, (1, 2, CLIENT_NUMBER, 7))
+FIRST_IPV6, CLIENT_IPV6, LAN_CLIENT = "2001:db8::1", "2001:db8::50", "192.168.7.9"
+# Everything passes, but the policy makes the node fall back to user-mode networking.
+STRICT_OUTPUT = "table inet wall { chain output { type filter hook output priority filter; policy drop; accept; }; }"
+
+
+def ask(origin: Path, host: str, kind: int = socket.SOCK_STREAM, *, source: str = "", size: int = 1) -> str:
+    """Return the guest's answer, or an empty string."""
+    with suppress(OSError), open_socket(origin, family_of(host), kind) as client:
+        client.settimeout(2)
+        client.bind((source, 0))
+        client.connect((host, TCP_PORT if kind == socket.SOCK_STREAM else UDP_PORT))
+        if kind == socket.SOCK_DGRAM:
+            client.send(bytes(size))
+        return client.recv(100).decode().removeprefix("::ffff:")
+    return ""
+
+
+def expect_served(origin: Path, host: str, *, seen: str, source: str = "", size: int = 1400) -> None:
+    wait_for(lambda: ask(origin, host, source=source) == seen, what=f"TCP to {host} from {seen}")
+    answer = f"{seen} {size}"
+    wait_for(lambda: ask(origin, host, socket.SOCK_DGRAM, source=source, size=size) == answer, what=f"UDP to {host} from {seen}")
+
+
+def expect_outbound_udp(client: Path, host: str) -> None:
+    """The guest can send from its published port to an address that has not contacted it."""
+    with open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as other, open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as own:
+        other.bind((CLIENT, 0))
+        other.settimeout(60)
+        own.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (host, UDP_PORT))
+        assert other.recvfrom(9) == (b"hello", (host, UDP_PORT))
+
+
+def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
+    subprocess.run(("musl-gcc", "-static", "-o", tmp_path / "server", Path(__file__).with_name("echo_server.c")), check=True)
+    lines = ("NAME echo", "FROM busybox", "MEMORY 192", "COPY server /server", "EXPOSE 80", 'ENTRYPOINT ["/server"]')
+    (tmp_path / "Formfile").write_text("\n".join(lines))
+    with lab_cluster(2) as cluster:
+        network, client, (host, strict_host) = cluster.network, cluster.client, cluster.hosts
+        formation, node = Commands(network), network.nodes[0]
+        run(strict_host, "nft", STRICT_OUTPUT)
+        run(client, "sh", "-ec", f"ip addr add {CLIENT_IPV6}/64 dev eth0 nodad; ip addr add {LAN_CLIENT}/32 dev eth0")
+        run(host, "sh", "-ec", f"ip addr add {FIRST_IPV6}/64 dev eth0 nodad; ip route add {LAN_CLIENT} dev eth0")
+
+        def status() -> Any:
+            return node.client.rows("/v1/vms", "vms")[0]["status"]
+
+        def user_mode_packet_count() -> int:
+            counters = (f"/sys/class/net/eth0/statistics/{way}_packets" for way in ("rx", "tx"))
+            return sum(map(int, formation("vm", "exec", "echo", "--", "cat", *counters).stdout.split()))
+
+        def restart_at(old: str, new: str) -> None:
+            config = node.folder / "config.toml"
+            config.write_text(config.read_text().replace(f'public_address = "{old}"', f'public_address = "{new}"'))
+            network.start(node)
+            network.wait_until_meshed(timeout_s=START_TIMEOUT_S)
+            wait_for(lambda: status()["address"] == new, what=f"the VM's status names {new}")
+
+        formation("image", "build", str(tmp_path))
+        formation("vm", "create", "echo", "echo", "--publish", f"{TCP_PORT}:80", "--publish", f"{UDP_PORT}:5300/udp")
+        if status()["address"] != FIRST:
+            formation("vm", "move", "echo", "--to", "n1")
+        wait_for(lambda: "formation_ports" in run(host, "nft", "list tables").stdout, what="the kernel path")
+        before = user_mode_packet_count()
+        for _ in range(20):
+            expect_served(client, FIRST, seen=CLIENT)
+        expect_served(client, FIRST, seen=LAN_CLIENT, source=LAN_CLIENT, size=5000)
+        expect_outbound_udp(client, FIRST)
+        # The guest still sends a few router solicitations.
+        assert user_mode_packet_count() - before < 10
+
+        run(host, "nft", "flush ruleset")
+        wait_for(lambda: "formation_ports" in run(host, "nft", "list tables").stdout, what="the rules are restored")
+        network.kill(node)
+        expect_served(client, FIRST, seen=CLIENT)
+        vm_id = formation.json("vm", "list", node=network.nodes[1])[0]["vm_id"]
+        processes = hypervisors_of(vm_id)
+
+        run(host, "ip", "addr", "add", f"{RENUMBERED}/24", "dev", "eth0")
+        restart_at(FIRST, RENUMBERED)
+        expect_served(client, RENUMBERED, seen=CLIENT)
+        assert not ask(client, FIRST)
+
+        network.kill(node)
+        restart_at(RENUMBERED, FIRST_IPV6)
+        assert formation("vm", "port", "echo", "80").stdout.strip() == f"[{FIRST_IPV6}]:{TCP_PORT}"
+        expect_served(client, FIRST_IPV6, seen=CLIENT_IPV6, source="::")
+        expect_served(host, "127.0.0.1", seen=str(LOCAL_CLIENT_IPV4))
+        assert (status()["reason"], hypervisors_of(vm_id)) == ("", processes)
+
+        formation("vm", "move", "echo", "--to", "n2")
+        expect_served(client, SECOND, seen=CLIENT)
+        expect_outbound_udp(client, SECOND)
+        assert "live-migrated" in status()["reason"]
+        assert "drops outgoing packets" in formation("doctor", node=network.nodes[1], status=None).stdout
+        wait_for(lambda: "formation_ports" not in run(host, "nft", "list tables").stdout, what="the rules are removed")
+        wait_for(lambda: "fp" not in run(host, "ip", "-br", "link").stdout, what="the interface is removed")
+
+        # An IPv6 address is not announced for a service that listens only on IPv4.
+        formation("vm", "move", "echo", "--to", "n1")
+        expect_served(client, FIRST_IPV6, seen=CLIENT_IPV6, source="::")
+        formation("vm", "update", "echo", "--", "ipv4")
+        wait_for(lambda: "listens only on IPv4" in status()["reason"], what="the status explains the IPv4 address")
+        assert ":" not in status()["address"]
+        expect_served(client, FIRST, seen=CLIENT)
