@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
+import trio
+
 from formation.core.clock import hlc_ms
 from formation.core.codec import verify_ed25519
 from formation.core.crypto.keys import KeyPair
@@ -21,6 +23,7 @@ from formation.core.files.user_file import MissingFileError, open_user_file
 from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import Manifest, read_manifest
 from formation.net.host.cleanup import interface_of, list_ends, remove_end, unused_ends
+from formation.net.host.kernel_ports import remove_orphaned_rules
 from formation.net.host.resolver import HostFiles as HostFiles
 from formation.state.checkpoint import BUCKET_COUNT
 from formation.state.proofs.bundles import (
@@ -44,6 +47,8 @@ def remove_mesh_of(node_id: NodeId) -> None:
 def clean_mesh(*, with_vms: bool) -> tuple[int, list[str]]:
     """Remove unused mesh interfaces; return their count and why others were kept. Raises HostError if unprivileged."""
     removed = [end for end in unused_ends(with_vms=with_vms) if remove_end(end.name)]
+    if os.geteuid() == 0:
+        trio.run(remove_orphaned_rules)
     kept = [
         f"kept {end.name}: its node is running"
         if end.has_node

@@ -42,6 +42,11 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes}B"
 
 
+def format_endpoint(host: object, port: object) -> str:
+    """Format a host and port as in a URL, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"
+
+
 def format_count(number: object, what: str) -> str:
     """Format a count with its noun, such as `1 voter` or `4 voters`."""
     return f"{number} {what}" if number == 1 else f"{number} {what}s"

@@ -86,7 +86,7 @@ class RunningGuest(Protocol):
         ...
 
 
-class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A VM's network interface on this node, stored as one JSON object in the lease file."""
 
     vm_id: str
@@ -341,10 +341,12 @@ class NetService:
 
     def _has_ports(self, lease: NicLease) -> bool:
         """Return whether no other process has the VM's ports on the current address."""
-        # A wildcard overlaps with the hypervisor's own listener, so it cannot be tested.
-        if lease.bind_address == self._bind_address or ANY_IPV4 in (lease.bind_address, self._bind_address):
+        if lease.bind_address in (self._bind_address, ANY_IPV4):
             return True
-        return all(is_port_free(self._bind_address, port.transport, port.host_port) for port in lease.ports)
+        # The wildcard itself cannot be tested, because it overlaps with the hypervisor's listener.
+        addresses = {LOOPBACK, *own_addresses()} if self._bind_address == ANY_IPV4 else {self._bind_address}
+        added = addresses - {lease.bind_address}
+        return all(is_port_free(address, port.transport, port.host_port) for address in added for port in lease.ports)
 
     def _announcement(self, lease: NicLease) -> tuple[str, str]:
         """Return the address at which a running VM's ports are served, and a notice if that is not as configured."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from formation.client.intents import ABSENCE_S_MAX
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
-from formation.core.units import format_duration, format_size
+from formation.core.units import format_duration, format_endpoint, format_size
 
 # The record shows certified state, which trails an event by one round trip to the voters and one disk write.
 CONFIRM_S = 5.0
@@ -330,7 +330,7 @@ def port_texts(vm: Mapping[str, Any]) -> list[str]:
     status = vm.get("status") or vm
     address = str(status.get("address") or "")
     ports = [port for port in status.get("ports") or () if isinstance(port, list | tuple) and len(port) == 3]
-    return [f"{address}:{port[2]}->{port[0]}/{port[1]}" for port in ports]
+    return [f"{format_endpoint(address, port[2])}->{port[0]}/{port[1]}" for port in ports]
 
 
 def _ports_suffix(fields: Mapping[str, Any]) -> str:

@@ -16,7 +16,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
 from formation.core.errors import FormationError, NotFoundError, QuorumError, UnavailableError, UsageError
-from formation.core.units import format_duration, parse_duration_s
+from formation.core.units import format_duration, format_endpoint, parse_duration_s
 
 # Scripts that wait for a VM need to know promptly, and a poll costs the node about 2 ms.
 _POLL_INTERVAL_S = 0.25
@@ -114,7 +114,7 @@ def show_ports(
     found = find_vm(cli, vm)
     status = found.get("status") or {}
     rows = [
-        {"guest": f"{guest}/{transport}", "address": f"{status.get('address', '')}:{host}"}
+        {"guest": f"{guest}/{transport}", "address": format_endpoint(status.get("address", ""), host)}
         for guest, transport, host in status.get("ports") or ()
     ]
     if not port:

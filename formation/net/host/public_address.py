@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from formation.core.errors import HostError
+from formation.core.private_ranges import own_addresses
 
 ANY_IPV4, ANY_IPV6 = "0.0.0.0", "::"  # noqa: S104 - published ports are public
 LOOPBACK = "127.0.0.1"
@@ -56,13 +57,13 @@ def is_local(address: str) -> bool:
 
 
 def source_address(bind_address: str) -> str:
-    """Return the address that a socket with this IPv4 address sends from; loopback if the host has no default route."""
+    """Return the address that a socket with this IPv4 address sends from, or else any address of the host."""
     if bind_address != ANY_IPV4:
         return bind_address
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect(_OUTSIDE)
         return str(probe.getsockname()[0])
-    return LOOPBACK
+    return next(iter(own_addresses()), LOOPBACK)
 
 
 def is_port_free(address: str, transport: str, port: int) -> bool:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from formation.core.errors import HostError
+from formation.core.errors import ConflictError, HostError
 from formation.core.spec import PortMap
-from formation.net.service import NetService
+from formation.net.service import NetService, TapAnswer, TapOffer
 
 WEB = (PortMap(80, "tcp", 0), PortMap(53, "udp", 0))
 
@@ -111,3 +111,68 @@ def test_an_unreadable_lease_file_is_an_error(tmp_path: Path, data: bytes, fix: 
         service(tmp_path)
     assert fix in caught.value.hint
     assert (tmp_path / "leases.json").read_bytes() == data
+
+
+class Guest:
+    """Implements `RunningGuest`, and records the moves of its listeners."""
+
+    def __init__(self, *, can_move: bool = True) -> None:
+        self.can_move = can_move
+        self.moves: list[tuple[str, str]] = []
+
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...]) -> TapAnswer:
+        raise AssertionError("a node without the mesh has no tap to offer")
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        if not self.can_move:
+            raise ConflictError("the hypervisor cannot move ports")
+        self.moves.append((old, new))
+
+
+async def test_a_running_vm_follows_a_new_public_address(tmp_path: Path) -> None:
+    port = (await service(tmp_path).attach_nic("vm-a", WEB)).ports[0].host_port
+    assert not service(tmp_path).has_stale_ports("vm-a")
+    net, guest = service(tmp_path, "127.0.0.2"), Guest()
+    assert net.has_stale_ports("vm-a")
+    assert net.published_address("vm-a", 80) == ("127.0.0.1", port)
+    assert await net.configure_ports("vm-a", guest) == ""
+    assert guest.moves == [("127.0.0.1", "127.0.0.2")]
+    assert net.published_address("vm-a", 80) == ("127.0.0.2", port)
+    assert not net.has_stale_ports("vm-a")
+    assert [lease.address for lease in service(tmp_path, "127.0.0.2").leases()] == ["127.0.0.2"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "announced", "notice"),
+    [
+        ("127.0.0.1", "127.0.0.2", "127.0.0.1", "do not listen on 127.0.0.2"),
+        ("node.example.org", "127.0.0.1", "127.0.0.1", "also listen on 0.0.0.0"),
+    ],
+)
+async def test_ports_that_cannot_move_are_reported(tmp_path: Path, old: str, new: str, announced: str, notice: str) -> None:
+    await service(tmp_path, old).attach_nic("vm-a", WEB)
+    net = service(tmp_path, new)
+    reported = await net.configure_ports("vm-a", Guest(can_move=False))
+    assert notice in reported
+    assert "formation vm restart" in reported
+    assert [lease.address for lease in net.leases()] == [announced]
+    assert not net.has_stale_ports("vm-a")
+
+    assert (await net.attach_nic("vm-a", WEB)).address == new
+    assert await net.configure_ports("vm-a", Guest(can_move=False)) == ""
+
+
+async def test_an_address_that_the_host_has_lost_is_not_announced(tmp_path: Path) -> None:
+    await service(tmp_path).attach_nic("vm-a", WEB)
+    (tmp_path / "leases.json").write_text((tmp_path / "leases.json").read_text().replace("127.0.0.1", "192.0.2.77"))
+    net = service(tmp_path)
+    assert "do not listen" in await net.configure_ports("vm-a", Guest(can_move=False))
+    assert [lease.address for lease in net.leases()] == [""]
+
+
+async def test_an_ipv6_address_is_not_announced_without_the_kernel_path(tmp_path: Path) -> None:
+    net = service(tmp_path, "::1")
+    lease = await net.attach_nic("vm-a", WEB)
+    assert (lease.address, lease.bind_address) == ("127.0.0.1", "127.0.0.1")
+    assert "set node.public_address to an IPv4 address" in await net.configure_ports("vm-a", Guest())
+    assert net.lease("vm-a") == lease

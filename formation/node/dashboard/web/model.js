@@ -112,7 +112,8 @@ export function nameOf(model, id) {
 }
 
 export function portsOf(vm) {
-  return (vm.status.ports ?? []).map(([guest, transport, host]) => `${vm.status.address}:${host} → ${guest}/${transport}`);
+  const address = vm.status.address?.includes(":") ? `[${vm.status.address}]` : vm.status.address;
+  return (vm.status.ports ?? []).map(([guest, transport, host]) => `${address}:${host} → ${guest}/${transport}`);
 }
 
 /** The voters, how many are online, and how many more can fail without losing the quorum. */
