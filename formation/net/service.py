@@ -155,8 +155,8 @@ class NetService:
         self._mesh: MeshService | None = None
         self._kernel: KernelPorts | None = None
         self._kernel_retry_at = 0.0
-        self.kernel_error = ""
-        """Why the kernel path failed on this node; empty if it works, or the node does not have it."""
+        self.kernel_error: HostError | None = None
+        """Why the kernel path failed on this node; None if it works, or the node does not have it."""
         self._on_tap: frozenset[str] = frozenset()
         """The VMs whose ports take the kernel path."""
         self._guest_retry_at: dict[str, float] = {}
@@ -290,6 +290,11 @@ class NetService:
         return self._bind_address
 
     @property
+    def has_kernel_path(self) -> bool:
+        """Whether this node runs as root with the mesh, and so tries the kernel path."""
+        return self._kernel is not None
+
+    @property
     def listen_addresses(self) -> tuple[str, ...]:
         """The IPv4 and IPv6 addresses that the ingress listens on."""
         ipv6 = ANY_IPV6 if self._bind_address == ANY_IPV4 and is_local(ANY_IPV6) else self._listening.ipv6
@@ -362,7 +367,7 @@ class NetService:
 
     def _why_not_ipv6(self, lease: NicLease) -> str:
         if self._kernel is None or self.kernel_error or not self._listening.ipv6:
-            cause = self.kernel_error or "IPv6 needs a node that runs as root, with the mesh"
+            cause = self.kernel_error.message if self.kernel_error else "IPv6 needs a node that runs as root, with the mesh"
             return f"{cause}; set node.public_address to an IPv4 address"
         if lease.vm_id not in self._on_tap or lease.answer is None:
             return f"the guest does not serve them on its mesh interface; {_RESTART}"
@@ -385,12 +390,12 @@ class NetService:
                 await self._kernel.remove()
             else:
                 await self._kernel.apply(wanted)
-                self._on_tap, self.kernel_error = frozenset(guests), ""
+                self._on_tap, self.kernel_error = frozenset(guests), None
         except (HostError, OSError) as exc:
-            reason = exc.message if isinstance(exc, HostError) else str(exc)
-            if reason != self.kernel_error:
-                log.warning("net.kernel_path_unavailable", reason=reason, hint="formation doctor")
-            self._on_tap, self.kernel_error = frozenset(), reason
+            error = exc if isinstance(exc, HostError) else HostError(str(exc), hint="check that /proc/sys/net is writable")
+            if self.kernel_error is None:
+                log.warning("net.kernel_path_unavailable", reason=error.message, hint=error.hint)
+            self._on_tap, self.kernel_error = frozenset(), error
             self._kernel_retry_at = trio.current_time() + RETRY_S
             with contextlib.suppress(HostError, OSError):
                 await self._kernel.remove()

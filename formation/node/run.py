@@ -40,6 +40,7 @@ from formation.core.files.text_file import decode_text
 from formation.net.config.firewall import DNS_PORT
 from formation.net.config.ipam import NAME_SERVER_IPV4
 from formation.net.dns.server import DnsService
+from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.host.resolver import machine_resolvers
 from formation.net.linux.namespace import serve_in
 from formation.node.advertise import advertise_capacity, propose_ipv4_range
@@ -124,7 +125,12 @@ async def end_guests(settings: NodeSettings) -> Ends:
     """
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir, hint="stop the node first, or it would restart its guests"):
-        return await shut_down_guests(settings.data_dir)
+        ends = await shut_down_guests(settings.data_dir)
+        # The kernel path would otherwise keep the guests' ports from other processes.
+        with contextlib.suppress(HostError):
+            for unused in unused_ends() if os.geteuid() == 0 else ():
+                remove_end(unused.name)
+        return ends
 
 
 async def _start_services(services: trio.Nursery, node: Node) -> None:

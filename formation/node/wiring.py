@@ -298,6 +298,7 @@ def assemble(
         dns=dns,
         host_dns=host_dns,
         ingress=ingress,
+        net=net,
         mesh=mesh,
         devices=devices,
         liveness=liveness,

@@ -48,12 +48,17 @@ def ask(origin: Path, host: str, kind: int = socket.SOCK_STREAM, *, source: str 
 def expect_served(origin: Path, host: str, *, seen: str, source: str = "", size: int = 1400) -> None:
     wait_for(lambda: ask(origin, host, source=source) == seen, what=f"TCP to {host} from {seen}")
     answer = f"{seen} {size}"
-    wait_for(lambda: ask(origin, host, socket.SOCK_DGRAM, source=source, size=size) == answer, what=f"UDP to {host} from {seen}")
+    wait_for(
+        lambda: ask(origin, host, socket.SOCK_DGRAM, source=source, size=size) == answer, what=f"UDP to {host} from {seen}"
+    )
 
 
 def expect_outbound_udp(client: Path, host: str) -> None:
     """The guest can send from its published port to an address that has not contacted it."""
-    with open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as other, open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as own:
+    with (
+        open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as other,
+        open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as own,
+    ):
         other.bind((CLIENT, 0))
         other.settimeout(60)
         own.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (host, UDP_PORT))

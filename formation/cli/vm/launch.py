@@ -18,7 +18,7 @@ from formation.cli.vm.failure import with_log_tail
 from formation.client.intents import submit_with_retry
 from formation.core.errors import EXIT_PENDING, FormationError, UnavailableError
 from formation.core.event import VmRequested
-from formation.core.units import format_duration
+from formation.core.units import format_duration, format_endpoint
 
 _HTTP_PORTS = (80, 3000, 5000, 8000, 8080)
 
@@ -113,5 +113,5 @@ def page_url(vm: Mapping[str, Any]) -> str:
     status = vm.get("status") or {}
     for port in status.get("ports") or ():
         if isinstance(port, list | tuple) and len(port) == 3 and port[0] in _HTTP_PORTS and port[1] == "tcp":
-            return f"http://{status.get('address')}:{port[2]}/"
+            return f"http://{format_endpoint(status.get('address'), port[2])}/"
     return ""

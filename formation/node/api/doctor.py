@@ -52,6 +52,7 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
         "reach": _reach(reads),
         "mesh": _mesh(reads),
         "mesh IPv4": _ipv4(reads),
+        "published ports": _published_ports(reads),
         "udp": _udp(reads),
         "peers' clocks": _clocks(reads),
         "names": _names(reads),
@@ -191,6 +192,15 @@ def _mesh(reads: NodeQueries) -> Finding:
     if end is None:
         return ok("disabled: VMs reach VMs on other nodes only through published ports")
     return ok(f"VMs reach their owner's VMs on other nodes through UDP port {end.port}")
+
+
+def _published_ports(reads: NodeQueries) -> Finding:
+    if (error := reads.net.kernel_error) is not None:
+        text = f"they take the slower user-mode path, without IPv6: {error.message}"
+        return Finding(mark=Mark.WARN, text=text, fix=error.hint or "see the node's log")
+    if not reads.net.has_kernel_path:
+        return ok("they take the user-mode path, without IPv6; the kernel path needs root and the mesh")
+    return ok("they take the kernel path")
 
 
 def _ipv4(reads: NodeQueries) -> Finding:

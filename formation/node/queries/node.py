@@ -25,6 +25,7 @@ from formation.net.dns.server import DnsService
 from formation.net.host.resolved import HostDns
 from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
+from formation.net.service import NetService
 from formation.node.liveness import Liveness
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.settings import NodeSettings
@@ -57,6 +58,7 @@ class NodeQueries:
     dns: DnsService
     host_dns: HostDns
     ingress: IngressService
+    net: NetService
     mesh: MeshService
     devices: Devices
     liveness: Liveness
