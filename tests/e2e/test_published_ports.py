@@ -69,8 +69,8 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
     subprocess.run(("musl-gcc", "-static", "-o", tmp_path / "server", Path(__file__).with_name("echo_server.c")), check=True)
     lines = ("NAME echo", "FROM busybox", "MEMORY 192", "COPY server /server", "EXPOSE 80", 'ENTRYPOINT ["/server"]')
     (tmp_path / "Formfile").write_text("\n".join(lines))
-    with lab_cluster(2) as cluster:
-        network, client, (host, strict_host) = cluster.network, cluster.client, cluster.hosts
+    with lab_cluster(4) as cluster:
+        network, client, (host, strict_host, *_) = cluster.network, cluster.client, cluster.hosts
         formation, node = Commands(network), network.nodes[0]
         run(strict_host, "nft", STRICT_OUTPUT)
         run(client, "sh", "-ec", f"ip addr add {CLIENT_IPV6}/64 dev eth0 nodad; ip addr add {LAN_CLIENT}/32 dev eth0")

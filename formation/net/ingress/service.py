@@ -52,8 +52,6 @@ POLL_S = 2.0
 DRAIN_POLL_S = 0.05
 # The proxy serves a challenge almost at once, unless it is still starting.
 SHOW_TIMEOUT_S = 30.0
-_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - ingress is public
-_HAS_IPV6 = Path("/proc/net/if_inet6")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,8 +187,7 @@ class IngressService:
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
-        address = self._net.bind_address
-        hosts = (address,) if address != _ANY_ADDRESS else (address, "::") if _HAS_IPV6.exists() else (address,)
+        hosts = self._net.listen_addresses
         # A port stays open while its VM restarts, because opening one replaces the HAProxy process.
         kept = {port for kind, _, port in self._config.places if kind == "tcp" and str(port) in self._names.published}
         ports = [("http", settings.http_port), ("https", settings.https_port)]
