@@ -272,7 +272,14 @@ def assemble(
         is_wanted=settings.dns_host, suffix=settings.dns.suffix, network_id=manifest.network_id, node_id=key.node_id
     )
     ingress = IngressService(
-        settings=settings.ingress, names=names, suffix=settings.dns.suffix, node_id=key.node_id, net=net, p2p=p2p
+        settings=settings.ingress,
+        names=names,
+        suffix=settings.dns.suffix,
+        node_id=key.node_id,
+        net=net,
+        p2p=p2p,
+        mesh=mesh,
+        guest_ipv4_of=lambda vm_id: state.view.guest_ipv4_address(vm_id),
     )
     rotation = Watcher(
         node_id=key.node_id,
