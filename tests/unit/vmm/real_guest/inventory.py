@@ -42,7 +42,7 @@ class Site:
             "files": sorted(str(path) for path in Path(self._folder).rglob("*")),
             "our descriptors": sorted(target for _, target in _descriptors() - self._inherited),
             # Other tests' nodes add and remove their mesh interfaces meanwhile. These VMs are on no mesh.
-            "interfaces": sorted(name for name in os.listdir("/sys/class/net") if not name.startswith("fm")),
+            "interfaces": sorted(name for name in os.listdir("/sys/class/net") if not name.startswith(("fm", "fp"))),
         }
 
     def _is_ours(self, pid: str) -> bool:
