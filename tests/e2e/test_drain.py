@@ -1,0 +1,154 @@
+"""No request through the ingress is lost while real guests on other nodes are updated, moved, scaled in and stopped.
+
+The guests run busybox httpd, which drops its connections on SIGTERM, so only the drain protects them.
+`FORMATION_TEST_UPDATE_COUNT` sets the number of rolling updates.
+"""
+
+from __future__ import annotations
+
+import http.client
+import os
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from formation.cli.demo.local_network import LocalCluster
+from formation.core.manifest import read_draft
+from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+from tests.e2e.test_names import free_port
+
+UPDATE_COUNT = int(os.environ.get("FORMATION_TEST_UPDATE_COUNT", "1"))
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600 + 120 * UPDATE_COUNT)]
+
+HOST = "shop.example.org"
+TIMEOUT_S = 90
+# Leaves the emulated guests enough CPU to boot.
+REQUEST_PAUSE_S = 0.3
+BODY = b"an order"
+REQUESTS = (("GET", "/"), ("POST", "/cgi-bin/echo"), ("POST", "/cgi-bin/echo?2"))
+# The port is not exposed and opens late, so the VM is `running` before it can serve.
+FORMFILE = """\
+NAME shop
+FROM busybox
+MEMORY 192
+COPY www /www
+ENTRYPOINT ["sh", "-c", "sleep 2; exec httpd -f -p 80 -h /www"]
+"""
+# The query is the number of seconds to take.
+ECHO = f"""\
+#!/bin/sh
+read -r -n {len(BODY)} body
+[ -z "$QUERY_STRING" ] || sleep "$QUERY_STRING"
+printf 'Content-Length: {len(BODY)}\\r\\n\\r\\n%s' "$body"
+"""
+
+
+def request(connection: http.client.HTTPConnection, method: str, path: str) -> str:
+    """Return "ok", or what went wrong."""
+    try:
+        connection.request(method, path, body=BODY if method == "POST" else None, headers={"Host": HOST})
+        response = connection.getresponse()
+        body = response.read()
+    except (OSError, http.client.HTTPException) as exc:
+        connection.close()
+        return type(exc).__name__
+    return "ok" if (response.status, body) == (200, BODY) else f"status {response.status}"
+
+
+@contextmanager
+def no_request_lost(port: int, during: str) -> Iterator[None]:
+    """Send each kind of request on a kept connection and on new ones, and fail if any of them does."""
+    is_over, results = threading.Event(), list[tuple[str, str, bool, str]]()
+
+    def visit(method: str, path: str, keeps_connection: bool) -> None:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+            is_last = False
+            while not is_last:
+                is_last = is_over.wait(REQUEST_PAUSE_S)
+                results.append((method, path, keeps_connection, request(connection, method, path)))
+                if not keeps_connection:
+                    connection.close()
+
+    visitors = [threading.Thread(target=visit, args=(*each, keeps)) for each in REQUESTS for keeps in (True, False)]
+    for visitor in visitors:
+        visitor.start()
+    try:
+        wait_for(lambda: len({result[:3] for result in results}) == len(visitors), what="every visitor is active")
+        yield
+    finally:
+        is_over.set()
+        for visitor in visitors:
+            visitor.join()
+    lost = Counter(result for result in results if result[-1] != "ok")
+    print(f"{during}: {lost.total()} of {len(results)} requests lost")
+    assert not lost, during
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[tuple[Commands, int]]:
+    """A cluster with the image and the hostname, and the HTTP port of its ingress node, which runs no VMs."""
+    (tmp_path / "Formfile").write_text(FORMFILE)
+    (tmp_path / "www" / "cgi-bin").mkdir(parents=True)
+    (tmp_path / "www" / "index.html").write_bytes(BODY)
+    (tmp_path / "www" / "cgi-bin" / "echo").write_text(ECHO)
+    (tmp_path / "www" / "cgi-bin" / "echo").chmod(0o755)
+    port = free_port()
+    network = LocalCluster.found(read_draft(ROOT / "peers" / "demo.toml"))
+    try:
+        config = network.nodes[0].folder / "config.toml"
+        settings = f'roles = ["ingress"]\ningress_http = {port}\ningress_https = 0\ningress_proof = "off"\n'
+        config.write_text(config.read_text() + settings)
+        for node in network.nodes:
+            network.start(node)
+        network.wait_until_meshed()
+        formation = Commands(network)
+        formation("cordon")
+        formation("image", "build", str(tmp_path))
+        formation("net", "publish", "shop", "--host", HOST)
+        yield formation, port
+    finally:
+        network.close()
+
+
+def test_planned_changes_lose_no_request(shop: tuple[Commands, int]) -> None:
+    formation, port = shop
+
+    def replicas(field: str) -> list[Any]:
+        return [vm[field] for vm in formation.json("vm", "list")]
+
+    formation("vm", "create", "shop", "shop", "--replicas", "1..2", "--publish", "80", "--target-cpu", "95")
+    wait_for(lambda: replicas("serving") == [True, False], what="the first replica serves")
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+        wait_for(lambda: request(connection, "GET", "/") == "ok", what="the ingress reaches it")
+
+    # The first update starts the standby replica, and the others find both running.
+    with no_request_lost(port, f"{UPDATE_COUNT} rolling updates"):
+        for version in range(UPDATE_COUNT):
+            formation("vm", "update", "shop", "--env", f"VERSION={version}")
+            if version == 0:
+                assert formation.json("vm", "show", "shop")["policy"]["replicas_min"] == 1
+                formation("vm", "scale", "shop", "--replicas", "2")
+    assert replicas("serving") == [True, True]
+    assert formation.network.nodes[0].name not in replicas("node")
+
+    with no_request_lost(port, "the migration of a replica"):
+        formation("vm", "migrate", "shop-2")
+        wait_for(lambda: replicas("serving") == [True, True], what="the moved replica serves")
+
+    with no_request_lost(port, "a stop and a start"):
+        formation("vm", "stop", "shop-1")
+        formation("vm", "start", "shop-1")
+        wait_for(lambda: replicas("serving") == [True, True], what="the started replica serves")
+
+    with no_request_lost(port, "a scale-in"):
+        removed = replicas("vm_id")[1]
+        formation("vm", "scale", "shop", "--replicas", "1")
+        wait_for(lambda: not hypervisors_of(removed), what="the second replica is gone")
+
+    with no_request_lost(port, "the migration of the last replica"):
+        formation("vm", "migrate", "shop-1")
