@@ -33,7 +33,7 @@ EXAMPLES = (
     "formation events -o wide                        with positions, one line per level",
     "formation events --vm web -o jsonl              one VM's events, for scripts",
 )
-_DETAIL_KEYS = ("reason", "why", "name", "image_name", "hypervisor", "desired", "boot_ms", "pulled_bytes", "label")
+_DETAIL_KEYS = ("reason", "why", "name", "image_name", "hypervisor", "desired", "boot_ms", "pulled_bytes", "label", "range")
 
 
 @command(root, "events", examples=EXAMPLES, aliases=("event",))
@@ -238,6 +238,8 @@ def event_detail(data: Mapping[str, Any]) -> str:
     if data.get("void"):
         return f"void: {data['void']}"
     texts = [f"{key}={fields[key]}" for key in _DETAIL_KEYS if fields.get(key)]
+    if fields.get("is_configured") is False:
+        texts.append("failed: the guest runs without its IPv4 address")
     return " ".join([*texts, *port_texts(fields)])
 
 

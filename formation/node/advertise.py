@@ -49,10 +49,10 @@ async def propose_ipv4_range(reads: NodeQueries) -> None:
         if view.ipv4_votes().get(reads.node_id) == wanted or reads.node_id not in view.voter_ids():
             continue
         if view.ipv4_range() is None:
-            if view.node(reads.node_id, Level.FINAL) is None:
+            if view.node(reads.node_id) is None:
                 continue
             waited_s += pause_s
-            if waited_s < UNKNOWN_MEMBER_WAIT_S and any(view.node(each, Level.FINAL) is None for each in view.member_ids()):
+            if waited_s < UNKNOWN_MEMBER_WAIT_S and any(view.node(each) is None for each in view.member_ids()):
                 continue
         try:
             await state.append_event(Ipv4RangeProposed(range=wanted), RANGE_ID, level=Level.FINAL)

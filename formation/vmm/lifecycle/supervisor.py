@@ -175,7 +175,7 @@ class ProcessSupervisor:
     def _is_on_mesh(self, vm_id: str) -> bool:
         """Whether the VM has a mesh interface, or other nodes assume so because this node is on the mesh."""
         lease, node = self._net.lease(vm_id), self._state.view.node(self._node_id)
-        return (lease is not None and lease.mesh is not None) or (node is not None and node.mesh is not None)
+        return (lease is not None and lease.mesh is not None) or (node is not None and node.has_vm_mesh)
 
     async def _note_end(self, record: VmRecord, reason: str, *, ran_s: float, was_ready: bool) -> None:
         """Apply the restart policy after an unexpected exit."""

@@ -98,9 +98,8 @@ async def test_doctor_reports_settings_that_differ(tmp_path, autojump_clock):
 
         view, settings = nodes[0].state.view, nodes[0].settings
         assert hidden_networks(view, replace(settings, vm_reach=(EgressTarget(IPv4Network("10.1.0.0/16")),))) is None
-        assert (
-            "10.0.0.0/8" in hidden_networks(view, replace(settings, vm_reach=(EgressTarget(IPv4Network("10.0.0.0/8")),))).text
-        )
+        object.__setattr__(settings, "vm_reach", (EgressTarget(IPv4Network("10.0.0.0/8")),))
+        assert "node.vm_reach allows 10.0.0.0/8" in str((await nodes.client().get("/v1/status")).json()["warnings"])
 
 
 async def test_vm_runs_when_the_range_is_full(tmp_path, autojump_clock):
