@@ -84,11 +84,11 @@ def test_a_service_is_reached_by_its_hostname() -> None:
             is_done = threading.Event()
             statuses = pool.submit(lambda: [page()[0] for _ in iter(lambda: is_done.wait(0.05), True)])
             try:
-                (before,) = pids_under(ingress.folder)
+                before = pids_under(ingress.folder)
                 network.kill(ingress)
                 assert {page(port)[0] for port in (http_port, tcp_port) * 10} == {200}
                 network.start(ingress)
-                wait_for(lambda: before not in pids_under(ingress.folder), what="the node has replaced its earlier HAProxy")
+                wait_for(lambda: not before & pids_under(ingress.folder), what="the node has replaced its earlier HAProxy")
             finally:
                 is_done.set()
             assert set(statuses.result()) == {200}
