@@ -42,6 +42,7 @@ from formation.net.config.ipam import NAME_SERVER_IPV4
 from formation.net.dns.server import DnsService
 from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.host.resolver import machine_resolvers
+from formation.net.ingress.haproxy.process import stop_all
 from formation.net.linux.namespace import serve_in
 from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
@@ -117,7 +118,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
 
 
 async def end_guests(settings: NodeSettings) -> Ends:
-    """Shut down the guests that a stopped node has left running.
+    """Shut down the guests and the HAProxy that a stopped node has left running.
 
     Raises:
       ConflictError: the node is running.
@@ -125,6 +126,7 @@ async def end_guests(settings: NodeSettings) -> Ends:
     """
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir, hint="stop the node first, or it would restart its guests"):
+        stop_all(settings.data_dir / "net")
         ends = await shut_down_guests(settings.data_dir)
         # The kernel path would otherwise keep the guests' ports from other processes.
         with contextlib.suppress(HostError):

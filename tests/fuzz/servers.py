@@ -31,7 +31,7 @@ from formation.core.errors import ConflictError, DecodeError, FormationError, Ho
 from formation.core.ids import VmId
 from formation.core.units import MIB
 from formation.net.ingress.acme_client import Acme, is_fresh
-from formation.net.ingress.tls import read_certificate
+from formation.net.ingress.certificates import read_certificate
 from formation.pack.oci.registry import Registry
 from formation.pack.oci.registry_auth import Credentials
 from formation.vmm.hypervisor.cloud_hypervisor.config import restored_config, vm_config
