@@ -22,7 +22,6 @@ from itertools import islice
 from pathlib import Path
 
 import trio
-from pyroute2.netlink import rtnl
 
 from formation.core.errors import HostError
 from formation.core.linux.interfaces import running_names
@@ -63,6 +62,7 @@ _MESH_SETTINGS = {
     # With the default of 120 s, 2,000 short connections per second would fill the table.
     "netfilter/nf_conntrack_tcp_timeout_time_wait": "10",
 }
+_NEW_LINK, _NEW_ROUTE, _NEW_RULE = 16, 24, 32
 _CREATE, _EXCLUSIVE = 0x400, 0x200
 _NO_ARP = 0x80
 _NETFILTER = 12
@@ -180,7 +180,7 @@ class KernelPorts:
             # IFLA_NET_NS_FD; IFLA_LINKINFO with IFLA_INFO_KIND, and IFLA_INFO_DATA with VETH_INFO_PEER.
             peer = _link_message(UPLINK) + attribute(28, _number(fd))
             kind = nested(18, attribute(1, _text("veth")) + nested(2, attribute(1, peer)))
-            await host.request(rtnl.RTM_NEWLINK, _link_message(self._link) + kind, flags=_CREATE, what="create a veth pair")
+            await host.request(_NEW_LINK, _link_message(self._link) + kind, flags=_CREATE, what="create a veth pair")
         finally:
             os.close(fd)
         # No link-local address, and no routes from advertisements.
@@ -194,11 +194,11 @@ class KernelPorts:
             # IPv4 is routed by mark, because a client's address may lie in the mesh's range.
             for family, table in ((socket.AF_INET, _ROUTE_TABLE), (socket.AF_INET6, 254)):
                 route = _route_header(family, table) + attribute(4, _number(inner.index))
-                await inside.request(rtnl.RTM_NEWROUTE, route, flags=_CREATE, what="add a route", passes=errno.EEXIST)
+                await inside.request(_NEW_ROUTE, route, flags=_CREATE, what="add a route", passes=errno.EEXIST)
             # FRA_PRIORITY and FRA_FWMARK.
             rule = _route_header(socket.AF_INET, _ROUTE_TABLE, protocol=0)
             rule += attribute(6, _number(_ROUTE_TABLE)) + attribute(10, _number(ROUTE_MARK))
-            await inside.request(rtnl.RTM_NEWRULE, rule, flags=_CREATE | _EXCLUSIVE, what="add a rule", passes=errno.EEXIST)
+            await inside.request(_NEW_RULE, rule, flags=_CREATE | _EXCLUSIVE, what="add a rule", passes=errno.EEXIST)
             await host.raise_link(outer.index, mtu=_MTU)
 
 
