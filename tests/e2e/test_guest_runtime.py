@@ -218,8 +218,10 @@ def test_a_guest_returns_space_and_keeps_time(formation: Commands) -> None:
     assert before_s - 1 <= int(shell(formation, "app", "date +%s")) <= time.time() + 1
 
     formation("vm", "restart", "app")
+    ipv4 = formation.json("vm", "show", "app")["mesh_ipv4"]
     assert shell(formation, "app", "ls -A /etc/data; cat /etc/hosts").splitlines() == [
-        *("file", "127.0.0.1\tlocalhost", "::1\tlocalhost", "192.0.2.9 db", "10.0.2.15\tapp")
+        *("file", "127.0.0.1\tlocalhost", "::1\tlocalhost", "192.0.2.9 db"),
+        f"{ipv4}\tapp\t# mesh" if ipv4 else "10.0.2.15\tapp",
     ]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import socket
 import socketserver
 import subprocess
@@ -61,6 +62,8 @@ def test_a_vm_is_found_by_its_name() -> None:
         assert ask("web.ada.mesh", "AAAA") == ("REFUSED", [])
         if own:
             assert own in formation("vm", "exec", "web", "--", "ping6", "-c", "1", f"web.ada.mesh.{SUFFIX}").stdout
+            assert "<" in formation("vm", "exec", "web", "--", "wget", "-O", "-", "http://shop/").stdout
+            assert "bad address" in formation("vm", "exec", "web", "--", "wget", "http://nobody/", status=1).stderr
 
         code, (record,) = ask("_http._tcp.shop", "SRV")
         _, _, published, target = record.split()
@@ -133,7 +136,7 @@ def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) ->
         formation, (first, second, *others) = Commands(network), network.nodes
         formation("image", "build", str(lookup_context(tmp_path)))
         formation("account", "handle", "ada")
-        formation("vm", "create", "lookup", "shop-db", "--alias", "db", "--require", f"node={second.name}")
+        formation("vm", "create", "lookup", "shop-db", "--no-publish", "--alias", "db", "--require", f"node={second.name}")
         formation("vm", "create", "lookup", "web", "--require", f"node={first.name}")
         formation("net", "attach", "shop-db", "default", "--alias", "db", "--alias", "shop_db_1")
         web, db = (formation.json("vm", "show", name) for name in ("web", "shop-db"))
@@ -166,7 +169,13 @@ def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) ->
         assert sorted(formation("vm", "exec", "web", "--", *look_up_many).stdout.split()) == sorted(MANY)
         assert address in formation("vm", "exec", "web", "--", "nslookup", "db").stdout
         assert formation("vm", "exec", "web", "--", "wget", "-q", "-O", "-", "http://db/cgi-bin/lookup?db").stdout
+        assert formation("vm", "exec", "shop-db", "--", "/opt/musl", "shop-db").stdout.split() == [address]
         check_net_why(formation)
+
+        # A node that hangs does not even refuse the query.
+        assert first.process is not None
+        first.process.send_signal(signal.SIGSTOP)
+        resolves("db", address)
 
         for node in (first, *others):
             network.kill(node)

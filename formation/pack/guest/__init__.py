@@ -26,6 +26,7 @@ The initramfs is the image's archives followed by one small archive per VM (`vm_
 | `/formation/image/{name,layers,entrypoint,env,workdir,user,expose,own_init}` | per VM | how the image runs |
 | `/formation/vm/{id,hostname,env,address,netmask,gateway,dns,expose,volumes,shares}` | per VM | this VM's configuration |
 | `/formation/vm/{mesh,mesh_ipv4,mesh_udp}` | per VM | IPv6 and IPv4 `ADDRESS PREFIX` on the mesh; the published UDP ports |
+| `/formation/vm/hostname_address` | per VM | the hostname's address in /etc/hosts, if it is the one on the mesh |
 | `/formation/vm/stop_timeout_s` | per VM | seconds between the stop signal and SIGKILL, if not the default |
 | `/run/secrets/NAME`, `/formation/vm/secret_env` | per VM | secrets, as files of the service's user and as variables |
 | `/run/systemd`, `/formation/vm/seed` | per VM | for an image with its own init; see `own_init` |
@@ -137,6 +138,8 @@ class VmGuestConfig:
     """(IPv6 address, prefix of all VMs) for the mesh interface; None: no mesh."""
     mesh_ipv4: tuple[str, str] | None = None
     """(IPv4 address, range of all VMs) for the mesh interface; None: IPv6 only."""
+    is_hostname_on_mesh: bool = False
+    """Whether the guest's hostname resolves to `mesh_ipv4` instead of `address`. Some services bind to their hostname."""
     mesh_udp: tuple[int, ...] = ()
     """The published UDP ports, whose IPv6 replies leave through the mesh interface."""
     expose: tuple[tuple[int, str], ...] | None = None
@@ -242,6 +245,8 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["mesh"] = "{}/128 {}\n".format(*config.mesh).encode()
         if config.mesh_ipv4 is not None:
             values["mesh_ipv4"] = "{} {}\n".format(*config.mesh_ipv4).encode()
+            if config.is_hostname_on_mesh:
+                values["hostname_address"] = f"{config.mesh_ipv4[0]}\n".encode()
         if config.mesh_udp:
             values["mesh_udp"] = b"".join(b"%d\n" % port for port in config.mesh_udp)
     if config.volumes:

@@ -17,6 +17,8 @@ enum { HOSTS_LINE_SIZE_MAX = 512 };
 #define NO_NETWORK_ADDRESS "127.0.1.1"
 #define LOCALHOST_4 "127.0.0.1\tlocalhost\n"
 #define LOCALHOST_6 "::1\tlocalhost\n"
+/* Marks the line with the mesh address, which differs after a clone. */
+#define MESH_LINE_END "\t# mesh\n"
 #define NEW_HOSTS "/etc/.hosts.formation"
 
 static const char *const LINKS[][2] = {
@@ -55,10 +57,12 @@ static void write_hosts(const char *address, const char *name, const char *old_n
     for (ssize_t size; old && (size = getline(&line, &capacity, old)) > 0;) {
         if (!strcmp(line, LOCALHOST_4) || !strcmp(line, LOCALHOST_6) || is_entry(line, address, name)) continue;
         if (is_entry(line, address, old_name) || is_entry(line, NO_NETWORK_ADDRESS, old_name)) continue;
+        if (strstr(line, MESH_LINE_END)) continue;
         fwrite(line, 1, size, new);
         if (line[size - 1] != '\n') fputc('\n', new);
     }
-    fprintf(new, "%s\t%s\n", address, name);
+    const char *mesh_address = first_line(home, "/vm/hostname_address", NULL);
+    fprintf(new, "%s\t%s%s", mesh_address ? mesh_address : address, name, mesh_address ? MESH_LINE_END : "\n");
     /* On a full disk the old file stays. */
     if (fflush(new) || ferror(new) || rename(NEW_HOSTS, "/etc/hosts")) unlink(NEW_HOSTS);
     fclose(new);

@@ -61,6 +61,8 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         secret_env=tuple(secret.name for secret in known if secret.is_variable),
         mesh=(mesh.address, mesh.prefix) if mesh is not None else None,
         mesh_ipv4=(mesh.ipv4, mesh.ipv4_prefix) if mesh is not None and mesh.ipv4 else None,
+        # A published port may use the user-mode network, which reaches only the first interface.
+        is_hostname_on_mesh=not spec.publish,
         mesh_udp=tuple(sorted({port.guest_port for port in spec.publish if port.transport == "udp"})),
         # The second server responds while the node is down.
         dns=(mesh.name_server, NAME_SERVER) if mesh is not None and mesh.name_server else (NAME_SERVER,),
