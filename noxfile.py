@@ -145,7 +145,7 @@ def kvm(session: nox.Session) -> None:
 
 # Default time per target. New coverage is rare after this.
 FUZZ_S = "60"
-FUZZ_TARGETS = ("decoders", "documents", "files", "servers", "wires", "replica", "fold", "agent")
+FUZZ_TARGETS = ("decoders", "documents", "files", "servers", "wires", "replica", "fold", "agent", "dns_answers")
 
 
 @nox.session(venv_backend="venv")
@@ -158,7 +158,8 @@ def fuzz(session: nox.Session) -> None:
     session.install("--quiet", "--editable", ".[fuzz]")
     limit = f"-max_total_time={session.posargs[0] if session.posargs else FUZZ_S}"
     for target in session.posargs[1:] or FUZZ_TARGETS:
-        if target == "agent" and not shutil.which("clang"):
+        is_in_guest = target in ("agent", "dns_answers")
+        if is_in_guest and not shutil.which("clang"):
             session.warn("NOT FUZZED: the guest agent, which needs clang and libclang-rt-dev")
             continue
         corpus = session.create_tmp() + f"/{target}"
@@ -167,7 +168,8 @@ def fuzz(session: nox.Session) -> None:
         session.run(
             "python",
             "-m",
-            *(("tests.fuzz.agent",) if target == "agent" else ("tests.fuzz.coverage_guided", target)),
+            "tests.fuzz.agent" if is_in_guest else "tests.fuzz.coverage_guided",
+            target,
             limit,
             "-timeout=60",
             "-max_len=16384",

@@ -1,6 +1,6 @@
-"""Fuzz the guest agent with libFuzzer, which needs clang: `python -m tests.fuzz.agent -max_total_time=60 CORPUS`.
+"""Fuzz the guest agent with libFuzzer, which needs clang: `python -m tests.fuzz.agent TARGET -max_total_time=60 CORPUS`.
 
-With `dns_answers` as the first argument, the target is the guest's resolver.
+TARGET is `agent`, or `dns_answers` for the guest's resolver.
 """
 
 from __future__ import annotations
@@ -40,17 +40,19 @@ def dns_input(*messages: bytes) -> bytes:
 def build(folder: Path, *compiler: str, target: str = "agent") -> Path:
     """Compile a target with sanitizers and return the executable."""
     checks = ("-g", "-w", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
-    subprocess.run([*compiler, *checks, "-I", _SOURCES, "-o", folder / target, Path(__file__).with_name(f"{target}.c")], check=True)
+    subprocess.run(
+        [*compiler, *checks, "-I", _SOURCES, "-o", folder / target, Path(__file__).with_name(f"{target}.c")], check=True
+    )
     return folder / target
 
 
 def main() -> int:
-    is_dns = sys.argv[1:2] == ["dns_answers"]
+    target, *arguments = sys.argv[1:]
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as seeds:
-        for number, seed in enumerate(map(dns_input, DNS_ANSWERS) if is_dns else SEEDS):
+        for number, seed in enumerate(map(dns_input, DNS_ANSWERS) if target == "dns_answers" else SEEDS):
             Path(seeds, str(number)).write_bytes(seed)
-        program = build(Path(folder), "clang", "-O1", "-fsanitize=fuzzer", target="dns_answers" if is_dns else "agent")
-        return subprocess.call([program, *sys.argv[1 + is_dns :], seeds])
+        program = build(Path(folder), "clang", "-O1", "-fsanitize=fuzzer", target=target)
+        return subprocess.call([program, *arguments, seeds])
 
 
 if __name__ == "__main__":
