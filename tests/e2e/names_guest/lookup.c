@@ -1,5 +1,5 @@
-/* `lookup NAME` prints the addresses that the C library finds. `lookup` alone becomes a DNS server on 0.0.0.0:53, as Pi-hole is,
- * and answers every A query with 192.0.2.99. */
+/* `lookup NAME` prints the addresses that the C library finds. `lookup` alone becomes a DNS server on 0.0.0.0:53, as Pi-hole
+ * is, and answers every A query with 192.0.2.99. */
 #include <netdb.h>
 #include <stdio.h>
 #include <string.h>

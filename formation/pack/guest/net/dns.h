@@ -27,7 +27,9 @@ enum {
 
 static inline int code_of(const uint8_t *answer) { return answer[3] & 0xF; }
 /* Whether an answer describes the server and not the name, so that another server may do better. */
-static inline bool is_failure(const uint8_t *answer) { return code_of(answer) != CODE_OK && code_of(answer) != CODE_NO_SUCH_NAME; }
+static inline bool is_failure(const uint8_t *answer) {
+    return code_of(answer) != CODE_OK && code_of(answer) != CODE_NO_SUCH_NAME;
+}
 
 /* ---- answers.c. `end` is the result of `question_end`, and an `answer` to write has room for PLAIN_SIZE_MAX bytes. */
 

@@ -70,7 +70,8 @@ static int connect_dns(const char *address, int type) {
     struct sockaddr_in four = {.sin_family = AF_INET, .sin_port = htons(DNS_PORT), .sin_addr = {inet_addr(address)}};
     bool is_six = inet_pton(AF_INET6, address, &six.sin6_addr) == 1;
     int fd = socket(is_six ? AF_INET6 : AF_INET, type, 0);
-    if (type == SOCK_STREAM) setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &(struct timeval){NODE_WAIT_MS / 1000, 0}, sizeof(struct timeval));
+    struct timeval timeout = {NODE_WAIT_MS / 1000, 0};
+    if (type == SOCK_STREAM) setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout);
     if (fd < 0 || !connect(fd, is_six ? (void *)&six : (void *)&four, is_six ? sizeof six : sizeof four)) return fd;
     close(fd);
     return -1;
@@ -108,7 +109,8 @@ static void reply(struct query *query, const uint8_t *answer, size_t size) {
     ip.saddr = inet_addr(ADDRESS), ip.daddr = query->client.sin_addr.s_addr;
     uint16_t header[4] = {htons(DNS_PORT), query->client.sin_port, htons(sizeof header + size), 0};
     struct iovec parts[] = {{&ip, sizeof ip}, {header, sizeof header}, {(void *)answer, size}};
-    struct msghdr message = {.msg_name = &query->client, .msg_namelen = sizeof query->client, .msg_iov = parts, .msg_iovlen = 3};
+    struct msghdr message = {.msg_name = &query->client, .msg_namelen = sizeof query->client};
+    message.msg_iov = parts, message.msg_iovlen = 3;
     sendmsg(raw, &message, MSG_DONTWAIT);
 }
 
@@ -228,7 +230,8 @@ static void serve(void) {
         for (struct query *query = queries; query < queries + query_count; query++) {
             int64_t due_ms = advance(query, at_ms);
             if (due_ms && (!wake_at_ms || due_ms < wake_at_ms)) wake_at_ms = due_ms;
-            for (int server = 0; server < SERVER_COUNT; server++) polls[count++] = (struct pollfd){query->fds[server], POLLIN, 0};
+            for (int server = 0; server < SERVER_COUNT; server++)
+                polls[count++] = (struct pollfd){query->fds[server], POLLIN, 0};
         }
         polls[count] = (struct pollfd){udp, POLLIN, 0};
         polls[count + 1] = (struct pollfd){tcp, POLLIN, 0};
