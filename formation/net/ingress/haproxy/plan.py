@@ -181,8 +181,9 @@ def _relayed_count(backends: tuple[Backend, ...]) -> int:
 
 def _servers(pool_id: str, socket: str, backends: tuple[Backend, ...], options: str) -> dict[str, str]:
     servers = {}
-    for backend in backends:
-        if backend.is_well and backend.direct is not None:
+    # The last resort cannot be left to the relay: a VM whose node process is down is reachable only over the mesh.
+    for backend in [backend for backend in backends if backend.is_well] or backends:
+        if backend.direct is not None:
             arguments = f"{IPv4Address(backend.direct[0])}:{backend.direct[1]:d}{options} {_CHECK}"
             servers[f"{pool_id}.{tag_of(backend.vm_id)}.{tag_of(arguments)[:12]}"] = arguments
     share = f"weight {count}" if (count := _relayed_count(backends)) else "backup"

@@ -25,3 +25,16 @@ def test_a_slot_with_requests_in_flight_does_not_pass_to_another_account() -> No
     for busy_slots, line in (({"h0"}, "a.example unavailable"), (set(), "a.example h0")):
         seen = Statistics(servers=[Server("h0", "earlier.pool", False, len(busy_slots))], busy_slots=busy_slots)
         assert resolve_maps(wanted, assign_slots(wanted, ["h0"], seen))["http"] == [line]
+
+
+def test_a_vm_whose_node_process_is_down_is_the_last_resort_over_the_mesh() -> None:
+    """The relay needs that process, but the guest and the tunnel do not."""
+
+    def addresses(*backends: Backend) -> list[str]:
+        wanted = derive(Table(hosts={"a.example": Route(backends, (), False, "ada/web")}))
+        servers = wanted.pools[wanted.maps["http"]["a.example"]].servers.values()
+        return [arguments.split()[0] for arguments in servers if not arguments.startswith("unix@")]
+
+    silent = Backend("vm-a", 80, "n2", None, False, ("10.213.0.9", 80))
+    assert addresses(silent) == ["10.213.0.9:80"]
+    assert addresses(silent, Backend("vm-b", 80, "n3", None, True, ("10.213.0.10", 80))) == ["10.213.0.10:80"]
