@@ -40,6 +40,7 @@ ORDER = {
         "",
         "tests/e2e/test_database.py",
         "tests/e2e/test_documents.py",
+        "tests/e2e/test_web_stack.py",
         "tests/e2e/test_failover.py",
         "tests/e2e/test_kill_during_create.py",
         "tests/e2e/test_builds.py",
