@@ -1,33 +1,40 @@
-"""Request rate, latency and throughput of the ingress proxy, compared with single-threaded haproxy.
+"""HTTP through the ingress to a real guest, compared with HAProxy configured by hand.
 
-The proxies run in turn on one core, with the same hostname and backend. Another core runs the clients (wrk) and the backend (a
-second haproxy that responds from memory). The node process is not included, because it does no work per request.
+Both proxies run on the ingress node's host and reach the same guest over the mesh. A guest is slower than either proxy, above
+all an emulated one, so the rates can hide a proxy's cost. Its CPU time per request does not.
 """
 
 from __future__ import annotations
 
-import os
-import re
-import socket
 import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
+from bench.macro.state_network import cpu_s
+from bench.macro.traffic_lab import BULK, KEEP_ALIVE, NEW_CONNECTIONS, request_count, run_wrk, traffic_lab, warm_up
+from bench.results import OURS
+from bench.sheet import CannotMeasureError, Sheet, require
+from formation.net.host.cleanup import interface_of
+from tests.e2e.lab_cluster import LabCluster
+from tests.e2e.nat_lab import public_ip
 
-from bench.sheet import Sheet, require
-from formation.net.ingress.control import Backend, ProxyConfig, Route, Table
-
-HOST = "shop.example.org"
-OURS, HAPROXY = "ours", "haproxy"
-PAGE_SIZE_BYTES = 1024 * 1024
-START_TIMEOUT_S = 60
-TOOLS = ("haproxy", "wrk")
+BY_HAND = "HAProxy by hand"
+PORTS = {OURS: 80, BY_HAND: 8080}
+GUESTS = {"near": "local guest", "far": "guest on another node"}
+_FRONTEND = f"""
+global
+  maxconn 4000
+defaults
+  mode http
+  timeout connect 60s
+  timeout client 120s
+  timeout server 120s
+frontend ingress
+  bind :{PORTS[BY_HAND]}
+  option forwardfor
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,148 +45,63 @@ class Plan:
     seconds: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Load:
-    """A client workload."""
-
-    name: str
-    path: str = "/"
-    clients: int = 32
-    is_closing: bool = False
-    figure: str
-    unit: str
-
-
-LOADS = (
-    Load(name="keep-alive connections", figure=r"Requests/sec: +([\d.]+)()", unit="requests/s"),
-    Load(name="new connections", is_closing=True, figure=r"Requests/sec: +([\d.]+)()", unit="requests/s"),
-    Load(name="1 MiB responses", path="/big", clients=8, figure=r"Transfer/sec: +([\d.]+)(\w+)", unit="MiB/s"),
-    Load(name="one client, median latency", clients=1, figure=r"50% +([\d.]+)(\w+)", unit="ms"),
-    Load(name="32 clients, p99 latency", figure=r"99% +([\d.]+)(\w+)", unit="ms"),
-)
-_SCALES = {"": 1.0, "us": 0.001, "ms": 1.0, "s": 1000.0, "B": 1 / 1024**2, "KB": 1 / 1024, "MB": 1.0, "GB": 1024.0}
-
-
 def record(plan: Plan, sheet: Sheet) -> None:
     """Run the scenario."""
-    require(*TOOLS)
-    with tempfile.TemporaryDirectory(prefix="formation-bench-") as name, ExitStack() as stack:
-        folder = Path(name)
-        (folder / "big").write_bytes(b"x" * PAGE_SIZE_BYTES)
-        guest = stack.enter_context(_haproxy(folder / "guest.cfg", _guest(folder), core=-1))
-        ports = {
-            OURS: stack.enter_context(_ours(guest)),
-            HAPROXY: stack.enter_context(_haproxy(folder / "proxy.cfg", _proxy(guest))),
-        }
-        for load in LOADS:
-            for kind in sheet.turns(plan.rounds, list(ports)):
-                sheet.add(load.name, _ask(load, ports[kind], plan.seconds), load.unit, system=kind)
+    require("haproxy")
+    with traffic_lab(sheet, {"near": "n1", "far": "n2"}) as (cluster, formation):
+        for name in GUESTS:
+            formation("net", "publish", name, "--host", _hostname(name))
+        addresses = {name: formation.json("vm", "show", name)["mesh_ipv4"] for name in GUESTS}
+        with _by_hand(cluster, addresses) as pid:
+            for name in GUESTS:
+                for port in PORTS.values():
+                    warm_up(cluster.client, public_ip(1), port, host=_hostname(name))
+            pids = {OURS: _proxies_of(cluster.network.nodes[0].folder), BY_HAND: [pid]}
+            for name in GUESTS:
+                _measure(plan, sheet, cluster.client, guest=name, pids=pids)
 
 
-def _ask(load: Load, port: int, seconds: int) -> float:
-    command = ["wrk", "-t1", f"-c{load.clients}", f"-d{seconds}", "--latency", "-H", f"Host: {HOST}"]
-    command += ["-H", "Connection: close"] if load.is_closing else []
-    done = subprocess.run(
-        [*command, f"http://127.0.0.1:{port}{load.path}"],
-        capture_output=True,
-        text=True,
-        check=True,
-        preexec_fn=lambda: _pin(-1),
-    )
-    if re.search(r"Non-2xx", done.stdout) or (figure := re.search(load.figure, done.stdout)) is None:
-        raise RuntimeError(f"wrk reported failed requests or no result:\n{done.stdout}")
-    return float(figure[1]) * _SCALES[figure[2]]
+def _measure(plan: Plan, sheet: Sheet, client: Path, *, guest: str, pids: Mapping[str, list[int]]) -> None:
+    for load in (KEEP_ALIVE, NEW_CONNECTIONS, BULK):
+        what = f"{GUESTS[guest]}: {load.name}"
+        for system in sheet.turns(plan.rounds, list(PORTS)):
+            before_s = sum(map(cpu_s, pids[system]))
+            output = run_wrk(client, load.arguments(public_ip(1), PORTS[system], seconds=plan.seconds, host=_hostname(guest)))
+            used_s = sum(map(cpu_s, pids[system])) - before_s
+            sheet.add(what, load.rate(output), load.unit, system=system)
+            if load is not BULK and (count := request_count(output)):
+                sheet.add(f"{what}, proxy CPU per request", used_s / count * 1e6, "µs", system=system)
 
 
-def _pin(which: int) -> None:
-    """Pin this process to one of the allowed cores: the first for the proxy under test, the last for the others."""
-    os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[which]})
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+def _hostname(guest: str) -> str:
+    return f"{guest}.example.org"
 
 
 @contextmanager
-def _ours(guest: int) -> Iterator[int]:
-    port = _free_port()
-    route = Route((Backend("vm-a", 80, "", ("127.0.0.1", guest), True),), (), False)
-    orders = ProxyConfig(places=(("http", "127.0.0.1", port),), table=Table(hosts={HOST: route}))
-    control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with control, theirs:
-        command = [sys.executable, "-m", "formation.net.ingress.main", str(theirs.fileno())]
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=(theirs.fileno(),), preexec_fn=lambda: _pin(0)
-        ) as process:
-            assert process.stdin is not None
-            process.stdin.write(msgspec.json.encode(orders) + b"\n")
-            process.stdin.flush()
-            try:
-                _await_listener(port)
-                yield port
-            finally:
-                process.terminate()
-
-
-@contextmanager
-def _haproxy(path: Path, config: str, *, core: int = 0) -> Iterator[int]:
-    port = _free_port()
-    path.write_text(config.replace("PORT", str(port)))
-    with subprocess.Popen(["haproxy", "-db", "-q", "-f", str(path)], preexec_fn=lambda: _pin(core)) as process:
+def _by_hand(cluster: LabCluster, addresses: Mapping[str, str]) -> Iterator[int]:
+    """Run HAProxy with a minimal configuration and otherwise its defaults, and yield its process id."""
+    mesh = interface_of(cluster.network.nodes[0].key.node_id)
+    lines = [_FRONTEND, *(f"  use_backend {name} if {{ hdr(host) -i {_hostname(name)} }}" for name in addresses)]
+    lines += (f"backend {name}\n  server guest {address}:80 namespace {mesh}" for name, address in addresses.items())
+    path = cluster.network.folder / "by-hand.cfg"
+    path.write_text("\n".join(lines) + "\n")
+    # Use a separate session, as a node does: under load the kernel divides CPU time by session.
+    command = ("nsenter", f"--net={cluster.hosts[0]}", "haproxy", "-db", "-q", "-f", str(path))
+    with subprocess.Popen(command, start_new_session=True) as process:
         try:
-            _await_listener(port)
-            yield port
+            yield process.pid
         finally:
-            process.terminate()
+            process.kill()
 
 
-def _await_listener(port: int) -> None:
-    deadline_s = time.monotonic() + START_TIMEOUT_S
-    while time.monotonic() < deadline_s:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)) == 0:
-                return
-        time.sleep(0.05)
-    raise TimeoutError("the server did not start listening in time")
-
-
-_COMMON = """
-global
-  nbthread 1
-  maxconn 4000
-  MORE
-defaults
-  mode http
-  timeout connect 5s
-  timeout client 60s
-  timeout server 60s
-"""
-
-
-def _guest(folder: Path) -> str:
-    return (
-        # A response must fit in one buffer.
-        _COMMON.replace("MORE", f"tune.bufsize {2 * PAGE_SIZE_BYTES}")
-        + f"""
-frontend guest
-  bind 127.0.0.1:PORT
-  http-request return status 200 content-type text/plain file {folder}/big if {{ path /big }}
-  http-request return status 200 content-type text/plain string hello
-"""
-    )
-
-
-def _proxy(guest: int) -> str:
-    return (
-        _COMMON.replace("MORE", "")
-        + f"""
-frontend ingress
-  bind 127.0.0.1:PORT
-  option forwardfor
-  use_backend shop if {{ hdr(host) -i {HOST} }}
-backend shop
-  server guest 127.0.0.1:{guest}
-"""
-    )
+def _proxies_of(folder: Path) -> list[int]:
+    """Return the HAProxy processes of the node with this data directory."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            is_ours = (entry / "cwd").readlink().is_relative_to(folder) or bytes(folder) in (entry / "cmdline").read_bytes()
+            if is_ours and (entry / "comm").read_text() == "haproxy\n":
+                found.append(int(entry.name))
+    if not found:
+        raise CannotMeasureError("the node runs no HAProxy process")
+    return found
