@@ -57,6 +57,7 @@ def test_demo_completes_and_leaves_nothing(home: Path) -> None:
     assert len(re.findall(r"^\$ curl http://", result.stdout, re.MULTILINE)) == 2
     assert "<html" in result.stdout.lower() or "<!doctype html" in result.stdout.lower()
     assert "has caught up" in result.stdout
+    assert "✔ first VM reached by name from the second" in result.stdout or os.geteuid() != 0
     assert processes_in(home) == []
     assert list(home.iterdir()) == []
 

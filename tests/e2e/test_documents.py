@@ -50,18 +50,19 @@ def test_readme_example_serves_nginx(lab: Path, monkeypatch: pytest.MonkeyPatch)
     assert len(block.lines) - len(lines) == 2
     with machines(lab, "own") as made:
         shutil.copytree(ROOT / "examples", made["own"].home / "examples")
-        end = lines.index("formation rm --force web")
+        end = lines.index("formation rm --force web client")
         printed = made["own"].type(lines[:end])
         further = "".join(made["own"].type(block.lines) for block in blocks_for("own"))
         made["own"].type(lines[end:])
     assert "built web" in printed
-    assert (ROOT / "examples/web/site/index.html").read_text() in printed
+    # The host fetches the page, and then another VM does.
+    assert printed.count((ROOT / "examples/web/site/index.html").read_text()) == 2
     assert re.search(r"^web .* running ", printed, re.MULTILINE)
     assert "# HELP formation_" in further
 
 
 def test_the_tutorial(lab: Path) -> None:
-    """The page is served by name, before and after the update."""
+    """The page is served by name to a host and to a VM on the other machine, and again after the update."""
     text = (ROOT / "docs" / "tutorial.md").read_text()
     assert {*blocks_for("attic"), *blocks_for("cellar")} <= set(shell_blocks(text))
     printed, node_id = "", ""
@@ -73,6 +74,7 @@ def test_the_tutorial(lab: Path) -> None:
             said = made[block.machine].type([line.replace("12D3KooW…", node_id) for line in block.lines])
             node_id = (_NODE_ID.findall(said) or [node_id])[-1]
             printed += said
+    assert printed.count("Served by my own cloud") == 2
     assert printed.index("Served by my own cloud") < printed.index("Second edition")
 
 

@@ -1,6 +1,6 @@
 """A guestbook in one file: a page with a form, its entries in Redis.
 
-DATABASE is `HOST:PORT`; the password is in the file /run/secrets/DB_PASSWORD.
+DATABASE is `HOST:PORT`, such as `db:6379`; the password is in the file /run/secrets/DB_PASSWORD.
 """
 
 import html

@@ -96,6 +96,11 @@ class _Demo:
             network.wait_until_meshed()
             self._await_caught_up(victim)
             self._formation("ps", host=victim)
+        if self._has_tunnels():
+            with self._step("first VM reached by name from the second"):
+                self._formation("exec", "web2", "wget", "--spider", "http://web/")
+        else:
+            _print("\nThe nodes have no mesh, so their VMs cannot reach each other; formation doctor gives the cause.")
         _print("\nTimings:")
         for text, took_s in self._steps:
             _print(f"  {text:<{_STEP_TEXT_WIDTH}} {took_s:6.1f} s")
@@ -122,6 +127,9 @@ class _Demo:
         status = subprocess.run([sys.executable, "-m", "formation", *arguments], env=env, check=False).returncode
         if status:
             raise HostError(f"formation {arguments[0]} exited with status {status}", hint="see its message above")
+
+    def _has_tunnels(self) -> bool:
+        return all(node.client.get("/v1/net/mesh")["peers"] for node in self._network.nodes)
 
     def _victim(self, name: str) -> LocalNode:
         """Pick a node to kill: neither the one that the CLI uses nor the one that runs the VM."""
