@@ -8,6 +8,7 @@ address. Other nodes send no IPv4 traffic to a guest that the state lists as unc
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 
 import structlog
@@ -19,7 +20,7 @@ from formation.pack.guest import configure_ipv4_program
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.guest.exit_reason import printable
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, BootRequest
 
 log = structlog.get_logger(__name__)
 
@@ -29,6 +30,15 @@ POLL_S = 2.0
 RETRY_S_MAX = 300.0
 # A dozen processes in an emulated guest on a busy host.
 CONFIGURE_TIMEOUT_S = 60.0
+
+
+def report_ipv4_at_boot(request: BootRequest, state: State) -> None:
+    """Publish that a guest boots with its address, if the state says otherwise. Its service may need IPv4 to become ready."""
+    mesh = request.nic.mesh if request.nic is not None else None
+    if mesh is not None and mesh.ipv4 and request.snapshot is None and state.view.guest_ipv4_address(request.vm_id) is None:
+        # `watch_ipv4` repeats a report that is lost.
+        with suppress(FormationError):
+            state.append_event_nowait(Ipv4Configured(address=mesh.ipv4, is_configured=True), request.vm_id)
 
 
 async def watch_ipv4(vm: BootedVm, state: State, *, is_on_mesh: Callable[[], bool]) -> None:

@@ -24,6 +24,7 @@ from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
 from formation.vmm.lifecycle.observer import VmObserver, is_restore_pending
 from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
 from formation.vmm.plan import ReportedStatus
@@ -171,6 +172,7 @@ class Provisioner:
         # The image may be pruned later, so the next boot resolves it again.
         runtime.image = None
         log.info("vm.boots", vm_id=record.vm_id, fence=self._observer.fence(record.vm_id))
+        report_ipv4_at_boot(request, self._state)
         runtime.vm = await self._start(request, restore=spec.restore)
         self._on_booted(record.vm_id, runtime.vm)
         if is_restored:

@@ -8,13 +8,16 @@ import pytest
 import trio
 
 from formation import __version__
+from formation.core.event import VmDesired
 from formation.core.private_ranges import DEFAULT_MESH_RANGE
+from formation.core.spec import Desired
 from formation.net.config.egress import EgressTarget
 from formation.node.advertise import UNKNOWN_MEMBER_WAIT_S, propose_ipv4_range
 from formation.node.api.doctor import node_checks
 from formation.node.queries.ipv4 import hidden_networks
 from formation.pack.guest import BUSYBOX_PROGRAM
 from formation.state.change_feed import Level
+from formation.vmm.lifecycle import supervisor
 from tests.sim.machines import Cluster, run_inline
 from tests.unit.node.nodes import NO_IMAGE, advertised, eventually, requested
 
@@ -75,6 +78,24 @@ async def test_running_guest_gets_its_address_after_the_last_upgrade(tmp_path, a
         await trio.sleep(10)
         assert nodes.shown(bad) == {""}
         assert nodes.finding().fix == "formation vm restart bad"
+
+
+async def test_vm_that_was_stopped_has_its_address_before_it_is_ready(tmp_path, autojump_clock, monkeypatch):
+    """The check that follows readiness is disabled, so the report can only come from the boot."""
+
+    async def never_check(*_, **__):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(supervisor, "watch_ipv4", never_check)
+    async with cluster(tmp_path, voters=1, started=1) as nodes:
+        vm_id = await nodes.run_vm()
+        await nodes.submit(VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
+        await eventually(lambda: nodes.record(vm_id).status.phase == "stopped")
+        nodes.vote(SMALL, 0)
+        await eventually(lambda: nodes[0].state.view.ipv4_address(vm_id) is not None)
+        assert nodes.shown(vm_id) == {""}
+        await nodes.submit(VmDesired(desired=Desired.RUNNING, generation=2), vm_id)
+        await eventually(lambda: nodes.shown(vm_id) == {"10.1.0.2"})
 
 
 async def test_vote_waits_for_a_member_of_unknown_version_but_not_forever(tmp_path, autojump_clock):
