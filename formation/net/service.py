@@ -331,7 +331,9 @@ class NetService:
         if (self._kernel is None and not has_udp) or trio.current_time() < self._guest_retry_at.get(lease.vm_id, 0.0):
             return None
         is_possible = self._kernel is not None and not self.kernel_error and self._has_ports(lease)
-        offer = TapOffer(address=str(address), routes_udp=has_udp and is_possible)
+        # Loopback clients have an address that the guest routes to its tap anyway, and its own datagrams need eth0.
+        is_public = not IPv4Address(self._bind_address).is_loopback
+        offer = TapOffer(address=str(address), routes_udp=has_udp and is_possible and is_public)
         return offer if offer != lease.offer else None
 
     async def _ask(self, lease: NicLease, guest: RunningGuest, offer: TapOffer) -> None:

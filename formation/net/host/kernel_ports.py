@@ -56,6 +56,8 @@ _ROUTE_TABLE = 200
 _MESH_SETTINGS = {
     f"ipv4/conf/{UPLINK}/rp_filter": "0",
     f"ipv4/conf/{UPLINK}/forwarding": "1",
+    # Inherited from the host, where wg-quick sets it. A tap's reverse path filter would then follow `ROUTE_MARK`.
+    "ipv4/conf/all/src_valid_mark": "0",
     # The guest validates checksums and sequence numbers itself.
     "netfilter/nf_conntrack_checksum": "0",
     "netfilter/nf_conntrack_tcp_be_liberal": "1",
@@ -127,7 +129,8 @@ class KernelPorts:
         firewall = await read_host_firewall()
         check_host_firewall(firewall)
         if await self._write(self._namespace, MESH_TABLE, write_mesh_rules(wanted)):
-            for name, value in _MESH_SETTINGS.items():
+            taps = {f"ipv4/conf/{guest.tap}/src_valid_mark": "0" for guest in wanted.guests}
+            for name, value in (_MESH_SETTINGS | taps).items():
                 write_setting(self._namespace, f"/proc/sys/net/{name}", value)
         await self._widen_taps(wanted)
         ports = {port.host_port for guest in wanted.guests for port in guest.ports if port.transport == "tcp"}

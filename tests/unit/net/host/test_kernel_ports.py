@@ -230,6 +230,7 @@ def connects(origin: Path, target: str, port: int, *, source: str = "", source_p
 @pytest.mark.parametrize("firewall", ["", FIREWALL], ids=["open", "firewalled"])
 async def test_guest_sees_its_clients_and_the_host_stays_as_it_was(lab: Lab, firewall: str) -> None:
     run(lab.host, "nft", firewall or "list ruleset")
+    run(lab.mesh, "sysctl", "-qw", "net.ipv4.conf.all.src_valid_mark=1")
     before = lab.host_configuration()
     assert lab.publish(EVERYWHERE) == ""
     during = lab.host_configuration()
