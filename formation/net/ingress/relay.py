@@ -33,6 +33,8 @@ log = structlog.get_logger(__name__)
 
 HOLD_S = 10.0
 TRY_COUNT_MAX = 3
+# The relay shares the node's event loop with votes and leases, and each connection can add a turn to every round.
+CONNECTION_COUNT_MAX = 1_024
 # About as long as a guest takes to restart.
 AVOIDED_S = 10.0
 _RETRY_S = 0.25
@@ -56,7 +58,8 @@ class Relay:
         self._pools: Pools = {}
         self._scopes: dict[str, trio.CancelScope] = {}
         self._count_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _FILE_SHARE
-        self._connections = trio.Semaphore(self._count_max)
+        self._connection_count_max = min(CONNECTION_COUNT_MAX, self._count_max)
+        self._connections = trio.Semaphore(self._connection_count_max)
         self._busy: Counter[str] = Counter()
         self._avoided_until_s: dict[Backend, float] = {}
         # The sockets of an earlier node process.
@@ -69,19 +72,24 @@ class Relay:
     def add(self, pools: Pools) -> None:
         """Serve these pools, and still the earlier ones until `keep_only`. Raises OSError if a socket cannot be created."""
         self._pools = {**self._pools, **pools}
-        # Pools that have a direct backend need their socket only as a backup.
-        for name in sorted(pools.keys() - self._scopes.keys(), key=lambda name: all(each.direct for each in pools[name][1])):
-            if len(self._scopes) >= self._count_max:
-                raise OSError(0, "too many targets for the node's limit on open files")
+        # Pools whose backends all have a direct address need their socket only as a backup, so they go without it first.
+        names = sorted(pools, key=lambda name: (all(each.direct for each in pools[name][1]), name not in self._scopes))
+        self._close(self._scopes.keys() & names[self._count_max :])
+        for name in [name for name in names[: self._count_max] if name not in self._scopes]:
             make_directory(self._folder)
             listener = listen_at(self._folder / name, mode=0o666)
             self._scopes[name] = trio.CancelScope()
             self._nursery.start_soon(self._accept, name, listener, self._scopes[name])
+        if len(names) > self._count_max:
+            raise OSError(0, "too many targets for the node's limit on open files")
 
     def keep_only(self, pools: Pools) -> None:
         """Close the sockets of all other pools. Their connections continue."""
         self._pools = pools
-        for name in self._scopes.keys() - pools.keys():
+        self._close(self._scopes.keys() - pools.keys())
+
+    def _close(self, names: set[str]) -> None:
+        for name in names:
             self._scopes.pop(name).cancel()
             with contextlib.suppress(OSError):
                 (self._folder / name).unlink()
@@ -112,7 +120,7 @@ class Relay:
                         if backend in self._pools.get(name, (kind, ()))[1] and await self._forward(connection, backend):
                             return
                     # Held connections must not keep other pools waiting.
-                    if trio.current_time() >= until_s or self._connections.value < self._count_max // 2:
+                    if trio.current_time() >= until_s or self._connections.value < self._connection_count_max // 2:
                         break
                     await trio.sleep(_RETRY_S)
                 self.refused_count += 1

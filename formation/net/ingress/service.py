@@ -7,6 +7,7 @@ HAProxy, in the mesh's namespace if there is one, and relays its connections to 
 from __future__ import annotations
 
 import contextlib
+import resource
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -50,6 +51,8 @@ _PAUSE_RATIO = 10
 POLL_S = 2.0
 # A rolling update waits for each drain.
 DRAIN_POLL_S = 0.05
+# Listeners, certificates and the relay need more descriptors than the usual 1,024. The systemd unit sets the same limit.
+FILE_COUNT = 65_536
 # The proxy serves a challenge almost at once, unless it is still starting.
 SHOW_TIMEOUT_S = 30.0
 
@@ -210,6 +213,8 @@ class IngressService:
                 stop_all(data_dir)
             return
         assert data_dir is not None
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, FILE_COUNT)), hard))
         supervisor = Supervisor(data_dir / DIRECTORY, self.settings.limits)
         try:
             supervisor.adopt()
@@ -252,9 +257,11 @@ class IngressService:
                 relay.add(wanted.relayed)
             except OSError as exc:
                 problems["relay"] = exc.strerror or str(exc)
+            has_routes = bool(wanted.maps["http"] or wanted.maps["port"])
+            self._hold_mesh(self._is_serving and has_routes)
             await supervisor.apply(self._config.places, wanted, certificates, self._mesh.namespace if self._mesh else None)
             relay.keep_only(wanted.relayed)
-            self._hold_mesh(supervisor.is_running and bool(wanted.maps["http"] or wanted.maps["port"]))
+            self._hold_mesh(supervisor.is_running and has_routes)
             applied.set()
             if is_polling:
                 began_s = trio.current_time()

@@ -36,6 +36,7 @@ _ERRORS = {
     408: "Request Timeout: the request did not arrive in time",
     421: "Misdirected Request: the Host header does not match the TLS server name",
     422: "Unprocessable Content: unsupported Transfer-Encoding",
+    429: "Too Many Requests: too many requests from this address are in progress",
     501: "Not Implemented: unsupported request",
     502: "Bad Gateway: the backend sent no valid response",
     503: "Service Unavailable: no backend is available for this hostname",
@@ -57,6 +58,8 @@ class Limits:
     connection_count: int = 8_192
     per_source_count: int = 256
     """A source may be a household, an office or another proxy. Browsers open six connections per hostname."""
+    request_per_source_count: int = 512
+    """HTTP/2 requests in flight. Each needs its own connection to a guest, and a client connection carries up to 100."""
     keep_alive_count: int = 512
     """With more visitors, connections to guests close after each response. nginx accepts 768 by default."""
     head_s: int = 10
@@ -177,6 +180,8 @@ defaults {HTTP}
 {errors}\
 backend sources from {TCP}
   stick-table type ipv6 size {4 * limits.connection_count} expire 1s store conn_cur
+backend requests from {TCP}
+  stick-table type ipv6 size {4 * limits.connection_count} expire 1s store conn_cur
 backend total from {TCP}
   stick-table type integer size 1 store conn_cur
 """
@@ -233,6 +238,8 @@ def _http_rules(scheme: str, limits: Limits) -> str:
   acl relayed var(txn.host),map_str({HOME}/close.map) -m found
   {deny(400)} unless {{ req.fhdr(host) -m reg '^{_HOST}$' }}
   {deny(400)} if {{ req.hdrs -m reg '{_AMBIGUOUS}' }} || HTTP_1.0 {{ req.fhdr(transfer-encoding) -m found }}
+  http-request track-sc2 src,ipmask(32,64) table requests if {{ fc_http_major 2 }}
+  {deny(429)} if {{ sc2_conn_cur gt {limits.request_per_source_count} }}
   {deny(405)} if METH_CONNECT || {{ url * }} !METH_OPTIONS
   {deny(417)} if {{ req.fhdr(expect) -m found }} !{{ req.fhdr(expect) -i 100-continue }}
   {deny(431)} if {{ req.hdrs,length gt {HEAD_SIZE_MAX_BYTES} }}

@@ -35,6 +35,7 @@ class Runtime:
         """Whether a pool found no free slot."""
         self.rejected: dict[str, str] = {}
         """The certificates that HAProxy did not accept, with the reason."""
+        self.rejected_names: set[str] = set()
         self._counted: Counter[str] = Counter()
         self._wanted: Wanted | None = None
         self._certificates: Mapping[str, Certificate] | None = None
@@ -94,14 +95,17 @@ class Runtime:
         if CERTIFICATE_LIST not in await ask("show ssl crt-list"):
             # The process has no HTTPS listener.
             return
-        listed = {line.partition(" ")[0] for line in (await ask(f"show ssl crt-list {_LIST}")).split("\n")}
-        self.rejected = {}
+        lines = (line.split(" ") for line in (await ask(f"show ssl crt-list {_LIST}")).split("\n"))
+        listed = {name: hosts for name, *hosts in lines}
+        self.rejected, self.rejected_names = {}, set()
         for name, certificate in certificates.items():
             if name not in listed and (error := await self._add_certificate(name, certificate)):
                 self.rejected[f"certificate for {certificate.hosts[0]}"] = printable(error)
-        # The new certificates are in place first, so no handshake finds none.
+                self.rejected_names.add(name)
+        # The new certificates are in place first, so no handshake finds none. One whose successor was rejected stays.
+        uncovered = {host for name in self.rejected_names for host in certificates[name].hosts}
         for name in _CERTIFICATE.findall(await ask("show ssl cert")):
-            if name not in certificates:
+            if name not in certificates and uncovered.isdisjoint(listed.get(name, ())):
                 await ask(f"del ssl crt-list {_LIST} {name}")
                 await ask(f"del ssl cert {name}")
 

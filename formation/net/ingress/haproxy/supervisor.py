@@ -38,8 +38,8 @@ from formation.net.linux.namespace import write_setting
 log = structlog.get_logger(__name__)
 
 PROGRAM = "haproxy"
-# A replaced process costs about 15 MiB. At this count the oldest is ended, but not before `RETIRED_S_MIN`: the change waits
-# instead, so that an account cannot cut everyone's streams by publishing one port after another.
+# A replaced process costs about 15 MiB. At this count the one with the fewest clients is ended, but not before `RETIRED_S_MIN`:
+# the change waits instead, so that an account cannot cut everyone's streams by publishing one port after another.
 RETIRED_COUNT_MAX = 16
 RETIRED_S_MIN = 600.0
 # A process starts with twice the slots that it needs, and at least this many of each kind.
@@ -203,11 +203,11 @@ class Supervisor:
         self, program: str, wanted: Wanted, certificates: Mapping[str, Certificate], namespace: Path | None
     ) -> None:
         if len(self._retired) >= RETIRED_COUNT_MAX:
-            oldest, since_s = next(iter(self._retired.items()))
+            quietest, since_s = min(self._retired.items(), key=lambda item: item[0].seen.client_count)
             if self._current is not None and trio.current_time() < since_s + RETIRED_S_MIN:
                 self._note_start("new ports and routes wait until the connections from before earlier changes have closed")
                 return
-            self._remove(oldest, "too many replaced processes still have connections")
+            self._remove(quietest, "too many replaced processes still have connections")
         counts = {kind: max(SLOT_COUNT_MIN, 2 * wanted.pool_count(kind)) for kind in (HTTP, TCP)}
         layout = Layout(
             listeners=tuple(self._listeners),
@@ -218,6 +218,8 @@ class Supervisor:
             file_count=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         )
         environment = _identify(program, namespace)
+        rejected = {name for runtime in self._runtimes() for name in runtime.rejected_names}
+        certificates = {name: certificate for name, certificate in certificates.items() if name not in rejected}
         if namespace is not None:
             # A container may have a read-only /proc/sys.
             with contextlib.suppress(HostError, OSError):

@@ -482,3 +482,27 @@ async def test_visitors_use_http2_and_grpc_reaches_the_guest_as_http2(tmp_path: 
             assert (await next_event(h2.events.DataReceived)).data == word.upper()
         client.end_stream(3)
         assert (await next_event(h2.events.TrailersReceived)).headers == [(b"grpc-status", b"0")]
+
+
+async def test_http2_requests_in_flight_are_limited_per_source(tmp_path: Path) -> None:
+    """Finished requests do not count."""
+
+    async def serve(stream: trio.SocketStream) -> None:
+        while (request := await read_message(stream)) and not request.startswith(b"GET /slow"):
+            await stream.send_all(ok(""))
+        await read_all(stream)
+
+    async with world(tmp_path, request_per_source_count=3) as it:
+        await it.publish(await it.guest(serve))
+        stream, client, statuses = await it.connect(), h2.connection.H2Connection(), []
+        client.initiate_connection()
+        for paths in [["/"]] * 5 + [["/slow"] * 4]:
+            for path in paths:
+                head = [(":method", "GET"), (":scheme", "http"), (":authority", HOST), (":path", path)]
+                client.send_headers(client.get_next_available_stream_id(), head, end_stream=True)
+            count = len(statuses)
+            while len(statuses) == count:
+                await stream.send_all(client.data_to_send())
+                events = client.receive_data(await stream.receive_some())
+                statuses += [each.headers[0][1] for each in events if isinstance(each, h2.events.ResponseReceived)]
+        assert statuses[:6] == [b"200"] * 5 + [b"429"]

@@ -70,7 +70,10 @@ async def test_routes_and_certificates_change_in_one_process(tmp_path: Path) -> 
             assert it.supervisor.report().lacks.keys() == {f"certificate for {OTHER}"}
             assert status_of(await exchange(await it.connect_tls(it.pems[HOST]))) == 200
             await it.publish_port(await it.guest(page("port")))
-        pem = it.pems.pop(HOST)
+        pem, it.pems[HOST] = it.pems[HOST], it.pems[OTHER]
+        await it.apply()
+        assert status_of(await exchange(await it.connect_tls(pem))) == 200
+        del it.pems[HOST], it.pems[OTHER]
         await it.apply()
         with pytest.raises(trio.BrokenResourceError):
             await (await it.connect_tls(pem)).do_handshake()
