@@ -258,7 +258,8 @@ class IngressService:
             except OSError as exc:
                 problems["relay"] = exc.strerror or str(exc)
             has_routes = bool(wanted.maps["http"] or wanted.maps["port"])
-            self._hold_mesh(self._is_serving and has_routes)
+            # Also before the change, because the node may be stopped as soon as visitors see it.
+            self._hold_mesh(supervisor.is_running and has_routes)
             await supervisor.apply(self._config.places, wanted, certificates, self._mesh.namespace if self._mesh else None)
             relay.keep_only(wanted.relayed)
             self._hold_mesh(supervisor.is_running and has_routes)

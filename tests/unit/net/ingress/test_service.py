@@ -72,7 +72,7 @@ async def test_routes_follow_the_state_and_outlive_the_node(tmp_path: Path) -> N
         while await status() != wanted:  # noqa: ASYNC110 - another process has no event
             await trio.sleep(0.05)
 
-    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.Random(1))
+    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.SystemRandom())
     guest = await net.attach_nic(vm_id(0), [PortMap(80, "tcp", 0)])
     names = zone(vm(ports=guest.ports)).names
     settings = IngressSettings(is_on=True, http_port=port, https_port=0, data_dir=tmp_path)
