@@ -46,6 +46,8 @@ GUEST_ADDRESS = "10.0.2.15"
 SWEEP_S = 1.0
 # The delay after the kernel or a guest failed. The ports are served by the hypervisor meanwhile.
 RETRY_S = 30.0
+# How often a guest on the kernel path is asked again, because it may have started to forward packets, as Docker does.
+RECHECK_S = 30.0
 # One process in an emulated guest on a busy host. The VM is reported as ready only afterwards.
 GUEST_TIMEOUT_S = 15.0
 NOTICE_START = "its published ports"
@@ -77,8 +79,8 @@ class TapAnswer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 class RunningGuest(Protocol):
     """The operations on a running VM that its published ports need."""
 
-    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...]) -> TapAnswer:
-        """Ask the guest's agent. Raises `FormationError` if it does not respond."""
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
+        """Ask the guest's agent; a repeated offer keeps its rules. Raises `FormationError` if it does not respond."""
         ...
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
@@ -160,6 +162,7 @@ class NetService:
         self._on_tap: frozenset[str] = frozenset()
         """The VMs whose ports take the kernel path."""
         self._guest_retry_at: dict[str, float] = {}
+        self._recheck_at: dict[str, float] = {}
         self._unmoved: dict[str, str] = {}
         """Why a VM's hypervisor still listens on a previous address, by VM id."""
 
@@ -234,6 +237,7 @@ class NetService:
                 await self._write({other: lease for other, lease in self._leases.items() if other != vm_id})
                 self._unmoved.pop(vm_id, None)
                 self._guest_retry_at.pop(vm_id, None)
+                self._recheck_at.pop(vm_id, None)
                 await self._sync_kernel()
                 if self._mesh is not None:
                     self._mesh.detach_nowait(vm_id)
@@ -334,16 +338,18 @@ class NetService:
         # Loopback clients have an address that the guest routes to its tap anyway, and its own datagrams need eth0.
         is_public = not IPv4Address(self._bind_address).is_loopback
         offer = TapOffer(address=str(address), routes_udp=has_udp and is_possible and is_public)
-        return offer if offer != lease.offer else None
+        is_due = lease.vm_id in self._on_tap and trio.current_time() >= self._recheck_at.get(lease.vm_id, 0.0)
+        return offer if offer != lease.offer or is_due else None
 
     async def _ask(self, lease: NicLease, guest: RunningGuest, offer: TapOffer) -> None:
         try:
             with trio.fail_after(GUEST_TIMEOUT_S):
-                answer = await guest.offer_tap(offer, lease.ports)
+                answer = await guest.offer_tap(offer, lease.ports, is_repeated=offer == lease.offer)
         except (FormationError, trio.TooSlowError) as exc:
             log.warning("net.guest_not_asked", vm_id=lease.vm_id, error=str(exc) or "timeout")
             self._guest_retry_at[lease.vm_id] = trio.current_time() + RETRY_S
         else:
+            self._recheck_at[lease.vm_id] = trio.current_time() + RECHECK_S
             await self._update(lease.vm_id, offer=offer, answer=answer)
 
     def _has_ports(self, lease: NicLease) -> bool:

@@ -137,3 +137,9 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
         wait_for(lambda: "listens only on IPv4" in status()["reason"], what="the status explains the IPv4 address")
         assert ":" not in status()["address"]
         expect_served(client, FIRST, seen=CLIENT)
+
+        # A guest that starts to forward packets, as for Docker, returns to the user-mode path.
+        assert "formation_ports" in run(host, "nft", "list tables").stdout
+        formation("vm", "exec", "echo", "--", "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
+        wait_for(lambda: "formation_ports" not in run(host, "nft", "list tables").stdout, what="the fallback", timeout_s=120)
+        expect_served(client, FIRST, seen=CLIENT)

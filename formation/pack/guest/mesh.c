@@ -226,20 +226,21 @@ static bool starts_with(const char *path, const char *text) {
  *
  * A UDP server on the wildcard address replies without a source address, so only a rule for its port can send the reply to
  * eth1. The rule must not exist on a node that forwards the port to eth0, so each node sets or withdraws it.
+ * ROUTES_UDP is 1, 0, or `keep` for a repeated check.
  */
 int answer_ports(char **arguments) {
     char transport[4], own[64];
     unsigned port;
     bool has_ipv6 = true, routes_udp = !strcmp(arguments[1], "1");
     netlink = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, 0);
-    remove_udp_rules();
+    if (strcmp(arguments[1], "keep")) remove_udp_rules();
     snprintf(own, sizeof own, "%s ", arguments[0]);
-    if (!starts_with(in_home("ipv4"), own)) return puts("it does not have its mesh address"), 1;
+    if (!starts_with(in_home("ipv4"), own)) return puts("it does not have its mesh address"), remove_udp_rules(), 1;
     /* The replies of a container or nested VM are routed by its own address, so they would leave through eth0. */
-    if (starts_with("/proc/sys/net/ipv4/ip_forward", "1")) return puts("it forwards packets"), 1;
+    if (starts_with("/proc/sys/net/ipv4/ip_forward", "1")) return puts("it forwards packets"), remove_udp_rules(), 1;
     for (char **each = arguments + 2; *each && sscanf(*each, "%3[a-z]:%u", transport, &port) == 2; each++) {
         int found = listeners_of(transport, port);
-        if (found == ON_ETH0) return printf("port %u listens only on eth0\n", port), 1;
+        if (found == ON_ETH0) return printf("port %u listens only on eth0\n", port), remove_udp_rules(), 1;
         has_ipv6 &= !found || (found & ON_IPV6);
     }
     for (char **each = arguments + 2; routes_udp && *each; each++)

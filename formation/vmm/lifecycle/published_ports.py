@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import structlog
 
+from formation.core.errors import HostError
 from formation.core.spec import PortMap
 from formation.net.service import GUEST_TIMEOUT_S, TapAnswer, TapOffer
 from formation.pack.guest import AGENT_PROGRAM
@@ -24,11 +25,15 @@ class GuestPorts:
     def __init__(self, vm: BootedVm) -> None:
         self._vm = vm
 
-    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...]) -> TapAnswer:
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
         """Run `agent ports` (see mesh.c). A guest without the command declines."""
         listed = (f"{port.transport}:{port.guest_port}" for port in ports)
-        program = (_PROGRAM, "ports", _AGENT_HOME, offer.address, str(int(offer.routes_udp)), *listed)
+        udp_rules = "keep" if is_repeated else str(int(offer.routes_udp))
+        program = (_PROGRAM, "ports", _AGENT_HOME, offer.address, udp_rules, *listed)
         status, output = await self._vm.agent.run(program, timeout_s=GUEST_TIMEOUT_S)
+        if is_repeated and status > 1:
+            # The guest could not run the check, as when it is out of memory. It has not declined.
+            raise HostError(f"the guest's agent exited with status {status}", hint="see the VM's log")
         families = output.split()
         if status or b"ipv4" not in families:
             log.info("vm.ports_in_user_mode", vm_id=self._vm.vm_id, reason=printable(output[:_REASON_LENGTH_MAX]))

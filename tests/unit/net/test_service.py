@@ -120,7 +120,7 @@ class Guest:
         self.can_move = can_move
         self.moves: list[tuple[str, str]] = []
 
-    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...]) -> TapAnswer:
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
         raise AssertionError("a node without the mesh has no tap to offer")
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
