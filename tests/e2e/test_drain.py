@@ -39,12 +39,12 @@ MEMORY 192
 COPY www /www
 ENTRYPOINT ["sh", "-c", "sleep 2; exec httpd -f -p 80 -h /www"]
 """
-# The query is the number of seconds to take.
+# The query is the number of seconds to take. httpd closes the connection after a script, but does not announce that itself.
 ECHO = f"""\
 #!/bin/sh
 read -r -n {len(BODY)} body
 [ -z "$QUERY_STRING" ] || sleep "$QUERY_STRING"
-printf 'Content-Length: {len(BODY)}\\r\\n\\r\\n%s' "$body"
+printf 'Connection: close\\r\\nContent-Length: {len(BODY)}\\r\\n\\r\\n%s' "$body"
 """
 
 
@@ -86,7 +86,7 @@ def no_request_lost(port: int, during: str) -> Iterator[None]:
             visitor.join()
     lost = Counter(result for result in results if result[-1] != "ok")
     print(f"{during}: {lost.total()} of {len(results)} requests lost")
-    assert not lost, during
+    assert not lost, f"{during}: {lost}"
 
 
 @pytest.fixture
