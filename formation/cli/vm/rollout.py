@@ -34,6 +34,8 @@ def roll(cli: Cli, vms: Sequence[Vm], restart: Callable[[Vm], int], *, no_wait: 
     status = 0
     for group in groups.values():
         is_gated = not no_wait and len(group) > 1 and any(vm.get("serving") for vm in group)
+        if not (no_wait or is_gated) and sum(vm.get("phase") == "running" and "serving" in vm for vm in group) > 1:
+            cli.out.warn("no replica serves now, so a broken one will not stop the others from being restarted")
         extra = _extra_replica(group) if is_gated else None
         if extra is not None:
             status = restart(extra) or status

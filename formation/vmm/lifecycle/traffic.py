@@ -183,7 +183,8 @@ class TrafficGate:
         if problem.startswith(_CRASH_LOOP):
             return False
         # The guest reports only on the exposed ports, and the published ones may be others.
-        return ports <= guest.open_ports if ports else not problem.startswith(_NOT_LISTENING)
+        # One open port is enough, or publishing an unused one would take all replicas out at once.
+        return bool(ports & guest.open_ports) if ports else not problem.startswith(_NOT_LISTENING)
 
     def _published_ports(self, guest: _Guest) -> set[int]:
         """Return the guest ports to which ingress nodes send requests."""
