@@ -306,8 +306,11 @@ async def test_a_failed_migration_is_undone(tmp_path: Path, autojump_clock: Cloc
 async def test_a_migrating_replica_returns_to_the_rotation_if_the_other_fails(
     tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    async def never_answer(_open_channel) -> None:
+        await trio.sleep_forever()
+
     async with shop(tmp_path, restart=Restart.NEVER) as nodes:
-        monkeypatch.setattr(nodes.guest(), "send", lambda _open_channel: trio.sleep_forever())
+        monkeypatch.setattr(nodes.guest(), "send", never_answer)
         nodes.requests.finished.set()
         nodes.nursery.start_soon(nodes[HOLDER].vmm.move_vm, nodes.ids[0])
         await eventually(lambda: nodes.requests.drained == {nodes.ids[0]})
