@@ -31,6 +31,7 @@ from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NetworkId, NodeId
 from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
 from formation.net.config.acl import Networks
+from formation.net.config.deleted_vms import DeletedVms
 from formation.net.config.external_peers import Devices, as_vm
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import tap_of
@@ -133,6 +134,7 @@ class MeshService:
         """Returns the IPv4 address of a VM or node, if it has one."""
         self.ipv4_range = ipv4_range
         self._published = published
+        self._deleted = DeletedVms()
         self._secret = b""
         """The key that the WireGuard device currently uses."""
         self._keys: list[KeyPair] = []
@@ -396,12 +398,22 @@ class MeshService:
         devices = self._joined()
         published = self._published(self._attached)
         # A node without VMs, devices or ingress backends does not need to read the cluster's VMs.
-        is_needed = bool(self._attached or devices or published)
-        vms = (*self._vms(), *map(as_vm, self._networks.devices())) if is_needed else ()
+        if self._attached or devices or published or self._deleted.has_ingress_ports:
+            vms = (*self._vms(), *map(as_vm, self._networks.devices()))
+        else:
+            vms, self._deleted = (), DeletedVms()
+        node_ids = (self._node_id, *(node.node_id for node in nodes))
+        kept = self._deleted.update(
+            vms, node_ids=node_ids, ipv4_of=self.ipv4_address, published=published, now_s=trio.current_time()
+        )
+        vms += tuple(vm.record for vm in kept.values())
+        published = {**published, **{vm_id: vm.ingress_ports for vm_id, vm in kept.items() if vm.ingress_ports}}
+
+        def ipv4_of(owner_id: str) -> IPv4Address | None:
+            return kept[owner_id].ipv4 if owner_id in kept else self.ipv4_address(owner_id)
+
         here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
-        self._clients = {
-            str(address): vm for vm in here for address in (self.vm_address(vm.vm_id), self.ipv4_address(vm.vm_id)) if address
-        }
+        self._clients = {str(ip): vm for vm in here for ip in (self.vm_address(vm.vm_id), ipv4_of(vm.vm_id)) if ip}
         wanted = derive(
             own_id=self._node_id,
             network_id=self._network_id,
@@ -411,7 +423,7 @@ class MeshService:
             networks=self._networks,
             endpoints=self.paths.endpoints() if self.paths is not None else {},
             devices=devices,
-            ipv4_of=self.ipv4_address,
+            ipv4_of=ipv4_of,
             ipv4_range=self.ipv4_range() if fabric.tunnel_error is None else None,
             published=published,
         )

@@ -17,7 +17,7 @@ from formation.cli.vm.create import EXAMPLES as CREATE_EXAMPLES
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
-from formation.cli.vm.rollout import drain_before_deletion, roll
+from formation.cli.vm.rollout import roll
 from formation.cli.vm.service import SERVICE_FIELDS, find_service, find_vms, is_standby, min_replica_count, replica_number
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.units import parse_duration_s
@@ -169,8 +169,6 @@ def delete_vm(
     status = 0
     for vm in found:
         generation = int((vm.get("spec") or {}).get("generation", 0))
-        if not no_wait:
-            drain_before_deletion(cli, vm)
         is_silent = force and vm.get("phase") == "unknown"
         done = _submit(cli, vm, VmDeleted(), Goal.GONE, generation, no_wait=no_wait or is_silent, timeout_s=timeout_s)
         if is_silent and not no_wait:

@@ -1,24 +1,22 @@
-"""Restarts and deletes VMs without losing requests. A service restarts one replica at a time, so that one always serves."""
+"""Restarts VMs without losing requests. A service restarts one replica at a time, so that one always serves."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from formation.cli.actions.lookup import find_vm, label_of
 from formation.cli.actions.tracker import reason_of
 from formation.cli.framework.context import Cli
 from formation.cli.vm.service import Vm, is_standby, min_replica_count, replica_number
-from formation.core.errors import ConflictError, DeniedError, FormationError
+from formation.core.errors import DeniedError, FormationError
 from formation.core.units import format_duration
 
 # A guest takes seconds to boot, so a quarter of a second more is not noticed.
 _POLL_INTERVAL_S = 0.25
 # A node claims a needed replica within a few seconds, unless none has capacity for it.
 PLACEMENT_WAIT_S_MAX = 20.0
-# A node drains a VM for at most 30 s.
-PAUSE_WAIT_S_MAX = 45.0
 
 
 def roll(cli: Cli, vms: Sequence[Vm], restart: Callable[[Vm], int], *, no_wait: bool, timeout_s: float) -> int:
@@ -46,30 +44,6 @@ def roll(cli: Cli, vms: Sequence[Vm], restart: Callable[[Vm], int], *, no_wait: 
                     if is_gated:
                         _await_serving(cli, vm, timeout_s=timeout_s)
     return status
-
-
-def drain_before_deletion(cli: Cli, vm: Vm) -> None:
-    """Pause a VM that gets requests from the ingress, which drains it.
-
-    Its node also drains a deleted VM, but the mesh stops routing to that at once, which cuts the requests in flight.
-    """
-    from formation.cli.actions.signing import make_intent
-    from formation.client.intents import submit_with_retry
-    from formation.client.vm_request import desire_of
-
-    # A node that does not report `serving` does not drain.
-    if vm.get("phase") != "running" or "serving" not in vm:
-        return
-    targets = (vm["spec"]["name"], (vm["spec"].get("scaling") or {}).get("service"))
-    routes = cli.client.get("/v1/net/ingress")["published"]
-    if not any(route.get("owner") == vm.get("owner") and route.get("to") in targets for route in routes):
-        return
-    vm_id, deadline_s = str(vm["vm_id"]), time.monotonic() + PAUSE_WAIT_S_MAX
-    # The VM may have stopped meanwhile.
-    with suppress(ConflictError, DeniedError):
-        submit_with_retry(cli.client, make_intent(cli, desire_of(vm, "paused"), object_id=vm_id).intent)
-        while find_vm(cli, vm_id).get("phase") == "running" and time.monotonic() < deadline_s:
-            time.sleep(_POLL_INTERVAL_S)
 
 
 def _extra_replica(replicas: Sequence[Vm]) -> Vm | None:

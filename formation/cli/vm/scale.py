@@ -18,7 +18,6 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.failure import with_log_tail
 from formation.cli.vm.group import group
-from formation.cli.vm.rollout import drain_before_deletion
 from formation.cli.vm.service import SERVICE_FIELDS, find_replicas, replica_number, service_record
 from formation.core.errors import (
     EXIT_PENDING,
@@ -189,7 +188,6 @@ def scale_service(
     _send_all(cli, [make_intent(cli, request) for request in missing])
     for vm in reversed(known):
         if vm not in staying:
-            drain_before_deletion(cli, vm)
             _send_all(cli, [make_intent(cli, VmDeleted(), object_id=str(vm["vm_id"]))])
             cli.out.remark(f"{label_of(vm)} is deleted")
     _print_service(cli, service)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import msgspec
@@ -12,8 +13,9 @@ from trio.testing import MockClock
 from formation.core.clock import NS_PER_MS, SystemClock
 from formation.core.crypto.wireguard_key import proven_tunnel, public_of
 from formation.core.errors import HostError, QuorumError
-from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, VmRecord
+from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, PortMap, VmPhase, VmRecord, VmStatus
 from formation.net.config.acl import Networks
+from formation.net.config.deleted_vms import KEEP_S
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import tap_of
 from formation.net.config.plan import SILENT_MS, SetPeers
@@ -36,6 +38,8 @@ class Rig:
         self.own, self.other = OWN.record(), OTHER.record()
         self.secrets: list[bytes] = []
         self.networks = Networks()
+        self.ipv4: dict[str, IPv4Address] = {}
+        self.published: dict[str, frozenset[int]] = {}
 
     def make_fabric(self, secret: bytes, port: int) -> Fabric:
         if port < PORT + self.taken:
@@ -55,6 +59,8 @@ class Rig:
             port=port,
             make_fabric=self.make_fabric,
             attached=attached,
+            ipv4_of=self.ipv4.get,
+            published=lambda _attached: dict(self.published),
         )
 
 
@@ -84,6 +90,49 @@ async def test_attach_returns_once_the_tap_exists(tmp_path: Path, autojump_clock
         rig.fabric.done.clear()
         await trio.sleep(SWEEP_S * 3)
         assert rig.fabric.done == []
+
+
+def published_vm(rig: Rig, name: str, node_id: str, *, phase: VmPhase = VmPhase.RUNNING) -> None:
+    record = vm(name, "ann", node_id)
+    spec = msgspec.structs.replace(record.spec, publish=(PortMap(80, "tcp", 0),))
+    rig.vms.append(msgspec.structs.replace(record, spec=spec, status=VmStatus(phase=phase)))
+    rig.ipv4[record.vm_id], rig.published[record.vm_id] = IPv4Address("10.213.0.7"), frozenset({80})
+
+
+async def delete_last_vm(rig: Rig, mesh: MeshService) -> None:
+    deleted = rig.vms.pop().vm_id
+    del rig.ipv4[deleted], rig.published[deleted]
+    mesh.reconcile_nowait()
+    await trio.sleep(1)
+
+
+@pytest.mark.parametrize("role", ["holder", "ingress", "neighbour"])
+async def test_a_deleted_vm_stays_on_the_mesh_while_it_is_drained(tmp_path: Path, autojump_clock: MockClock, role: str) -> None:
+    rig = Rig(tmp_path)
+    if role == "neighbour":
+        rig.vms.append(vm("d", "ann", OWN.node_id))
+    published_vm(rig, "w", OWN.node_id if role == "holder" else OTHER.node_id)
+    attached = {"holder": (vm_id("w"),), "ingress": (), "neighbour": (vm_id("d"),)}[role]
+    async with running(rig.service(attached=attached)) as mesh:
+        assert "10.213.0.7" in repr(await rig.fabric.observe())
+        rig.fabric.done.clear()
+        await delete_last_vm(rig, mesh)
+        await trio.sleep(KEEP_S - 2)
+        assert rig.fabric.done == []
+        await trio.sleep(SWEEP_S + 2)
+        assert "10.213.0.7" not in repr(await rig.fabric.observe())
+
+
+@pytest.mark.parametrize("why", ["it was stopped", "its address is reused"])
+async def test_a_deleted_vm_leaves_the_mesh_at_once(tmp_path: Path, autojump_clock: MockClock, why: str) -> None:
+    rig = Rig(tmp_path)
+    published_vm(rig, "w", OTHER.node_id, phase=VmPhase.STOPPED if why == "it was stopped" else VmPhase.RUNNING)
+    async with running(rig.service()) as mesh:
+        assert len((await rig.fabric.observe()).peers[OTHER.peer_key].addresses) == 3
+        if why == "its address is reused":
+            rig.ipv4[OWN.node_id] = rig.ipv4[vm_id("w")]
+        await delete_last_vm(rig, mesh)
+        assert len((await rig.fabric.observe()).peers[OTHER.peer_key].addresses) == 1
 
 
 async def test_the_fabric_survives_a_restart_while_vms_run(tmp_path: Path, autojump_clock: MockClock) -> None:
