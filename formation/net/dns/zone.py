@@ -168,12 +168,15 @@ class Zone:
         return LookupResult(answers=tuple(Record(Kind.PTR, TTL_S, name) for name in names)[:CHOSEN_COUNT_MAX], apex=apex)
 
     def _find_short(self, labels: tuple[bytes, ...], kind: int, scope: Scope, *, seed: int) -> LookupResult | None:
-        """Look up a name outside the suffix. An unknown single label does not exist: no upstream resolver may define `db`."""
+        """Look up a name outside the suffix.
+
+        An unknown single label does not exist, unless guests may reach a LAN, whose resolver may know names such as `nas`.
+        """
         if not labels or labels == (b"localhost",) or (len(labels) == 1 and kind in _DELEGATION_KINDS):
             return None
         behind = scope.look_up(b".".join(labels).decode("latin-1"))
         if behind is None:
-            return LookupResult(exists=False, apex=b"") if len(labels) == 1 else None
+            return LookupResult(exists=False, apex=b"") if len(labels) == 1 and not self.scopes.egress else None
         if isinstance(behind, tuple):
             behind = scope.on_mesh(behind, has_both_families=False)
         return replace(self._find_target(behind, (), kind, is_here=False, seed=seed), apex=b"")

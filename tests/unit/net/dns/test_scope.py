@@ -210,6 +210,14 @@ def test_unknown_single_labels_fail_at_once_and_are_not_cached() -> None:
     assert all(world.is_forwarded(web, *query) for query in (("com", "DS"), (".", "NS"), ("web.com",), ("localhost",)))
 
 
+def test_guests_that_may_reach_a_lan_resolve_its_single_labels() -> None:
+    world = World(egress=(EgressTarget(IPv4Network("192.168.1.0/24")),))
+    web = world.add(1, "web")
+    world.add(2, "db")
+    assert world.is_forwarded(web, "nas")
+    assert world.resolve(web, "db") == ["10.213.0.2"]
+
+
 def test_reverse_lookups_of_mesh_addresses_stay_on_the_node() -> None:
     world = World()
     web = world.add(1, "web")
