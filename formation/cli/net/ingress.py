@@ -121,7 +121,8 @@ def list_published(cli: Cli) -> None:
     if not found["is_ingress"]:
         cli.out.hint("This node is not an ingress node. To list those: formation peer list --role ingress")
         return
-    cli.out.hint(f"This node serves HTTP on port {found['http_port'] or '-'} and HTTPS on port {found['https_port'] or '-'}.")
+    served = [f"{kind.upper()} on port {port}" for kind in ("http", "https") if (port := found[f"{kind}_port"])]
+    cli.out.hint(f"This node serves {' and '.join(served) or 'only TCP ports'}.")
     for what, why in sorted(found["lacks"].items()):
         cli.out.hint(f"Unhealthy: {what}: {why}.")
 
