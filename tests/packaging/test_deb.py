@@ -153,7 +153,7 @@ def test_dig_resolves_a_name(serving: Booted) -> None:
 def test_a_vm_with_its_own_cpu_is_reached_on_the_mesh(serving: Booted) -> None:
     """It gets one CPU, because a machine with two cannot dedicate more."""
     serving.type(block("formation vm create db", _OF_HELLO | {"--cpus 4": "--cpus 1"}))
-    show, _, ping = block("formation vm show db").splitlines()
+    show, *_, ping = block("formation vm show db").splitlines()
     serving.wait_until(ping.replace(ping.split()[-1], serving.type(show).split()[-1]))
     serving.type("formation vm delete db --yes --force")
 
