@@ -41,6 +41,7 @@ MAY_SKIP = frozenset(
         NO_HISTORY,
         # The kernel of a container or a small machine, which tests cannot replace.
         "no limits here: the kernel lacks these cgroup v2 controllers: cpu, memory, pids",
+        "this kernel has WireGuard",
     }
 )
 """Reasons must match exactly. The substitutes for what is missing are tested everywhere."""

@@ -19,11 +19,11 @@ import pytest
 
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import read_draft
-from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
-from tests.e2e.test_names import free_port
+from tests.e2e.conftest import CREATE_TIMEOUT_S, ROOT, Commands, hypervisors_of, wait_for
+from tests.unit.net.ingress.world import free_port
 
 UPDATE_COUNT = int(os.environ.get("FORMATION_TEST_UPDATE_COUNT", "1"))
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600 + 120 * UPDATE_COUNT)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900 + 300 * UPDATE_COUNT)]
 
 HOST = "shop.example.org"
 TIMEOUT_S = 90
@@ -121,8 +121,13 @@ def test_planned_changes_lose_no_request(shop: tuple[Commands, int]) -> None:
     def replicas(field: str) -> list[Any]:
         return [vm[field] for vm in formation.json("vm", "list")]
 
-    formation("vm", "create", "shop", "shop", "--replicas", "1..2", "--publish", "80", "--target-cpu", "95")
-    wait_for(lambda: replicas("serving") == [True, False], what="the first replica serves")
+    def wait_serving(*expected: bool, what: str) -> None:
+        wait_for(lambda: replicas("serving") == list(expected), what=what, timeout_s=CREATE_TIMEOUT_S)
+
+    # Waiting for a CPU counts as usage, so a busy host would start the standby replica.
+    no_scale_out = ("--target-cpu", "95", "--cooldown-out", "1h")
+    formation("vm", "create", "shop", "shop", "--replicas", "1..2", "--publish", "80", *no_scale_out)
+    wait_serving(True, False, what="the first replica serves")
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
         wait_for(lambda: request(connection, "GET", "/") == "ok", what="the ingress reaches it")
 
@@ -133,22 +138,22 @@ def test_planned_changes_lose_no_request(shop: tuple[Commands, int]) -> None:
             if version == 0:
                 assert formation.json("vm", "show", "shop")["policy"]["replicas_min"] == 1
                 formation("vm", "scale", "shop", "--replicas", "2")
-    assert replicas("serving") == [True, True]
+    wait_serving(True, True, what="both updated replicas serve")
     assert formation.network.nodes[0].name not in replicas("node")
 
     with no_request_lost(port, "the migration of a replica"):
         formation("vm", "migrate", "shop-2")
-        wait_for(lambda: replicas("serving") == [True, True], what="the moved replica serves")
+        wait_serving(True, True, what="the moved replica serves")
 
     with no_request_lost(port, "a stop and a start"):
         formation("vm", "stop", "shop-1")
         formation("vm", "start", "shop-1")
-        wait_for(lambda: replicas("serving") == [True, True], what="the started replica serves")
+        wait_serving(True, True, what="the started replica serves")
 
     with no_request_lost(port, "a scale-in"):
         removed = replicas("vm_id")[1]
         formation("vm", "scale", "shop", "--replicas", "1")
-        wait_for(lambda: not hypervisors_of(removed), what="the second replica is gone")
+        wait_for(lambda: not hypervisors_of(removed), what="the second replica is gone", timeout_s=CREATE_TIMEOUT_S)
 
     with no_request_lost(port, "the migration of the last replica"):
         formation("vm", "migrate", "shop-1")

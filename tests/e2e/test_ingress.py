@@ -17,13 +17,12 @@ from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import read_draft
 from formation.net.ingress.haproxy.process import short_path
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
-from tests.e2e.test_names import free_port
-from tests.unit.net.ingress.world import pids_under
+from tests.unit.net.ingress.world import free_port, pids_under
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 HOST = "shop.example.org"
-TIMEOUT_S = 30
+TIMEOUT_S = 120
 
 
 def direct_server_count(folder: Path) -> int:
@@ -88,7 +87,7 @@ def test_a_service_is_reached_by_its_hostname() -> None:
                 network.kill(ingress)
                 assert {page(port)[0] for port in (http_port, tcp_port) * 10} == {200}
                 network.start(ingress)
-                wait_for(lambda: not before & pids_under(ingress.folder), what="the node has replaced its earlier HAProxy")
+                wait_for(lambda: not before & pids_under(ingress.folder), what="HAProxy is replaced", timeout_s=TIMEOUT_S)
             finally:
                 is_done.set()
             assert set(statuses.result()) == {200}

@@ -160,7 +160,7 @@ def test_a_partitioned_cluster_heals() -> None:
         left, right = (addresses_of(formation, vm) for vm in ("left", "right"))
         assert len(left | right) == 4
         wait_for(lambda: reaches(formation, "left", f"right.ada.mesh.{SUFFIX}"), "left reaches right")
-        assert all(reaches(formation, "left", address) for address in right)
+        wait_for(lambda: all(reaches(formation, "left", address) for address in right), "left reaches both addresses")
         assert [kernel_knows(network, node) for node in network.nodes] == [
             {"nftables": left | right, "wireguard": right},
             {"nftables": set(), "wireguard": set()},

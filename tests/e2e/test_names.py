@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import signal
-import socket
 import socketserver
 import subprocess
 import threading
@@ -22,18 +21,13 @@ import pytest
 from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft, read_draft
 from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.unit.net.ingress.world import free_port
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 SUFFIX = "formation.internal"
 TIMEOUT_S = 30
 MANY = [f"192.0.2.{number}" for number in range(1, 41)]
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def test_a_vm_is_found_by_its_name() -> None:
@@ -139,8 +133,9 @@ def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) ->
         formation("vm", "create", "lookup", "shop-db", "--no-publish", "--alias", "db", "--require", f"node={second.name}")
         formation("vm", "create", "lookup", "web", "--require", f"node={first.name}")
         formation("net", "attach", "shop-db", "default", "--alias", "db", "--alias", "shop_db_1")
+        names = ["shop-db", "db", "shop_db_1", f"shop-db.ada.mesh.{SUFFIX}"]
+        wait_for(lambda: formation.json("vm", "show", "shop-db")["names"] == names, what=f"shop-db has the names {names}")
         web, db = (formation.json("vm", "show", name) for name in ("web", "shop-db"))
-        assert db["names"] == ["shop-db", "db", "shop_db_1", f"shop-db.ada.mesh.{SUFFIX}"]
         address = formation.json("net", "why", "web", "db")["address"]
         assert "." in address
 
@@ -154,9 +149,13 @@ def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) ->
                 return found == [sorted(addresses)] * 3
 
             try:
-                wait_for(agree, what=f"{name} resolves to {addresses}")
+                wait_for(agree, what=f"{name} resolves to {addresses}", timeout_s=120)
             except AssertionError as error:
                 raise AssertionError(f"{error}, but got {found}") from None
+
+        def words(vm: str, *command: str) -> list[str]:
+            """Return a command's sorted output. Callers poll, because the guest waits only seconds for a busy node."""
+            return sorted(formation("vm", "exec", vm, "--", *command, status=None).stdout.split())
 
         # The guest's own server also stands in for the host's resolver.
         formation("vm", "exec", "web", "--", "sh", "-c", "/opt/musl && ifconfig lo:1 10.0.2.3 netmask 255.255.255.255")
@@ -166,10 +165,10 @@ def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) ->
         resolves("nobody", "unknown")
         resolves("www.example", MANY[0])
         look_up_many = ("/opt/ld.so", "--library-path", "/opt", "/opt/glibc", "many.example")
-        assert sorted(formation("vm", "exec", "web", "--", *look_up_many).stdout.split()) == sorted(MANY)
-        assert address in formation("vm", "exec", "web", "--", "nslookup", "db").stdout
-        assert formation("vm", "exec", "web", "--", "wget", "-q", "-O", "-", "http://db/cgi-bin/lookup?db").stdout
-        assert formation("vm", "exec", "shop-db", "--", "/opt/musl", "shop-db").stdout.split() == [address]
+        wait_for(lambda: words("web", *look_up_many) == sorted(MANY), what="a truncated answer arrives over TCP")
+        wait_for(lambda: address in words("web", "nslookup", "db"), what="nslookup finds db")
+        wait_for(lambda: bool(words("web", "wget", "-q", "-O", "-", "http://db/cgi-bin/lookup?db")), what="web reaches db")
+        wait_for(lambda: words("shop-db", "/opt/musl", "shop-db") == [address], what="shop-db finds itself")
         check_net_why(formation)
 
         # A node that hangs does not even refuse the query.

@@ -41,7 +41,7 @@ def test_networks_isolate_vms(formation: Commands) -> None:
 
     formation("net", "attach", "front", "back")
     wait_for(lambda: pings() == BOTH, what="front reaches db within their network")
-    assert fetches() == BOTH
+    wait_for(lambda: fetches() == BOTH, what="front reaches db's closed port within their network")
     elsewhere = next(node.name for node in formation.network.nodes if node.name not in {vm["node"] for vm in vms.values()})
     formation("vm", "migrate", "db", "--to", elsewhere)
     wait_for(lambda: pings() == BOTH, what="front reaches db after its migration")

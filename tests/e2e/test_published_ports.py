@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,8 @@ import pytest
 
 from formation.net.config.port_rules import LOCAL_CLIENT_IPV4
 from formation.net.linux.namespace import open_socket
-from tests.e2e.conftest import Commands, hypervisors_of, wait_for
+from tests.e2e import conftest
+from tests.e2e.conftest import Commands, hypervisors_of
 from tests.e2e.lab_cluster import CLIENT_NUMBER, START_TIMEOUT_S, lab_cluster
 from tests.e2e.nat_lab import public_ip
 from tests.unit.net.guests import family_of, run
@@ -22,7 +24,7 @@ pytestmark = [
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(1200),
     pytest.mark.skipif(os.geteuid() != 0, reason="creates network namespaces"),
 ]
 
@@ -31,6 +33,8 @@ FIRST, SECOND, CLIENT, RENUMBERED = map(public_ip, (1, 2, CLIENT_NUMBER, 7))
 FIRST_IPV6, CLIENT_IPV6, LAN_CLIENT = "2001:db8::1", "2001:db8::50", "192.168.7.9"
 # Everything passes, but the policy makes the node fall back to user-mode networking.
 STRICT_OUTPUT = "table inet wall { chain output { type filter hook output priority filter; policy drop; accept; }; }"
+# A node asks a guest that was too slow again after 45 s.
+wait_for = partial(conftest.wait_for, timeout_s=180)
 
 
 def ask(origin: Path, host: str, kind: int = socket.SOCK_STREAM, *, source: str = "", size: int = 1) -> str:
@@ -55,14 +59,20 @@ def expect_served(origin: Path, host: str, *, seen: str, source: str = "", size:
 
 def expect_outbound_udp(client: Path, host: str) -> None:
     """The guest can send from its published port to an address that has not contacted it."""
-    with (
-        open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as other,
-        open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as own,
-    ):
-        other.bind((CLIENT, 0))
-        other.settimeout(60)
-        own.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (host, UDP_PORT))
-        assert other.recvfrom(9) == (b"hello", (host, UDP_PORT))
+
+    def arrives() -> bool:
+        with (
+            suppress(TimeoutError),
+            open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as other,
+            open_socket(client, socket.AF_INET, socket.SOCK_DGRAM) as own,
+        ):
+            other.bind((CLIENT, 0))
+            other.settimeout(5)
+            own.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (host, UDP_PORT))
+            return bool(other.recvfrom(9) == (b"hello", (host, UDP_PORT)))
+        return False
+
+    wait_for(arrives, what=f"a datagram from {host}:{UDP_PORT}")
 
 
 def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
@@ -100,8 +110,8 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
             expect_served(client, FIRST, seen=CLIENT)
         expect_served(client, FIRST, seen=LAN_CLIENT, source=LAN_CLIENT, size=5000)
         expect_outbound_udp(client, FIRST)
-        # The guest still sends a few router solicitations.
-        assert user_mode_packet_count() - before < 10
+        # The guest still sends router solicitations. The exchanges above take hundreds of packets.
+        assert user_mode_packet_count() - before < 30
 
         run(host, "nft", "flush ruleset")
         wait_for(lambda: "formation_ports" in run(host, "nft", "list tables").stdout, what="the rules are restored")
@@ -120,13 +130,15 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
         assert formation("vm", "port", "echo", "80").stdout.strip() == f"[{FIRST_IPV6}]:{TCP_PORT}"
         expect_served(client, FIRST_IPV6, seen=CLIENT_IPV6, source="::")
         expect_served(host, "127.0.0.1", seen=str(LOCAL_CLIENT_IPV4))
-        assert (status()["reason"], hypervisors_of(vm_id)) == ("", processes)
+        wait_for(lambda: status()["reason"] == "", what="the status has no notice")
+        assert hypervisors_of(vm_id) == processes
 
         formation("vm", "move", "echo", "--to", "n2")
         expect_served(client, SECOND, seen=CLIENT)
         expect_outbound_udp(client, SECOND)
-        assert "live-migrated" in status()["reason"]
-        assert "drops outgoing packets" in formation("doctor", node=network.nodes[1], status=None).stdout
+        wait_for(lambda: "live-migrated" in status()["reason"], what="the status reports the migration")
+        doctor = partial(formation, "doctor", node=network.nodes[1], status=None)
+        wait_for(lambda: "drops outgoing packets" in doctor().stdout, what="the doctor explains the fallback")
         wait_for(lambda: "formation_ports" not in run(host, "nft", "list tables").stdout, what="the rules are removed")
         wait_for(lambda: "fp" not in run(host, "ip", "-br", "link").stdout, what="the interface is removed")
 
@@ -141,5 +153,5 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
         # A guest that starts to forward packets, as for Docker, returns to the user-mode path.
         assert "formation_ports" in run(host, "nft", "list tables").stdout
         formation("vm", "exec", "echo", "--", "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
-        wait_for(lambda: "formation_ports" not in run(host, "nft", "list tables").stdout, what="the fallback", timeout_s=120)
+        wait_for(lambda: "formation_ports" not in run(host, "nft", "list tables").stdout, what="the fallback")
         expect_served(client, FIRST, seen=CLIENT)

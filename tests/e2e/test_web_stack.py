@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import http.client
 import resource
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -26,13 +27,15 @@ pytestmark = [
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(1400),
     pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
 ]
 
 HOST = "shop.example.org"
 TIMEOUT_S = 120
 IDLE_VISITOR_COUNT = 2000
+# The ingress closes a connection that is idle for 60 s, and a busy machine needs longer for all visitors.
+REVISIT_S = 20
 # The ingress accepts 256 connections from one address.
 VISITOR_ADDRESSES = tuple(public_ip(CLIENT_NUMBER + number) for number in range(1, 11))
 
@@ -145,6 +148,13 @@ def stack() -> Iterator[Stack]:
         made = Stack(cluster=cluster, formation=formation, ingress=ingress, published=published)
         assert made.nodes_of_vms() == {"web": "n2", "app": "n3", "redis": "n4"}
         wait_for(ingress.is_up, "the ingress serves the hostname", TIMEOUT_S, why=formation.logs)
+
+        def is_connected() -> bool:
+            paths = (("web", "app", "8000"), ("app", "redis", "6379"))
+            return all(formation("net", "why", *path, status=None).returncode == 0 for path in paths)
+
+        # A visit is counted, so it cannot be repeated until it succeeds.
+        wait_for(is_connected, "Flask and Redis listen", TIMEOUT_S, why=formation.logs)
         yield made
 
 
@@ -164,10 +174,14 @@ def test_idle_visitors_do_not_block_the_next_one(stack: Stack) -> None:
         return connection
 
     with open_file_limit_raised(), ExitStack() as visitors, ThreadPoolExecutor(8) as pool:
-        idle = list(pool.map(arrive, range(IDLE_VISITOR_COUNT)))
+        first, visited_s = arrive(0), time.monotonic()
+        for _ in pool.map(arrive, range(1, IDLE_VISITOR_COUNT)):
+            if time.monotonic() - visited_s > REVISIT_S:
+                get(first, "/client")
+                visited_s = time.monotonic()
         stack.visit()
         # The first visitor was not disconnected to make room.
-        assert get(idle[0], "/forwarded") == VISITOR_ADDRESSES[0]
+        assert get(first, "/forwarded") == VISITOR_ADDRESSES[0]
 
 
 def test_redis_moves_with_its_address_and_its_data(stack: Stack) -> None:

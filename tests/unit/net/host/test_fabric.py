@@ -192,7 +192,7 @@ async def test_a_vm_is_limited_to_its_bandwidth(vm_mbit: int, version: int, coun
         stack.push_async_callback(one.fabric.remove)
         await one.follow([one.who], [vm(letter, "ann", one.who.node_id) for letter in "ab"])
         guests = [stack.enter_context(boot(letter, one)) for letter in "ab"]
-        assert await trio.to_thread.run_sync(pings, guests[0], address("b", version))
+        assert await trio.to_thread.run_sync(lambda: pings(guests[0], address("b", version), tries=120))
         assert await trio.to_thread.run_sync(flood, guests[0], guests[1], address("b", version)) in counts
 
 

@@ -8,6 +8,7 @@ import secrets
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -131,6 +132,12 @@ def make_lab(end: End) -> Iterator[Lab]:
                 ip route add default via {other}"""
             run(namespace, "sh", "-ec", script)
         run(client, "ip", "addr", "add", f"{LAN_CLIENT}/32", "dev", "wire")
+        # The kernel configures IPv6 up to a second after a link has come up.
+        deadline_s = time.monotonic() + DEADLINE_S
+        for namespace in (host, client):
+            while "local fe80:" not in run(namespace, "ip", "-6", "route", "show", "table", "local").stdout:
+                assert time.monotonic() < deadline_s, "the link has no link-local address"
+                time.sleep(0.05)
         guests = {}
         for letter in "ab":
             each = guest_of(letter)

@@ -94,7 +94,7 @@ async def test_a_certificate_is_issued_and_renewed(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("no_proxy", "localhost")
     config = {"listenAddress": f"127.0.0.1:{acme}", "managementListenAddress": f"127.0.0.1:{management}", "httpPort": http}
     (tmp_path / "pebble.json").write_text(json.dumps({"pebble": config | {"certificate": pem, "privateKey": pem}}))
-    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.Random(1))
+    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.SystemRandom())
     guest = await net.attach_nic(vm_id(0), [PortMap(80, "tcp", 0)])
     names = zone(vm(ports=guest.ports)).names
     for hostname in (HOST, "nowhere.example.org"):

@@ -238,6 +238,7 @@ async def test_large_bodies_and_websockets_are_streamed(tmp_path: Path, is_direc
 @BOTH_PATHS
 async def test_unsent_requests_fail_over(tmp_path: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even a POST skips dead backends, and waits for one that starts listening. Unhealthy backends are a last resort."""
+    monkeypatch.setattr(relay, "HOLD_S", 60)
     async with world(tmp_path) as it:
         well = await it.guest(page("well"), is_direct=is_direct)
         ill = await it.guest(page("ill"), is_well=False, is_direct=is_direct)
@@ -309,7 +310,7 @@ async def test_slow_clients_and_guests_time_out(tmp_path: Path) -> None:
                 await client.send_all(b"G")
                 await trio.sleep(0.2)
 
-    async with world(tmp_path, head_s=2, stall_s=2, response_s=3) as it:
+    async with world(tmp_path, head_s=5, stall_s=5, response_s=6) as it:
         await it.publish(await it.guest(serve))
         clients = []
         for request in (

@@ -28,7 +28,7 @@ async def two_nodes(places: dict[tuple[str, int], Place]) -> AsyncIterator[Ingre
     """Run an ingress node and a node that hosts the guests. Yields the ingress node's side."""
     network = LoopbackNetwork(1)
     known = {node_id: (address_of(node_id),) for node_id in (INGRESS, HOLDER)}
-    with trio.fail_after(30):
+    with trio.fail_after(90):
         async with trio.open_nursery() as nursery:
             streams = []
             for node_id in (INGRESS, HOLDER):
@@ -85,7 +85,8 @@ async def test_data_and_half_close_pass_between_nodes() -> None:
         guests.cancel_scope.cancel()
 
 
-async def test_connections_beyond_the_stream_limit_wait_for_their_turn() -> None:
+async def test_connections_beyond_the_stream_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnel, "ANSWER_TIMEOUT_S", 60)
     answers: list[bytes] = []
 
     async def visit() -> None:

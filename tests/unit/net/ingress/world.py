@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import os
 import random
 import socket
 import ssl
@@ -38,6 +40,12 @@ GET = f"GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode()
 POST = f"POST / HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: 2\r\n\r\nhi".encode()
 TIMEOUT_S = 90
 NEEDS_HAPROXY = [pytest.mark.processes, pytest.mark.skipif(find_program("haproxy") is None, reason="needs haproxy")]
+# The product's timeouts would expire when an overloaded machine stalls a test.
+_PATIENT_LIMITS = {"head_s": TIMEOUT_S, "idle_s": TIMEOUT_S, "connect_s": TIMEOUT_S}
+# Below the ports of nodes, VMs and outgoing connections. Each pytest-xdist worker has its own share.
+_SHARE_COUNT = 8
+_SHARE = range(2_000 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % _SHARE_COUNT, 4_400, _SHARE_COUNT)
+_PORTS = itertools.cycle(random.SystemRandom().sample(_SHARE, len(_SHARE)))
 
 Guest = Callable[[trio.SocketStream], Awaitable[None]]
 
@@ -106,7 +114,7 @@ async def _close_at_end(stream: trio.SocketStream) -> None:
 @asynccontextmanager
 async def world(folder: Path, **limits: int) -> AsyncIterator[World]:
     root = folder / DIRECTORY
-    supervisor = Supervisor(root, Limits(**limits))
+    supervisor = Supervisor(root, Limits(**(_PATIENT_LIMITS | limits)))
     streams = IngressStreams(p2p=lone_p2p(), is_published=lambda *_: False, place_of=lambda *_: None)
     try:
         with trio.fail_after(TIMEOUT_S):
@@ -138,10 +146,10 @@ def pids_under(folder: Path) -> set[int]:
 
 
 def free_port() -> int:
-    """Return a port below the ephemeral range, so that no outgoing connection takes it."""
+    """Return a port that no other worker, recent call or outgoing connection gets."""
     while True:
         with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", random.SystemRandom().randrange(2_000, 10_000)))
+            probe.bind(("127.0.0.1", next(_PORTS)))
             return int(probe.getsockname()[1])
 
 
