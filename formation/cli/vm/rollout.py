@@ -111,7 +111,7 @@ def _await_serving(cli: Cli, vm: Vm, *, timeout_s: float) -> None:
     name, started_s = label_of(vm), time.monotonic()
     with Progress(cli.out) as progress:
         while not (vm := find_vm(cli, str(vm["vm_id"]))).get("serving") and _shall_run(vm) and not is_standby(vm):
-            why = reason_of(vm) or "its published port does not accept connections"
+            why = reason_of(vm) or "its published port does not accept connections from outside the VM"
             hint = f"the remaining replicas were not changed; see the cause with: formation vm logs {name}"
             if vm.get("phase") in ("stopped", "failed"):
                 raise FormationError(f"{name} failed: {why}", hint=hint)

@@ -16,15 +16,14 @@ from typing import Any
 import structlog
 import trio
 
-from formation.core.errors import ConflictError, FormationError
 from formation.core.model.ingress import publication_in
 from formation.core.spec import Desired, VmRecord
 from formation.net.dns.index import Names
 from formation.net.rotation.announcer import Announcer
 from formation.net.rotation.watcher import has_live_sibling
-from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
+from formation.vmm.guest.port_check import accepts_connections
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.runtime_state import RuntimeState
 
@@ -41,7 +40,6 @@ TURN_POLL_S = 0.5
 # 0.25, 0.5, … 4 s between port checks. Each costs an emulated guest tens of milliseconds.
 PORT_CHECK_PAUSE_S_MIN = 0.25
 PORT_CHECK_PAUSE_S_MAX = 4.0
-PORT_CHECK_TIMEOUT_S = 10.0
 
 # How the guest's reports begin. It withdraws them when the service has recovered.
 _CRASH_LOOP = "crash loop: "
@@ -201,23 +199,12 @@ class TrafficGate:
         return ports
 
     async def _check_port(self, guest: _Guest, port: int) -> None:
-        """Wait until a port accepts a connection. The check runs in the guest, because a forwarded port accepts any."""
+        """Wait until a port accepts connections."""
         pause_s = PORT_CHECK_PAUSE_S_MIN
         while not guest.vm.has_ended:
-            if not guest.vm.is_paused and await _accepts(guest.vm, port):
+            if not guest.vm.is_paused and await accepts_connections(guest.vm, port):
                 guest.open_ports.add(port)
                 self.update(guest.vm.vm_id)
                 return
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, PORT_CHECK_PAUSE_S_MAX)
-
-
-async def _accepts(vm: BootedVm, port: int) -> bool:
-    try:
-        status, _ = await vm.agent.run((AGENT_PROGRAM, "connect", str(port)), timeout_s=PORT_CHECK_TIMEOUT_S)
-    except ConflictError:
-        # The guest has no agent, so it cannot be checked.
-        return True
-    except (FormationError, trio.TooSlowError):
-        return False
-    return status == 0
