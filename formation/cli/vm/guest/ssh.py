@@ -40,7 +40,7 @@ def run_ssh(cli: Cli, vm: str, arguments: Sequence[str], *, user: str) -> NoRetu
     """
     named, _, name = vm.rpartition("@")
     vm_id = find_guest(cli, name)
-    proxy = [sys.executable, "-m", "formation", "vm", "ssh", "--stdio", "--host", cli.address]
+    proxy = [sys.executable, "-P", "-m", "formation", "vm", "ssh", "--stdio", "--host", cli.address]
     if cli.config is not None:
         proxy += ["--config", str(cli.config.absolute())]
     options = {

@@ -190,7 +190,7 @@ async def start(
             prefix = () if namespace is None else enter_command(namespace)
             # `-L` only names the instance. It puts the directory into the command line, which identifies the process.
             arguments = (os.path.realpath(program), "-db", "-L", str(folder), "-f", f"{HOME}/{CONFIG_FILE}")
-            sandbox = (sys.executable, "-m", "formation.net.ingress.haproxy.sandbox", str(os.getpid()), str(folder))
+            sandbox = (sys.executable, "-P", "-m", "formation.net.ingress.haproxy.sandbox", str(os.getpid()), str(folder))
             record = _Record(_spawn((*prefix, *sandbox, str(len(fds)), *arguments), fds), tuple(listeners))
         process = Process(folder, record)
         undo.callback(process.kill)
