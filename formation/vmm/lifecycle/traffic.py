@@ -23,8 +23,8 @@ from formation.net.rotation.announcer import Announcer
 from formation.net.rotation.watcher import has_live_sibling
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
-from formation.vmm.guest.port_check import accepts_connections
 from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.lifecycle.port_check import accepts_connections
 from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)

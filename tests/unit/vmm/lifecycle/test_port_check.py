@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from formation.vmm.guest.port_check import is_open
+from formation.vmm.lifecycle.port_check import is_open
 
 ANY, LOOPBACK, ETH0 = "00000000", "0100007F", "0F02000A"
 ANY6, LOOPBACK6, MAPPED = "0" * 32, "0" * 24 + "01000000", "0" * 16 + "FFFF0000"
