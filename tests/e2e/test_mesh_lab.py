@@ -161,12 +161,18 @@ def test_a_partitioned_cluster_heals() -> None:
         assert len(left | right) == 4
         wait_for(lambda: reaches(formation, "left", f"right.ada.mesh.{SUFFIX}"), "left reaches right")
         wait_for(lambda: all(reaches(formation, "left", address) for address in right), "left reaches both addresses")
-        assert [kernel_knows(network, node) for node in network.nodes] == [
+        expected = [
             {"nftables": left | right, "wireguard": right},
             {"nftables": set(), "wireguard": set()},
             {"nftables": left | right, "wireguard": left},
             {"nftables": set(), "wireguard": set()},
         ]
+
+        def known() -> list[dict[str, set[str]]]:
+            return [kernel_knows(network, node) for node in network.nodes]
+
+        # The deleted VM stays on the mesh for up to a minute, as it would for a drain.
+        wait_for(lambda: known() == expected, "the kernels match the state", why=known)
         names = [
             {each["name"]: each["addresses"] for each in formation.json("dns", "list", node=node) if each["kind"] != "node"}
             for node in network.nodes
