@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from formation.core.errors import UsageError
 
@@ -45,6 +46,13 @@ def format_size(size_bytes: int) -> str:
 def format_endpoint(host: object, port: object) -> str:
     """Format a host and port as in a URL, with an IPv6 address in brackets."""
     return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"
+
+
+def format_names(names: Iterable[str], *, count_max: int) -> str:
+    """List distinct names in order, such as `a, b and 3 more`."""
+    unique = sorted(set(names))
+    more = len(unique) - count_max
+    return ", ".join(unique[:count_max]) + (f" and {more} more" if more > 0 else "")
 
 
 def format_count(number: object, what: str) -> str:

@@ -289,11 +289,6 @@ class NetService:
         return None
 
     @property
-    def bind_address(self) -> str:
-        """The IPv4 address that published ports listen on; `0.0.0.0` means all."""
-        return self._bind_address
-
-    @property
     def has_kernel_path(self) -> bool:
         """Whether this node runs as root with the mesh, and so tries the kernel path."""
         return self._kernel is not None

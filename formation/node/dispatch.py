@@ -45,6 +45,7 @@ _FINAL_VERBS = frozenset(
 _NETWORK_VERBS = frozenset({"network.attached", "network.detached", "owner.transferred"})
 # Changes that assign IPv4 addresses when they become final.
 _ADDRESS_VERBS = frozenset({"ipv4.range_proposed", "ipv4.configured", "node.admitted", "node.dismissed"})
+_MESH_VERBS = _NETWORK_VERBS | _ADDRESS_VERBS
 _PLACEMENT_PREFIX = "placement/"
 # The claims that decide which guest ports are open to the ingress.
 _INGRESS_PREFIXES = ("ingress/", "handle/", "name/")
@@ -93,7 +94,7 @@ class Dispatch:
 
     async def _on_change(self, change: Change) -> None:
         vm_id = vm_to_reconcile(change)
-        is_attached = change.verb in _NETWORK_VERBS | _ADDRESS_VERBS and change.level is Level.FINAL
+        is_attached = change.verb in _MESH_VERBS and change.level is Level.FINAL
         is_published = change.object_id.startswith(_INGRESS_PREFIXES)
         if vm_id is not None or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
             self._mesh.reconcile_nowait()

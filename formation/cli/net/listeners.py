@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from ipaddress import IPv6Address, ip_address
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from formation.cli.actions.signing import run_in_guest
@@ -16,6 +16,7 @@ from formation.cli.framework.output import Row
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.dns_alias import Address
 from formation.core.model.guest_exec import Kind
+from formation.core.model.ip_address import unmapped
 from formation.core.model.vm_networks import Port, parse_port
 
 # The agent lists up to 5,000 sockets.
@@ -57,10 +58,9 @@ def parse_listeners(lines: Iterable[str]) -> list[Listener]:
     listeners = []
     for found in filter(None, map(_LINE.fullmatch, lines)):
         try:
-            address = ip_address(found[3])
+            address = unmapped(ip_address(found[3]))
         except ValueError:
             continue
-        address = (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
         if address != _GUEST_RESOLVER:
             listeners.append(Listener(Port(int(found[2]), found[1]), address))
     return listeners

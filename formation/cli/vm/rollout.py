@@ -88,8 +88,7 @@ def _change_minimum(cli: Cli, vm_id: str, *, before: int, after: int) -> bool:
     """Change a service's minimum, unless someone else has changed it or this account may not. Return whether it changed."""
     import msgspec
 
-    from formation.cli.actions.signing import make_intent
-    from formation.client.intents import submit_with_retry
+    from formation.cli.actions.signing import submit_event
     from formation.core.event import VmScaled
     from formation.core.scaling import Scaling
 
@@ -98,7 +97,7 @@ def _change_minimum(cli: Cli, vm_id: str, *, before: int, after: int) -> bool:
         return False
     event = VmScaled(scaling=msgspec.structs.replace(scaling, replicas_min=after))
     try:
-        submit_with_retry(cli.client, make_intent(cli, event, object_id=vm_id).intent)
+        submit_event(cli, event, vm_id)
     except DeniedError:
         return False
     return True

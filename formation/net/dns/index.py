@@ -25,12 +25,13 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple, TypeVar
 
 from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
 from formation.core.model.dns_alias import MESH_LABEL, NODES_LABEL, RESERVED_LABELS, Address, Alias, alias_in
+from formation.core.model.ip_address import unmapped
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord
 from formation.state.machine.claims import Lease
 
@@ -126,7 +127,7 @@ def is_local(place: Address | str) -> bool:
     """Return whether an address or hostname leads every client to its own machine."""
     if isinstance(place, str):
         return place.rpartition(".")[2] == "localhost"
-    address = (place.ipv4_mapped or place) if isinstance(place, IPv6Address) else place
+    address = unmapped(place)
     return address.is_loopback or address.is_unspecified
 
 

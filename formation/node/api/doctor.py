@@ -9,7 +9,7 @@ from formation.core.clock import NS_PER_S
 from formation.core.failover import EMPTY_DISKS, is_disposable
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.spec import VmRecord
-from formation.core.units import format_duration, format_size
+from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
 from formation.net.host.resolver import HostFiles
 from formation.node.api.mesh import NAT_TEXTS, PORT_FIX
@@ -89,9 +89,7 @@ def _retained(sets: Sequence[DiskSet]) -> Finding:
 
 
 def _some(names: Iterable[str]) -> str:
-    unique = sorted(set(names))
-    more = len(unique) - _NAMED_COUNT_MAX
-    return ", ".join(unique[:_NAMED_COUNT_MAX]) + (f" and {more} more" if more > 0 else "")
+    return format_names(names, count_max=_NAMED_COUNT_MAX)
 
 
 def _quorum(reads: NodeQueries) -> Finding:

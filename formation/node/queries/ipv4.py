@@ -8,6 +8,7 @@ from typing import NamedTuple
 from formation.core.errors import ConflictError
 from formation.core.event import Ipv4RangeProposed
 from formation.core.spec import VmPhase
+from formation.core.units import format_names
 from formation.node.settings import NodeSettings
 from formation.state.machine.versions import check_known_to_all
 from formation.state.view import View
@@ -69,6 +70,4 @@ def ipv4_problems(view: View, settings: NodeSettings, *, name_of: Callable[[str]
 
 
 def _some(names: Iterable[str]) -> str:
-    unique = sorted(set(names))
-    more = len(unique) - _NAMED_COUNT_MAX
-    return ", ".join(unique[:_NAMED_COUNT_MAX]) + (f" and {more} more" if more > 0 else "")
+    return format_names(names, count_max=_NAMED_COUNT_MAX)

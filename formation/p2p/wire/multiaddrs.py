@@ -15,6 +15,7 @@ from multiaddr import Multiaddr  # type: ignore[import-untyped]
 
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId, public_key_of_node
+from formation.core.model.ip_address import unmapped
 
 CIRCUIT = "/p2p-circuit"
 # A circuit through a relay with the longest DNS name has 345 bytes. The library has no limit of its own.
@@ -148,8 +149,7 @@ def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     Raises:
       ValueError: the text is not an IP address.
     """
-    ip = ipaddress.ip_address(host.partition("%")[0])
-    return ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None else ip
+    return unmapped(ipaddress.ip_address(host.partition("%")[0]))
 
 
 def encode_multiaddr(address: str) -> bytes:

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 import trio
 
 from formation.core.errors import ConflictError, FormationError
+from formation.core.model.ip_address import unmapped
 from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.hypervisor.interface import BootedVm
 
@@ -48,5 +49,4 @@ def is_open(table: bytes, *, accepts_on_loopback: bool) -> bool:
 
 def _parse_address(digits: bytes) -> IPv4Address | IPv6Address:
     packed = bytes.fromhex(digits.decode())
-    address = ip_address(b"".join(packed[at : at + 4][::-1] for at in range(0, len(packed), 4)))
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+    return unmapped(ip_address(b"".join(packed[at : at + 4][::-1] for at in range(0, len(packed), 4))))
