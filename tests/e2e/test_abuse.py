@@ -360,8 +360,8 @@ async def full_windows(stage: Stage) -> None:
             async with trio.open_nursery() as filling:
                 for number in range(80, 96):
                     filling.start_soon(fill, number)
-            await trio.sleep(0.5)
-            assert any(muxer.event_closed.is_set() for muxer in muxers)
+            while not any(muxer.event_closed.is_set() for muxer in muxers):  # noqa: ASYNC110 - any of many events
+                await trio.sleep(0.1)
             figures = await stage.figures()
             assert figures["rss_mib"] < stage.rss_start_mib + RSS_GROWTH_MAX_MIB
             await stage.figures(b"release\n")
@@ -508,9 +508,11 @@ async def sybils(stage: Stage) -> None:
             await stage.muxed(key_of(2001), nursery, "127.0.2.2")
         for muxer in opened:
             await muxer.close()
-        await trio.sleep(1)
-        figures = await stage.figures()
-        assert figures["connection_count"] <= len(HONEST) + 1 + CONNECTIONS_PER_PEER_MAX + len(HONEST)
+        # What remains: both directions with each honest peer, the newcomer, and the repeated identity.
+        count_max = 2 * len(HONEST) + 1 + CONNECTIONS_PER_PEER_MAX
+        with trio.fail_after(PATIENCE_S):
+            while (await stage.figures())["connection_count"] > count_max:  # noqa: ASYNC110 - another process
+                await trio.sleep(0.2)
         nursery.cancel_scope.cancel()
 
 

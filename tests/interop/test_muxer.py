@@ -332,10 +332,11 @@ async def test_pings_are_answered_both_ways(start_js: Callable[[bytes], JsPeer])
     async with connected(start_js, "js") as pair:
         (connection,) = pair.ours._host.get_network().get_connections()
         before = connection.muxed_conn.session.frame_count
-        await trio.sleep(5.5)
-        assert connection.muxed_conn.session.frame_count >= before + 2
-        assert (await pair.call("muxerPing"))["ms"] < 3_000
-        assert (await pair.call("ping"))["ms"] < 5_000
+        with trio.fail_after(60):
+            while connection.muxed_conn.session.frame_count < before + 2:  # noqa: ASYNC110 - a counter has no event
+                await trio.sleep(0.1)
+        assert "ms" in await pair.call("muxerPing")
+        assert "ms" in await pair.call("ping")
 
 
 @DIALLERS

@@ -123,6 +123,12 @@ def admitting(add_conn: Any) -> Any:
         alive = [conn for conn in self.connections.get(peer_id, ()) if not conn.is_closed]
         for conn in alive[: max(0, len(alive) + 1 - CONNECTIONS_PER_PEER_MAX)]:
             self.manager.run_task(close_quietly, conn)
-        return await add_conn(self, muxed_conn, direction=direction)
+        try:
+            return await add_conn(self, muxed_conn, direction=direction)
+        finally:
+            # The library registers a connection that closed while it started after its cleanup, and would keep it for ever.
+            for conn in self.connections.get(peer_id, ()):
+                if conn.is_closed:
+                    self.remove_conn(conn)
 
     return add_conn_admitted

@@ -554,6 +554,9 @@ class _Notifee(INotifee):  # type: ignore[misc] # the library is untyped here
         self._transport = transport
 
     async def connected(self, network: Any, conn: Any) -> None:
+        if conn.is_closed:
+            # `disconnected` may have been called already.
+            return
         self._transport.note_connection(NodeId(conn.muxed_conn.peer_id.to_base58()), True)
         self._transport.routes.note_route(conn, True)
 

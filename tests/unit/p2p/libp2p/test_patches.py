@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 from libp2p.pubsub.pb import rpc_pb2
 
 from formation.core.crypto.keys import KeyPair
@@ -493,3 +494,33 @@ def test_the_message_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) 
     cache.shift()
     cache.put(messages[3])
     assert list(cache.msgs) == [messages[3].from_id + messages[3].seqno]
+
+
+async def test_a_connection_that_closes_before_it_is_registered_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unpatched, the library registers it after its cleanup has run, and reports the peer as connected."""
+    from libp2p.network.connection.swarm_connection import SwarmConn
+
+    async with victim_and_attacker() as (victim, _):
+        network, brief = victim._host.get_network(), make(4)
+        start, notify, notified = SwarmConn.start, network.notify_connected, trio.Event()
+
+        async def close_then_start(connection: Any) -> None:
+            if connection.muxed_conn.peer_id == parse_id(brief.node_id):
+                await connection.close()
+            await start(connection)
+
+        async def notify_and_record(connection: Any) -> None:
+            await notify(connection)
+            notified.set()
+
+        monkeypatch.setattr(SwarmConn, "start", close_then_start)
+        monkeypatch.setattr(network, "notify_connected", notify_and_record)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(brief.run)
+            with suppress(UnavailableError):
+                await brief.dial(victim.node_id, victim.routes.listening())
+            await notified.wait()
+            await trio.testing.wait_all_tasks_blocked()
+            assert network.get_connections(parse_id(brief.node_id)) == []
+            assert brief.node_id not in victim._up
+            nursery.cancel_scope.cancel()
