@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from formation.core import quorum
 from formation.core.codec import Context, Verify, decode, encode, sha256, sign_value, signed_bytes, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, NotFoundError, UsageError
@@ -101,13 +102,18 @@ class Manifest:
 
     @property
     def fault_count_max(self) -> int:
-        """f: the number of faulty voters that the committee tolerates."""
-        return (len(self.voters) - 1) // 3
+        """f: the number of Byzantine voters that the founding committee tolerates."""
+        return quorum.byzantine_count_max(len(self.voters))
+
+    @property
+    def offline_count_max(self) -> int:
+        """The number of founding voters that may be down."""
+        return quorum.offline_count_max(len(self.voters))
 
     @property
     def quorum_size(self) -> int:
-        """2f+1."""
-        return 2 * self.fault_count_max + 1
+        """The number of founding voters that form a quorum."""
+        return quorum.quorum_size(len(self.voters))
 
     def to_toml(self) -> str:
         """Format the manifest as a file for `read_manifest`."""
@@ -303,10 +309,10 @@ def _check_genesis(genesis: Genesis) -> None:
 
 
 def _check_voter_count(where: str, count: int) -> None:
-    if count not in range(1, VOTER_COUNT_MAX + 1) or count % 3 != 1:
+    if count not in range(1, VOTER_COUNT_MAX + 1):
         raise UsageError(
             f"{where}: a committee cannot have {count} voters",
-            hint=f"use 3f+1 voters: 1, 4, 7, … up to {VOTER_COUNT_MAX} (4 tolerate one faulty voter, 7 tolerate two)",
+            hint=f"use 1 to {VOTER_COUNT_MAX} voters (3 tolerate one that is down, 4 tolerate one that is malicious)",
         )
 
 

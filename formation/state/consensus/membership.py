@@ -1,16 +1,16 @@
 """Committee changes: proposed by voters, decided in final order, and carried out by a freeze and a handover.
 
-1. Operators propose the next committee at each voter (`CommitteeProposed`). Once 2f+1 voters propose the same one, it is
-   *decided* (`CommitteeState`). One change runs at a time, to any size n = 3f+1.
+1. Operators propose the next committee at each voter (`CommitteeProposed`). Once a quorum proposes the same one, it is
+   *decided* (`CommitteeState`). One change runs at a time, to any size.
 2. A voter that sees the decision final *freezes*: it never signs another ack in this epoch. Its `Freeze` lists its highest
    acknowledged, non-final head of each lane. It keeps voting on the spine.
-3. The leader proposes at least 2f+1 freezes, by hash, and the *handover cut* derived from them (`plan_handover`). Voters
+3. The leader proposes a quorum of freezes, by hash, and the *handover cut* derived from them (`plan_handover`). Voters
    check the derivation (`check_handover`). This is the epoch's last height.
 4. The next committee continues from that cut. Blocks above it must be acknowledged again.
 
-Let S be the voters whose freezes are listed.
-- If a lane's heads in S lie on one chain, the cut takes the highest block at or below at least |S| - 2f of them. The 2f+1
-  voters that certified a block X share |S| - 2f *correct* voters with S, each of which lists X or a descendant. So every
+Let S be the voters whose freezes are listed, q the quorum size, and t = q + |S| - n - f, which is at least 1.
+- If a lane's heads in S lie on one chain, the cut takes the highest block at or below at least t of them. The q
+  voters that certified a block X share t *correct* voters with S, each of which lists X or a descendant. So every
   certified block is covered, and an uncovered one can never be certified in this epoch. A Byzantine voter can only raise the
   cut to blocks that the author signed and that correct voters hold and would acknowledge.
 - Otherwise the author forked the lane, and *freezes cannot show which branch was certified*. With n = 4, if a and b list X
@@ -19,7 +19,7 @@ Let S be the voters whose freezes are listed.
   closed: at the head from the first case if that applies, else at the highest locally certified head. A voter refuses to
   close below a certificate that it holds, and waits if it lacks the named branch.
 
-No certified block of an unforked lane is lost. In a forked lane, a block survives if f+1 correct voters hold its certificate
+No certified block of an unforked lane is lost. In a forked lane, a block survives if n-q+1 correct voters hold its certificate
 when they vote, which includes every dependency of a certified block. Only a block by an equivocating author, whose certificate
 was hidden from the voters, can be lost. Even then no other block is certified in its place, because a closed lane gets no acks.
 Avoiding that loss would mean accepting late certificates from old epochs, which would benefit only equivocators.
@@ -259,8 +259,8 @@ class CommitteeState:
 
 def check_seats(seats: Sequence[Seat]) -> str:
     """Return why these seats cannot form a committee, or "" if they can."""
-    if len(seats) not in range(1, VOTER_COUNT_MAX + 1) or len(seats) % 3 != 1:
-        return f"a committee of {len(seats)} voters is invalid: it needs n = 3f+1, at most {VOTER_COUNT_MAX}"
+    if len(seats) not in range(1, VOTER_COUNT_MAX + 1):
+        return f"a committee of {len(seats)} voters is invalid: it needs 1 to {VOTER_COUNT_MAX}"
     if len({seat.public_key for seat in seats}) != len(seats) or len({seat.name for seat in seats}) != len(seats):
         return "a voter's key or name occurs twice"
     for seat in seats:
@@ -474,8 +474,8 @@ def _check_closed(head: Head, supported: Head | None, lanes: HandoverLanes) -> V
 
 
 def _support_min(committee: Committee, named: Sequence[FreezeEntry]) -> int:
-    """Return how many listed freezes must be at or above any certified block: |S| - 2f."""
-    return len(named) - 2 * committee.fault_count_max
+    """Return how many listed freezes must be at or above any certified block: q + |S| - n - f."""
+    return committee.quorum_size + len(named) - len(committee.voters) - committee.fault_count_max
 
 
 def _open_heads(named: Sequence[FreezeEntry], lanes: HandoverLanes) -> dict[bytes, list[Head]]:
@@ -518,7 +518,7 @@ def parse_link(raw: bytes) -> FinalChainEntry:
       DecodeError: the chain is malformed or does not start with a handover.
     """
     proven = parse_final_chain(raw)
-    _following(proven)
+    following_committee(proven)
     return proven
 
 
@@ -534,7 +534,7 @@ def verify_links(founders: Committee, links: Iterable[FinalChainEntry], *, verif
     """
     committee = founders
     for link in links:
-        following = _following(link)
+        following = following_committee(link)
         if following.epoch != committee.epoch + 1 or link.epoch != committee.epoch:
             raise DecodeError(
                 f"link: leads from epoch {link.epoch} to {following.epoch}, but must start at epoch {committee.epoch}"
@@ -545,7 +545,8 @@ def verify_links(founders: Committee, links: Iterable[FinalChainEntry], *, verif
     return committee
 
 
-def _following(link: FinalChainEntry) -> Committee:
+def following_committee(link: FinalChainEntry) -> Committee:
+    """Return the committee that a link names, without verifying it. Raises DecodeError if it names none."""
     raw = link.first.proposal.handover
     if raw is None:
         raise DecodeError("link: the first proposal is not a handover")
@@ -559,7 +560,6 @@ def _committee(epoch: int, seats: Sequence[Seat]) -> Committee:
 def _is_committee(voters: Sequence[bytes]) -> bool:
     return (
         len(voters) in range(1, VOTER_COUNT_MAX + 1)
-        and len(voters) % 3 == 1
         and len(set(voters)) == len(voters)
         and all(len(key) == PUBLIC_KEY_SIZE_BYTES for key in voters)
     )

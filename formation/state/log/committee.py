@@ -1,7 +1,7 @@
 """The committee of one epoch.
 
-Of n = 3f+1 voters, f may be Byzantine. A quorum is 2f+1, so any two quorums share a correct voter. Each committee change starts
-a new epoch, and the signatures of acks and votes cover the epoch number.
+Of its n voters, f may be Byzantine, and any two quorums share a correct voter (see `formation.core.quorum`). Each committee
+change starts a new epoch, and the signatures of acks and votes cover the epoch number.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from functools import cached_property
 
 import msgspec
 
+from formation.core import quorum
 from formation.core.ids import NodeId, node_id_of
 
 
@@ -24,13 +25,18 @@ class Committee(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
 
     @cached_property
     def fault_count_max(self) -> int:
-        """f: the number of Byzantine or failed voters tolerated."""
-        return (len(self.voters) - 1) // 3
+        """f: the number of Byzantine voters tolerated. Any f+1 voters include a correct one."""
+        return quorum.byzantine_count_max(len(self.voters))
+
+    @cached_property
+    def offline_count_max(self) -> int:
+        """The number of voters that may be down (n - q), Byzantine ones included."""
+        return quorum.offline_count_max(len(self.voters))
 
     @cached_property
     def quorum_size(self) -> int:
-        """2f+1."""
-        return 2 * self.fault_count_max + 1
+        """q: the number of voters that form a quorum."""
+        return quorum.quorum_size(len(self.voters))
 
     @cached_property
     def index_of(self) -> Mapping[bytes, int]:

@@ -79,6 +79,7 @@ from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
 from formation.state.machine.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.root_link import RootLink
+from formation.state.machine.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.vms import VmRules
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, BANNED_VOID, Writers
 
@@ -160,6 +161,7 @@ class State:
         self.objects = ObjectTable(read_item)
         self.writers = writers = Writers(committee, self._dirty)
         self.addresses = Addresses(self.objects, writers, committee)
+        self.size_gate = SizeGate(self.objects, writers, committee)
         self._sections = (
             self.accounts,
             self.intents,
@@ -399,6 +401,8 @@ class State:
 
     def _apply_ordered(self, op: ValidatedOp, fence: tuple[int, int]) -> str:
         event = op.event
+        if isinstance(event, SIZED_EVENTS) and (void := self.size_gate.void_reason(lane_key(op.lane), event)):
+            return void
         match event:
             case VmClaimed():
                 return self._vms.place(op, event, fence)
@@ -430,7 +434,7 @@ class State:
                     return BANNED_VOID
                 return self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height)
             case NodeAdmitted():
-                return self.writers.admit(op) or self._follow_membership(op.object_id)
+                return self._admit(op)
             case NodeDismissed():
                 return self.writers.dismiss(op, self.height) or self._follow_membership(op.object_id)
             case Ipv4RangeProposed():
@@ -438,6 +442,15 @@ class State:
             case Ipv4Configured():
                 return self.addresses.report(op, event)
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
+
+    def _admit(self, op: ValidatedOp) -> str:
+        """Admit a node. An admitted voter stays a member, and keeps its VMs, when it leaves the committee."""
+        key = public_key_of_node(op.object_id)
+        if key in self.committee.committee.index_of:
+            void = self.size_gate.void_until_upgraded("the node is already a voter, and admitting one", lane_key(op.lane), key)
+            if void:
+                return void
+        return self.writers.admit(op) or self._follow_membership(op.object_id)
 
     def _follow_membership(self, node_id: str) -> str:
         """Free a dismissed node's address, or assign one to a readmitted node, which does not advertise itself again."""

@@ -25,16 +25,21 @@ def release_of(version: str) -> tuple[int, ...]:
     return tuple(map(int, found.groups())) if found else ()
 
 
+def describe_names(names: Iterable[str]) -> str:
+    """List the first few node names in alphabetical order, for an error."""
+    ordered = sorted(names)
+    return ", ".join(ordered[:_NAMED_COUNT_MAX]) + (" and more" if len(ordered) > _NAMED_COUNT_MAX else "")
+
+
 def check_known_to_all(kind: type[Event], members: Iterable[NodeRecord]) -> None:
     """Reject an event that is newer than any member, including offline ones, which may return with their old version.
 
     Raises:
       ConflictError: some members are too old. The message names them.
     """
-    older = sorted(node.name for node in members if release_of(node.version) < release_of(kind.since))
+    older = [node.name for node in members if release_of(node.version) < release_of(kind.since)]
     if older:
-        names = ", ".join(older[:_NAMED_COUNT_MAX]) + (" and more" if len(older) > _NAMED_COUNT_MAX else "")
         raise ConflictError(
-            f"{kind.verb} needs version {kind.since} on all nodes; older: {names}",
+            f"{kind.verb} needs version {kind.since} on all nodes; older: {describe_names(older)}",
             hint="upgrade those nodes (formation node list shows versions), or remove them with formation voter",
         )

@@ -73,8 +73,6 @@ class Writers:
     def admit(self, op: ValidatedOp) -> str:
         """Apply `node.admitted`; return the void reason, if any."""
         key = public_key_of_node(op.object_id)
-        if key in self._committee.committee.index_of:
-            return "the node is already a voter"
         if self.is_banned(key):
             return BANNED_VOID
         if len(self.admitted) >= ADMITTED_COUNT_MAX:

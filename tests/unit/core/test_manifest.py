@@ -58,20 +58,22 @@ def test_cluster_id_is_the_hash_of_the_genesis() -> None:
     assert found(name="work").network_id != found().network_id
 
 
-@pytest.mark.parametrize(("count", "fault_count_max", "quorum_size"), [(1, 0, 1), (4, 1, 3), (7, 2, 5), (31, 10, 21)])
-def test_a_committee_of_3f_plus_1_needs_2f_plus_1(count: int, fault_count_max: int, quorum_size: int) -> None:
+@pytest.mark.parametrize(
+    ("count", "fault_count_max", "quorum_size"), [(1, 0, 1), (3, 0, 2), (4, 1, 3), (6, 1, 4), (31, 10, 21)]
+)
+def test_a_manifest_has_any_number_of_founders(count: int, fault_count_max: int, quorum_size: int) -> None:
     manifest = found(count)
     assert (manifest.fault_count_max, manifest.quorum_size) == (fault_count_max, quorum_size)
+    assert manifest.offline_count_max == count - quorum_size
     assert manifest.name == "home"
     assert [voter.node_id for voter in manifest.voters] == [key.node_id for key in KEYS[:count]]
 
 
-@pytest.mark.parametrize("count", [0, 2, 3, 5, 34])
+@pytest.mark.parametrize("count", [0, 32, 34])
 def test_other_committee_sizes_are_rejected(count: int) -> None:
-    """Extra voters add failure points without tolerating more faults."""
     with pytest.raises(UsageError, match=f"manifest 'home': a committee cannot have {count} voters") as caught:
         found(count)
-    assert "3f+1" in caught.value.hint
+    assert "1 to 31" in caught.value.hint
 
 
 def test_all_founders_must_sign() -> None:
@@ -161,7 +163,7 @@ def without(line_start: str, nth: int = 0) -> str:
 
 
 BROKEN: dict[str, tuple[str | bytes, str, str]] = {
-    "three voters": (TEXT.rpartition("[[voter]]")[0], "manifest 'home': a committee cannot have 3 voters", "use 3f+1"),
+    "a founder cut off": (TEXT.rpartition("[[voter]]")[0], "no valid signature from", "every founding voter must sign"),
     "name twice": (TEXT.replace('name = "bob"', 'name = "ada"'), "voter name ada occurs twice", "list each voter once"),
     "key in TOML twice": ("format = 1\n" + TEXT, "invalid TOML: Cannot overwrite a value", FORM_HINT),
     "unknown key": ("color = 1\n" + TEXT, "unknown key 'color'", FORM_HINT),
@@ -251,7 +253,7 @@ def test_draft_is_rejected_as_a_manifest(tmp_path: Path) -> None:
     ("text", "message"),
     [
         (DRAFT.replace("demo", "De mo"), "name: 'De mo' is not a valid name"),
-        (DRAFT + '[[voter]]\nname = "n2"\naddresses = ["/ip4/127.0.0.1/tcp/0"]', "2 voters"),
+        (DRAFT + '[[voter]]\nname = "n2"\naddresses = ["/ip4/127.0.0.1/tcp/0"]\n' * 31, "32 voters"),
         (DRAFT.replace("[[voter]]", "[[voters]]"), "unknown key 'voters'"),
         (DRAFT.replace('"n1"', "1"), "voter 1: name is missing or not a string"),
     ],

@@ -1,4 +1,4 @@
-"""Committee changes need 2f+1 matching proposals, and a handover never contradicts a certified block."""
+"""Committee changes need a quorum of matching proposals, and a handover never contradicts a certified block."""
 
 from __future__ import annotations
 
@@ -193,7 +193,7 @@ def test_later_proposal_of_a_voter_replaces_its_earlier_one() -> None:
     [
         (7, seats(0, 1, 2, 4), "epoch/1", "not a voter of epoch 0"),
         (0, seats(0, 1, 2, 4), "epoch/2", "the next epoch is 1"),
-        (0, seats(0, 1, 2), "epoch/1", "a committee of 3 voters is invalid: it needs n = 3f+1, at most 31"),
+        (0, seats(0, 1, 2, 3), "epoch/1", "no change"),
         (0, (seat(0), seat(1), seat(2), seat(2)), "epoch/1", "a voter's key or name occurs twice"),
         (0, (*seats(0, 1, 2), Seat("v0", key(9), ("/a",))), "epoch/1", "a voter's key or name occurs twice"),
         (0, (*seats(0, 1, 2), seat(4, "192.0.2.1")), "epoch/1", "voter v4: addresses must be multiaddrs"),
@@ -211,9 +211,9 @@ def test_void_proposal_gives_a_reason_and_changes_nothing(
     assert not state.proposed()
 
 
-def test_committee_size_must_be_3f_plus_1_and_at_most_31() -> None:
+def test_committee_size_must_be_1_to_31() -> None:
     right = [n for n in range(40) if not check_seats(seats(*range(n)))]
-    assert right == [1, 4, 7, 10, 13, 16, 19, 22, 25, 28, 31]
+    assert right == list(range(1, 32))
 
 
 def test_committee_survives_a_snapshot() -> None:
@@ -592,7 +592,7 @@ def test_malformed_handovers_are_rejected() -> None:
         {"closed": (Head(LANE, 0, b"h" * 32),)},
         {"closed": (Head(b"M", 0, NO_HASH),)},
         {"closed": (head(1),)},
-        {"next": committee_of(0, 1, 2, epoch=1)},
+        {"next": committee_of(epoch=1)},
         {"next": committee_of(0, 1, 2, 2, epoch=1)},
         {"next": committee_of(0, 1, 2, 3, epoch=0)},
         {"next": Committee(1, (b"k",))},

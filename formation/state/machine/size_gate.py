@@ -1,0 +1,78 @@
+"""The version gate for committee sizes that 0.1.0 rejects. Pure.
+
+Version 0.1.0 voids every operation that contains a committee of another size than 1, 4, 7 and so on, whether it is this
+cluster's next committee, or another cell's manifest or handover. These operations stay void until no member would fold them
+differently. The gate reads only the final state, so all replicas agree on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from formation.core.errors import DecodeError
+from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, RecordKind, RootNamed
+from formation.core.ids import node_id_of
+from formation.core.manifest import parse_manifest
+from formation.core.quorum import ANY_SIZE_SINCE, is_legacy_size
+from formation.state.consensus.membership import CommitteeState, following_committee, parse_link
+from formation.state.machine.object_table import ObjectTable
+from formation.state.machine.versions import describe_names, release_of
+from formation.state.machine.writers import Writers
+
+SIZED_EVENTS = (CommitteeProposed, CellRecorded, RootNamed, AccountImported)
+"""The events that can contain a committee."""
+_SIZES = "a committee size other than 1, 4, 7, …"
+
+
+class SizeGate:
+    """Decides whether the rules for committees of any size apply yet. Methods return a void reason, or ""."""
+
+    def __init__(self, objects: ObjectTable, writers: Writers, committee: CommitteeState) -> None:
+        self._objects, self._writers, self._committee = objects, writers, committee
+
+    def void_reason(self, writer: bytes, event: Event) -> str:
+        """Return why the event must wait for an upgrade, if the node with key `writer` writes it now."""
+        if isinstance(event, CommitteeProposed):
+            keys = [seat.public_key for seat in event.voters]
+            return "" if is_legacy_size(len(keys)) else self.void_until_upgraded(_SIZES, writer, *keys)
+        if isinstance(event, CellRecorded | RootNamed | AccountImported) and not _has_only_legacy_sizes(event):
+            return self.void_until_upgraded(_SIZES, writer)
+        return ""
+
+    def void_until_upgraded(self, what: str, *involved: bytes) -> str:
+        """Return why `what` must wait: a member or an involved node is older, or an involved voter's version is unknown.
+
+        Other nodes that have never advertised a version do not count, so that a node that never started blocks nothing.
+        """
+        committee = self._committee.committee
+        seat_names = {seat.public_key: seat.name for seat in self._committee.seats}
+        # An older node cannot follow such a committee. Ignoring members' claims keeps a liar from blocking its own removal.
+        has_upgraded = not is_legacy_size(len(committee.voters))
+        members = () if has_upgraded else filter(self._writers.may_write, (*committee.voters, *self._writers.admitted))
+        older = set()
+        for key in {*members, *involved}:
+            cell = self._objects.find(RecordKind.NODE.value, node_id_of(key))
+            advertised = None if cell is None else cell.fields.get("")
+            if advertised is not None:
+                record = advertised.read()
+                is_excused = key in seat_names and (has_upgraded or self._writers.is_banned(key))
+                if release_of(record["version"]) < release_of(ANY_SIZE_SINCE) and not is_excused:
+                    older.add(record["name"])
+            elif key in involved and key in seat_names and not has_upgraded:
+                older.add(seat_names[key])
+        return f"{what} needs version {ANY_SIZE_SINCE} on all nodes; older or unknown: {describe_names(older)}" if older else ""
+
+
+def _has_only_legacy_sizes(event: CellRecorded | RootNamed | AccountImported) -> bool:
+    try:
+        return all(map(is_legacy_size, _sizes(event)))
+    except DecodeError:
+        # The operation is void in every version, and its own rule gives the reason.
+        return True
+
+
+def _sizes(event: CellRecorded | RootNamed | AccountImported) -> Iterable[int]:
+    if not isinstance(event, AccountImported):
+        yield len(parse_manifest(event.manifest, verify=lambda *_: True).voters)
+    for raw in event.links:
+        yield len(following_committee(parse_link(raw)).voters)
