@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -26,6 +26,8 @@ FORMAT = 1
 # Larger deployments should be split into cells.
 VOTER_COUNT_MAX = 31
 FILE_SIZE_MAX_BYTES = 64 * 1024
+# Recoveries in a row. Each adds 32 bytes to the genesis.
+ANCESTOR_COUNT_MAX = 64
 _FOUNDED_MS_MAX = (1 << 48) - 1
 # Printable ASCII without space, quote or backslash, so that it needs no escaping in TOML, logs or tables.
 _MULTIADDR = re.compile(r"/[!#-\[\]-~]+")
@@ -54,6 +56,29 @@ class Genesis(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     voters: tuple[Voter, ...]
 
 
+_Hash = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+_Height = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
+
+class Predecessor(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a cluster that was founded by `formation cluster recover` continues."""
+
+    ancestors: Annotated[tuple[_Hash, ...], msgspec.Meta(min_length=1, max_length=ANCESTOR_COUNT_MAX)]
+    """The ids of all earlier clusters, oldest first. The last one is the predecessor."""
+    last_height: _Height
+    """The predecessor's newest final height that a survivor had."""
+    height: _Height
+    """The height of the successor's initial state."""
+    root: _Hash
+    """The root of that state."""
+
+
+class SuccessorGenesis(Genesis, frozen=True):
+    """The genesis of a cluster that starts from the state of another."""
+
+    predecessor: Predecessor
+
+
 class Signature(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One founder's signature over the genesis."""
 
@@ -66,6 +91,10 @@ class SignedGenesis(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
 
     genesis: Genesis
     signatures: tuple[Signature, ...]
+
+
+class _SignedSuccessorGenesis(SignedGenesis, frozen=True):
+    genesis: SuccessorGenesis
 
 
 class Manifest:
@@ -89,6 +118,26 @@ class Manifest:
     def network_id(self) -> NetworkId:
         """SHA-256 of the genesis."""
         return NetworkId(sha256(encode(self.genesis)))
+
+    @property
+    def predecessor(self) -> Predecessor | None:
+        """What this cluster continues; None if it started empty."""
+        return self.genesis.predecessor if isinstance(self.genesis, SuccessorGenesis) else None
+
+    @property
+    def ancestors(self) -> tuple[bytes, ...]:
+        """The ids of the clusters that this one continues, oldest first."""
+        return () if self.predecessor is None else self.predecessor.ancestors
+
+    @property
+    def mesh_id(self) -> NetworkId:
+        """The id from which mesh addresses are derived. A successor keeps it, because running guests keep their addresses."""
+        return NetworkId(self.ancestors[0]) if self.ancestors else self.network_id
+
+    @property
+    def protocol_suffix(self) -> str:
+        """Appended to the names of the replication protocols, so that a successor and its ancestors exchange no frames."""
+        return f"/{self.network_id[:8].hex()}" if self.ancestors else ""
 
     @property
     def name(self) -> str:
@@ -126,7 +175,9 @@ class Manifest:
 
 def parse_manifest(raw: bytes, *, verify: Verify = verify_ed25519) -> Manifest:
     """Decode a manifest received from a peer and verify all its signatures, or raise DecodeError."""
-    value = decode(raw, SignedGenesis, what="manifest")
+    # The array of a successor's genesis has a fifth element.
+    is_successor = raw.startswith(b"\x82\x85")
+    value = decode(raw, _SignedSuccessorGenesis if is_successor else SignedGenesis, what="manifest")
     if len(value.signatures) > VOTER_COUNT_MAX or any(len(s.signature) != 64 for s in value.signatures):
         raise DecodeError("manifest: too many signatures, or one has the wrong size")
     try:
@@ -192,6 +243,11 @@ def _to_toml(genesis: Genesis, signature_of: Mapping[bytes, bytes]) -> str:
         f'name = "{genesis.name}"',
         f"founded_ms = {genesis.founded_ms}",
     ]
+    if isinstance(genesis, SuccessorGenesis):
+        before = genesis.predecessor
+        ancestors = ", ".join(f'"{each.hex()}"' for each in before.ancestors)
+        lines += ["", "[predecessor]", f"ancestors = [{ancestors}]", f"last_height = {before.last_height}"]
+        lines += [f"height = {before.height}", f'root = "{before.root.hex()}"']
     for voter in genesis.voters:
         addresses = ", ".join(f'"{a}"' for a in voter.addresses)
         lines += ["", "[[voter]]", f'name = "{voter.name}"', f'node_id = "{voter.node_id}"', f"addresses = [{addresses}]"]
@@ -270,7 +326,20 @@ def _read_genesis(path: Path) -> tuple[Genesis, list[Signature]]:
         raise UsageError(
             f"{path}: founded_ms is missing or not an integer", hint="get a new copy of the manifest from a cluster member"
         )
-    return Genesis(FORMAT, _text(str(path), document, "name"), founded_ms, tuple(voters)), signatures
+    fields = FORMAT, _text(str(path), document, "name"), founded_ms, tuple(voters)
+    if "predecessor" in document:
+        return SuccessorGenesis(*fields, _read_predecessor(path, document["predecessor"])), signatures
+    return Genesis(*fields), signatures
+
+
+def _read_predecessor(path: Path, table: Any) -> Predecessor:
+    try:
+        ancestors, root = [bytes.fromhex(each) for each in table["ancestors"]], bytes.fromhex(table["root"])
+        return msgspec.convert([ancestors, table["last_height"], table["height"], root], Predecessor)
+    except (KeyError, TypeError, ValueError, msgspec.ValidationError) as exc:
+        raise UsageError(
+            f"{path}: the table [predecessor] is invalid", hint="get a new copy of the manifest from a cluster member"
+        ) from exc
 
 
 def read_draft(path: Path) -> Draft:
@@ -331,7 +400,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
             f"{path}: unsupported format {document.get('format')!r}; this version supports {FORMAT}",
             hint="check that this file is a cluster manifest, or upgrade formation",
         )
-    unknown = sorted(set(document) - {"format", "name", "founded_ms", "voter"})
+    unknown = sorted(set(document) - {"format", "name", "founded_ms", "predecessor", "voter"})
     if unknown:
         raise UsageError(f"{path}: unknown key {unknown[0]!r}", hint="see peers/README.md for the format")
     return document

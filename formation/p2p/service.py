@@ -106,6 +106,7 @@ class P2pService:
       denied: peers that are always blocked.
       allowed: if not empty, only these peers and the committee are admitted.
       network_id: the 32-byte cluster id, which separates Kademlia tables.
+      link_suffix: appended to the name of the link protocol.
       mdns: LAN discovery; None disables it.
       kad_mode: whether to serve Kademlia queries; `auto` serves unless the node is unreachable (`set_reachable`).
       routes: access to individual connections; None disables reachability tests and relays.
@@ -124,6 +125,7 @@ class P2pService:
         denied: frozenset[NodeId] = frozenset(),
         allowed: frozenset[NodeId] = frozenset(),
         network_id: bytes = bytes(32),
+        link_suffix: str = "",
         kad_mode: KadMode = "auto",
         mdns: Mdns | None = None,
         routes: Routes | None = None,
@@ -137,7 +139,9 @@ class P2pService:
         self._now_ms = now_ms
         self._scores = PeerScores(denied=denied, allowed=allowed)
         self._table = PeerTable(transport.node_id, known_peers)
-        self._links = Links(transport=transport, linked=linked, presence=self._presence, rng=rng)
+        self._links = Links(
+            transport=transport, linked=linked, presence=self._presence, rng=rng, protocol=LINK_PROTOCOL + link_suffix
+        )
         self._kad = Kad(
             transport=transport,
             network_id=network_id,

@@ -139,8 +139,17 @@ class LinkCounters:
 class Links:
     """Maintains one node's links to a changing set of peers."""
 
-    def __init__(self, *, transport: Transport, linked: frozenset[NodeId], presence: Presence, rng: random.Random) -> None:
+    def __init__(
+        self,
+        *,
+        transport: Transport,
+        linked: frozenset[NodeId],
+        presence: Presence,
+        rng: random.Random,
+        protocol: str = LINK_PROTOCOL,
+    ) -> None:
         self._transport = transport
+        self._protocol = protocol
         self._presence = presence
         self._rng = rng
         self._outboxes: dict[NodeId, _Outbox] = {node_id: _Outbox() for node_id in sorted(linked - {transport.node_id})}
@@ -151,7 +160,7 @@ class Links:
         self._callbacks: list[ConnectionCallback] = []
         self._on_offence: OffenceCallback = _ignore_offence
         self.counters = LinkCounters()
-        transport.serve_stream(LINK_PROTOCOL, self._accept)
+        transport.serve_stream(protocol, self._accept)
 
     def on_frame(self, handler: FrameHandler) -> None:
         """Set the single frame handler. Call before `run`."""
@@ -223,7 +232,7 @@ class Links:
             opened_at = trio.current_time()
             try:
                 with trio.fail_after(OPEN_TIMEOUT_S):
-                    stream = await self._transport.open_stream(node_id, LINK_PROTOCOL)
+                    stream = await self._transport.open_stream(node_id, self._protocol)
             except (FormationError, trio.TooSlowError) as exc:
                 _logger.debug("link not opened", peer=node_id, error=str(exc))
             else:

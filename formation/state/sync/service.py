@@ -47,6 +47,8 @@ WAITING_COUNT_MAX = 64
 STUCK_ROUND_COUNT = 3
 # A pull takes milliseconds, so blocks still missing after this long are unlikely to arrive.
 STALLED_S = 2.0
+# Rounds in a row with one peer in `catch_up`. Each brings up to 256 MiB.
+CATCH_UP_ROUND_COUNT_MAX = 32
 # Pause after a peer had no newer checkpoint.
 SNAPSHOT_PAUSE_S = 1.0
 # The interval between snapshot attempts doubles up to this, and resets when a round makes progress.
@@ -94,7 +96,11 @@ class Syncer:
         voters: Callable[[], Collection[NodeId]],
         followers: Callable[[], Collection[NodeId]],
         rng: random.Random,
+        protocol: str = sync_wire.PROTOCOL,
     ) -> None:
+        self.protocol = protocol
+        self._turn = trio.Lock()
+        """Held for a round and the snapshot that may follow it."""
         self._owner = owner
         self._store = store
         self._limiter = limiter
@@ -134,9 +140,10 @@ class Syncer:
             if peer is None:
                 continue
             try:
-                with trio.fail_after(ROUND_TIMEOUT_S):
-                    outcome = await self._round(peer)
-                await self._handle_outcome(peer, outcome)
+                async with self._turn:
+                    with trio.fail_after(ROUND_TIMEOUT_S):
+                        outcome = await self._round(peer)
+                    await self._handle_outcome(peer, outcome)
             except FormationError as exc:
                 _logger.debug("state.sync_failed", peer=peer, error=str(exc))
                 self._choice.note_failed(peer, now_s=trio.current_time())
@@ -145,6 +152,24 @@ class Syncer:
                 self._choice.note_failed(peer, now_s=trio.current_time())
             else:
                 self._choice.note_answered(peer)
+
+    async def catch_up(self, peer: NodeId) -> None:
+        """Fetch all that a peer has, whether or not it votes.
+
+        Raises:
+          FormationError, trio.TooSlowError: the peer failed. What it sent until then is kept.
+        """
+        async with self._turn:
+            for _ in range(CATCH_UP_ROUND_COUNT_MAX):
+                with trio.fail_after(ROUND_TIMEOUT_S):
+                    outcome = await self._round(peer)
+                if outcome is Outcome.MOVED:
+                    continue
+                replica = self._owner.replica
+                if outcome in (Outcome.SNAPSHOT, Outcome.STUCK):
+                    await self._join(peer)
+                if self._owner.replica is replica:
+                    return
 
     async def _handle_outcome(self, peer: NodeId, outcome: Outcome) -> None:
         self.is_level = outcome is Outcome.LEVEL
@@ -286,7 +311,7 @@ class Syncer:
         is_offer = isinstance(request, sync_wire.SnapshotRequest)
         size_max_bytes = sync_wire.OFFER_SIZE_MAX_BYTES if is_offer else sync_wire.ANSWER_SIZE_MAX_BYTES
         with trio.fail_after(REQUEST_TIMEOUT_S):
-            data = await self._p2p.request(peer, sync_wire.PROTOCOL, encode(request), response_size_max_bytes=size_max_bytes)
+            data = await self._p2p.request(peer, self.protocol, encode(request), response_size_max_bytes=size_max_bytes)
         return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     async def serve(self, node_id: NodeId, data: bytes) -> bytes:

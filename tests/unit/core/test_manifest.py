@@ -12,11 +12,15 @@ from formation.core.ids import NetworkId
 from formation.core.manifest import (
     FORMAT,
     VOTER_COUNT_MAX,
+    Founding,
     Genesis,
     Manifest,
+    Predecessor,
     Signature,
+    SuccessorGenesis,
     Voter,
     found_network,
+    parse_manifest,
     read_draft,
     read_manifest,
 )
@@ -260,3 +264,17 @@ def test_draft_is_rejected_as_a_manifest(tmp_path: Path) -> None:
 )
 def test_broken_draft_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     assert message in refusal(tmp_path / "draft.toml", text, read_draft).message
+
+
+def test_a_successor_survives_both_formats_and_signs_its_predecessor(tmp_path):
+    key = KeyPair.generate()
+    before = Predecessor(ancestors=(b"a" * 32, b"b" * 32), last_height=7, height=9, root=b"r" * 32)
+    genesis = SuccessorGenesis(1, "home", 5, (Voter("a", key.public_key, ("/ip4/192.0.2.1/tcp/1",)),), before)
+    manifest, path = Manifest(genesis, Founding(genesis).sign(key).signatures), tmp_path / "network.toml"
+    path.write_text(manifest.to_toml())
+    for found in (read_manifest(path), parse_manifest(manifest.to_cbor())):
+        assert (found.network_id, found.predecessor, found.mesh_id) == (manifest.network_id, before, b"a" * 32)
+    for edit, error in ((("height = 9", "height = 8"), "no valid signature"), (('root = "', 'root = "0'), "is invalid")):
+        path.write_text(manifest.to_toml().replace(*edit))
+        with pytest.raises(UsageError, match=error):
+            read_manifest(path)
