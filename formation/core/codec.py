@@ -54,6 +54,7 @@ class Context(StrEnum):
     FREEZE = "freeze"
     INTENT = "intent"
     MANIFEST = "manifest"
+    INVITATION = "invitation"
 
 
 Verify = Callable[[bytes, bytes, bytes], bool]

@@ -52,7 +52,9 @@ async def propose_ipv4_range(reads: NodeQueries) -> None:
             if view.node(reads.node_id) is None:
                 continue
             waited_s += pause_s
-            if waited_s < UNKNOWN_MEMBER_WAIT_S and any(view.node(each) is None for each in view.member_ids()):
+            # A member that joined with an invitation knows the event, whether or not it has started.
+            is_unknown = any(view.node(each) is None and view.invitation_of(each) is None for each in view.member_ids())
+            if waited_s < UNKNOWN_MEMBER_WAIT_S and is_unknown:
                 continue
         try:
             await state.append_event(Ipv4RangeProposed(range=wanted), RANGE_ID, level=Level.FINAL)

@@ -33,6 +33,7 @@ from formation.state.change_feed import Level
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
+from formation.state.machine.invitations import Invitation
 from formation.state.machine.objects import ObjectState
 
 R = TypeVar("R")
@@ -214,6 +215,10 @@ class View:
     def member_ids(self) -> tuple[str, ...]:
         """Return the ids of the voters and admitted nodes, including those that have not advertised themselves."""
         return (*self.voter_ids(), *map(node_id_of, self._state.admitted))
+
+    def invitation_of(self, node_id: str) -> Invitation | None:
+        """Return the invitation with which a member joined, from the final state. It is kept until the node is dismissed."""
+        return self._state.invitations.members.get(node_id)
 
     def trace_id(self, vm_id: str) -> str:
         """Return the trace id of the intent that created the VM, at the observed level; empty if unknown."""

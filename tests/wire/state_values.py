@@ -37,6 +37,9 @@ from formation.core.event import (
     ImageDropped,
     ImageHeld,
     ImageReady,
+    InvitationIssued,
+    InvitationRedeemed,
+    InvitationRevoked,
     Ipv4Configured,
     Ipv4RangeProposed,
     NetLeased,
@@ -260,6 +263,9 @@ EVENTS: tuple[Event, ...] = (
     VmRecovered(),
     Ipv4RangeProposed(range="10.213.0.0/16"),
     Ipv4Configured(address="10.213.0.7", is_configured=True),
+    InvitationIssued(expires_ms=1_795_433_600_000, is_voter=True, account="", signature=b""),
+    InvitationRevoked(),
+    InvitationRedeemed(invitation=bytes(range(32)), name="attic", signature=bytes(range(64))),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 
@@ -428,6 +434,8 @@ def life_of_one_voter(make_intent: Callable[..., SignedIntent], manifest: bytes)
     yield Topic.CLAIM, [by_account(CellRecorded(manifest=manifest, servers=SEATS[:1], links=()), "cell/berlin", 9)]
     yield Topic.COMMITTEE, [event_op(RootNamed(manifest=manifest, servers=SEATS[:1], links=()), "root")]
     yield Topic.COMMITTEE, [event_op(Ipv4RangeProposed(range="10.213.0.0/16"), "ipv4-range")]
+    invitation = InvitationIssued(expires_ms=NOW_MS + 9_999, is_voter=False, account="", signature=b"")
+    yield Topic.COMMITTEE, [event_op(invitation, "ab" * 32)]
 
 
 assert CHUNK is not None

@@ -177,4 +177,5 @@ def test_context_names() -> None:
         "freeze",
         "intent",
         "manifest",
+        "invitation",
     ]

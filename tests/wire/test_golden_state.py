@@ -230,6 +230,7 @@ def test_every_state_item_matches_its_schema() -> None:
         "cells",
         "root",
         "ipv4",
+        "invitation",
     }
 
 

@@ -44,6 +44,7 @@ from formation.core.event.base import (
     TtlMs,
     Writer,
 )
+from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, InvitationRevoked
 from formation.core.event.state import (
     AccountImported,
     AccountKeyRotated,
@@ -494,6 +495,9 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmRecovered,
     Ipv4RangeProposed,
     Ipv4Configured,
+    InvitationIssued,
+    InvitationRevoked,
+    InvitationRedeemed,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

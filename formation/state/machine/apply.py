@@ -51,6 +51,7 @@ from formation.core.event import (
     Writer,
     event_fields,
 )
+from formation.core.event.invitation import InvitationEvent
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.ids import NetworkId, public_key_of_node
 from formation.core.intent import LIFETIME_MS
@@ -72,6 +73,7 @@ from formation.state.machine.addresses import Addresses
 from formation.state.machine.cell_directory import NetworkCells
 from formation.state.machine.claims import Claims
 from formation.state.machine.federation import apply_cell_event, import_account
+from formation.state.machine.invitations import Invitations
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
 from formation.state.machine.objects import ObjectState, author_of
 from formation.state.machine.overlay import Overlay
@@ -162,6 +164,9 @@ class State:
         self.writers = writers = Writers(committee, self._dirty)
         self.addresses = Addresses(self.objects, writers, committee)
         self.size_gate = SizeGate(self.objects, writers, committee)
+        self.invitations = Invitations(
+            self.objects, writers, committee, self.accounts, network_id=self._network_id, verify=verify
+        )
         self._sections = (
             self.accounts,
             self.intents,
@@ -171,6 +176,7 @@ class State:
             self.network_cells,
             self.root_link,
             self.addresses,
+            self.invitations,
         )
         self._vms = VmRules(
             self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, lambda: self.time_ms
@@ -437,6 +443,9 @@ class State:
                 return self._admit(op)
             case NodeDismissed():
                 return self.writers.dismiss(op, self.height) or self._follow_membership(op.object_id)
+            case InvitationEvent():
+                void = self.invitations.apply(op, event, self.time_ms, is_upgraded=self._vms.is_upgraded)
+                return void or self._follow_membership(op.object_id)
             case Ipv4RangeProposed():
                 return self.addresses.vote(op, event, is_upgraded=self._vms.is_upgraded)
             case Ipv4Configured():
@@ -454,6 +463,7 @@ class State:
 
     def _follow_membership(self, node_id: str) -> str:
         """Free a dismissed node's address, or assign one to a readmitted node, which does not advertise itself again."""
+        self.invitations.forget_member(node_id)
         if node_id in self.objects.cells[RecordKind.NODE.value]:
             self.addresses.assign_node(node_id)
         return ""
@@ -539,6 +549,7 @@ class State:
         """Start a new checkpoint interval, collect tombstones and assign missing addresses."""
         self._collect_tombstones()
         self.addresses.sweep()
+        self.invitations.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms
         self._dirty.add((_SPINE, ""))
 

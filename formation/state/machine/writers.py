@@ -72,17 +72,24 @@ class Writers:
 
     def admit(self, op: ValidatedOp) -> str:
         """Apply `node.admitted`; return the void reason, if any."""
-        key = public_key_of_node(op.object_id)
+        return self.admit_key(public_key_of_node(op.object_id), host=op.node_id)
+
+    def void_admission(self, key: bytes) -> str:
+        """Return why the key cannot be admitted now, or ""."""
         if self.is_banned(key):
             return BANNED_VOID
         if len(self.admitted) >= ADMITTED_COUNT_MAX:
             return f"the limit of {ADMITTED_COUNT_MAX} admitted nodes is reached"
-        if self.host_of(key):
-            return "the node is already admitted"
-        self.admitted[key] = op.node_id
-        self._dirty.add((_ADMITTED, op.object_id))
+        return "the node is already admitted" if self.host_of(key) else ""
+
+    def admit_key(self, key: bytes, *, host: str) -> str:
+        """Admit a node in the name of the voter `host`; return the void reason, if any."""
+        if void := self.void_admission(key):
+            return void
+        self.admitted[key] = host
+        self._dirty.add((_ADMITTED, node_id_of(key)))
         if self.dismissed.pop(key, None) is not None:
-            self._dirty.add((_DISMISSED, op.object_id))
+            self._dirty.add((_DISMISSED, node_id_of(key)))
         return ""
 
     def dismiss(self, op: ValidatedOp, height: int) -> str:
