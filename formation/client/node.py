@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 
 import httpx
 
+from formation.client import consistency
 from formation.client.transport import NodeTransport, Socket, http_client, parse_address
 from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError, error_from_code
 
@@ -35,6 +36,7 @@ RESPONSE_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # The longest line of an event stream: a 64 KiB event body, with a margin for its growth as JSON.
 LINE_SIZE_MAX_BYTES = 1024 * 1024
 _ERROR_SIZE_MAX_BYTES = 64 * 1024
+_INTENTS_PATH = "/v1/intents"
 _CHUNKED = {"Content-Type": "application/octet-stream", "Transfer-Encoding": "chunked"}
 # The node's cursors have at most 27 characters.
 CURSOR_LENGTH_MAX = 64
@@ -87,6 +89,7 @@ class Client:
             self._http = http_client(self._address)
         self._prefix = ""
         self._permit = b""
+        self._consistency = consistency.Consistency()
 
     def at_node(self, node_id: str, make_permit: Callable[[str], bytes]) -> Client:
         """Return a client for another node, whose requests this node forwards.
@@ -119,7 +122,7 @@ class Client:
 
     def post_intent(self, raw: bytes) -> dict[str, Any]:
         """Submit a signed intent (COSE bytes) and wait until it is certified. Idempotent."""
-        result = self._post_signed("/v1/intents", raw)
+        result = self._post_signed(_INTENTS_PATH, raw)
         if not isinstance(result, dict) or not isinstance(result.get("object_id"), str):
             raise self._bad_response("the response to an intent has no object id")
         return result
@@ -243,6 +246,7 @@ class Client:
             # Sign the target as it is sent, which httpx may have normalised. A streamed body is not signed.
             signed_body = body if isinstance(body, bytes) and not duplex else None
             request.headers.update(self._signature(method, request.url.raw_path.decode(), signed_body))
+        request.headers[consistency.HEADER], mark = self._consistency.begin()
         began_s = time.monotonic()
         self._trace(f"{method} {target} at {self.host}")
         # Calling the transport directly bypasses httpx's handling of cookies and redirects.
@@ -250,7 +254,13 @@ class Client:
             self._trace(f"{method} {target}: {response.status_code} after {(time.monotonic() - began_s) * 1000:.0f}ms")
             if response.status_code >= 400:
                 raise self._error(response)
-            yield response
+            if response.headers.get(consistency.HEADER) == consistency.CURRENT:
+                self._consistency.note_current(mark)
+            try:
+                yield response
+            finally:
+                if method != "GET":
+                    self._consistency.note_write(is_applied_here=target == _INTENTS_PATH)
 
     def _signature(self, method: str, target: str, body: bytes | None) -> dict[str, str]:
         """Return the headers that authenticate the caller.

@@ -91,6 +91,9 @@ class DecodeError(RemoteFault):
     code = "decode"
 
 
+STATE_REFUSALS = (DeniedError, NotFoundError, ConflictError)
+"""The permanent errors that a node may raise only because its copy of the state is out of date."""
+
 EXIT_PENDING = 8
 EXIT_NOT_RUN = 125
 EXIT_INTERRUPTED = 130

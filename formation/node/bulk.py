@@ -5,6 +5,7 @@ directions carry frames of a 4-byte big-endian length and deterministic CBOR (`s
 
     [id, "write", level, [op, …]]      ->  [id, "ok", [lane, seq]]
     [id, "read", what, level, key]     ->  [id, "ok", value]
+    [id, "sync"]                       ->  [id, "ok", null]
     any                                ->  [id, code, message, hint]      a `FormationError` code
 
 - The client chooses `id`. Responses are sent as they become ready, not in request order.
@@ -15,8 +16,10 @@ directions carry frames of a 4-byte big-endian length and deterministic CBOR (`s
       [verb, object_id, body]            an event written by the node itself
       [verb, object_id, body, account]   on behalf of an account (32-byte key) that has delegated to this node
       bytes                              an intent signed by the account (COSE_Sign1)
-- Requests start in the order sent, but a read does not wait for earlier writes. For a linearizable read, first wait for a level
-  2 write: the state then includes everything that was final on any node before that write was sent.
+- Requests start in the order sent, but a read does not wait for earlier writes.
+- The node catches up with the voters before it refuses a write, before it reports that a key is unset, and before a
+  connection's first read. Other reads may miss a recent write through another node, unless a `sync` precedes them. Later
+  requests on the connection wait meanwhile, so their order is kept.
 - An unknown request type gets an error and the connection stays open, so newer clients can probe. A malformed frame gets one
   error (with id 0 if it had none), and the connection is closed.
 - The client must keep its side open until it has all responses. Accepted writes complete even if it disconnects.
@@ -42,7 +45,16 @@ import trio
 
 from formation.core.codec import decode, encode
 from formation.core.config import check_socket_path
-from formation.core.errors import DecodeError, DeniedError, FormationError, HostError, UnavailableError, UsageError
+from formation.core.errors import (
+    STATE_REFUSALS,
+    DecodeError,
+    DeniedError,
+    FormationError,
+    HostError,
+    QuorumError,
+    UnavailableError,
+    UsageError,
+)
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
 from formation.core.spec import ValueRecord
 from formation.node.http.caller import peer_uid
@@ -50,7 +62,7 @@ from formation.p2p.transport import TaskStatus
 from formation.p2p.wire.frames import FrameDecoder, encode_frame
 from formation.state.log.block import BLOCK_OP_COUNT_MAX
 from formation.state.machine.claims import Lease
-from formation.state.service import Level, Token, WriteRequest
+from formation.state.service import Level, Token, WriteRequest, unconfirmed
 
 SOCKET_NAME = "bulk.sock"
 # A request fills at most one block (256 KiB), plus some overhead for accounts and lengths.
@@ -77,8 +89,17 @@ Read = Callable[[Level, str], Any]
 class Writes(Protocol):
     """The part of the state service that the bulk socket writes to."""
 
-    def submit_nowait(self, ops: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None]) -> None:
-        """Submit ops in order. `done` is called once, in this thread, when they reach `level` or fail."""
+    def submit_nowait(
+        self, ops: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None], *, is_current: bool
+    ) -> None:
+        """Submit ops in order. `done` is called once, in this thread, when they reach `level` or fail.
+
+        Unless `is_current`, a refusal that depends on the state is raised instead, and nothing is submitted.
+        """
+        ...
+
+    async def catch_up(self, *, is_write: bool = False, is_final: bool = False) -> bool:
+        """Return whether this node now has every acknowledged write."""
         ...
 
 
@@ -202,9 +223,11 @@ class _Connection:
     """One client connection: a reader task that submits requests, and a writer task that sends responses in batches."""
 
     __slots__ = (
+        "_barriers",
         "_count",
         "_decoder",
         "_has_capacity",
+        "_has_read",
         "_has_responses",
         "_held_bytes",
         "_is_ending",
@@ -225,6 +248,9 @@ class _Connection:
         self._held_bytes = 0
         """Size of pending requests plus unsent responses."""
         self._is_ending = False
+        self._has_read = False
+        self._barriers: dict[tuple[bool, bool], bool | FormationError] = {}
+        """The results of the barriers that began after the last bytes arrived, and so hold for all requests in them."""
         self._has_responses = trio.Event()
         self._has_capacity = trio.Event()
 
@@ -258,13 +284,14 @@ class _Connection:
                 frames = self._decoder.feed(chunk)
             except DecodeError as exc:
                 raise _NotARequest(_NO_ID, exc.message) from exc
+            self._barriers.clear()
             for frame in frames:
                 while self._count >= IN_FLIGHT_COUNT_MAX or self._held_bytes >= HELD_SIZE_MAX_BYTES:
                     self._has_capacity = trio.Event()
                     await self._has_capacity.wait()
-                self._take(frame)
+                await self._take(frame)
 
-    def _take(self, frame: bytes) -> None:
+    async def _take(self, frame: bytes) -> None:
         try:
             item = decode(frame, list, what="request")
         except DecodeError as exc:
@@ -276,11 +303,18 @@ class _Connection:
             case [_, "write", level, [*ops]] if _is_level(level) and 0 < len(ops) <= BLOCK_OP_COUNT_MAX:
                 writes = [_write_request(request_id, op) for op in ops]
                 self._hold(frame)
-                self._state.submit_nowait(writes, _LEVELS[level], partial(self._respond, request_id, len(frame)))
+                done = partial(self._respond, request_id, len(frame))
+                try:
+                    self._state.submit_nowait(writes, _LEVELS[level], done, is_current=False)
+                except STATE_REFUSALS:
+                    await self._submit_again(writes, _LEVELS[level], done)
             case [_, "read", str(what), level, str(key)] if _is_level(level):
                 self._hold(frame)
-                self._respond(request_id, len(frame), self._read_value(what, _LEVELS[level], key))
-            case [_, str(name), *_] if name not in ("write", "read"):
+                self._respond(request_id, len(frame), await self._read_value(what, _LEVELS[level], key))
+            case [_, "sync"]:
+                self._hold(frame)
+                self._respond(request_id, len(frame), await self._sync())
+            case [_, str(name), *_] if name not in ("write", "read", "sync"):
                 self._hold(frame)
                 self._respond(
                     request_id, len(frame), UsageError(f"unknown request type {name[:40]!r}", hint="upgrade formation")
@@ -292,12 +326,47 @@ class _Connection:
         self._count += 1
         self._held_bytes += len(frame)
 
-    def _read_value(self, what: str, level: Level, key: str) -> _Value | FormationError:
+    async def _catch_up(self, *, is_write: bool = False, is_final: bool = False) -> bool:
+        if (result := self._barriers.get((is_write, is_final))) is None:
+            try:
+                result = await self._state.catch_up(is_write=is_write, is_final=is_final)
+            except UnavailableError as exc:
+                result = exc
+            self._barriers[is_write, is_final] = result
+        if isinstance(result, FormationError):
+            raise result
+        return result
+
+    async def _submit_again(
+        self, writes: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None]
+    ) -> None:
+        try:
+            self._state.submit_nowait(writes, level, done, is_current=await self._catch_up(is_write=True))
+        except STATE_REFUSALS as exc:
+            done(unconfirmed(exc))
+        except UnavailableError as exc:
+            done(exc)
+
+    async def _sync(self) -> _Value | FormationError:
+        try:
+            if await self._catch_up(is_write=True, is_final=True):
+                return _Value(None)
+        except UnavailableError as exc:
+            return exc
+        return QuorumError("this node reaches too few voters to confirm its state", hint="formation status lists the voters")
+
+    async def _read_value(self, what: str, level: Level, key: str) -> _Value | FormationError:
         read = self._reads.get(what)
         if read is None:
             return UsageError(f"unknown read type {what[:40]!r}", hint=f"one of: {', '.join(self._reads)}")
         try:
-            return _Value(read(level, key))
+            value = read(level, key) if self._has_read else None
+            if value is None:
+                # Claims are ordered, so they are final after any barrier.
+                await self._catch_up(is_final=level is Level.FINAL and what != "claim")
+                self._has_read = True
+                value = read(level, key)
+            return _Value(value)
         except FormationError as exc:
             return exc
 

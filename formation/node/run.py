@@ -251,6 +251,7 @@ async def start_remote_api(services: trio.Nursery, node: Node, app: Application)
         users=settings.users,
         key_of=lambda account_id: node.state.replica.state.accounts.key_in_force(account_id),
         now_s=lambda: node.reads.clock.now_ns() // NS_PER_S,
+        checked=node.state.checked,
         is_invited=lambda account_id: node.reads.devices.invited(account_id) is not None,
     )
     config = _http_config(f"{host}:{port}")

@@ -1,7 +1,8 @@
 """The write path: validates an intent, appends it to the log, and waits until it takes effect.
 
 Commutative intents take effect when certified, ordered ones when final. Only then is it known whether an ordered one was void.
-Every node validates every intent again; the checks here only give the user an immediate error.
+Every node validates every intent again; the checks here only give the user an immediate error. Before it refuses,
+the node catches up with the voters, because the intent may build on a write through another node.
 
 A node that is neither a voter nor admitted cannot write. It forwards the signed intent to a voter, so users can use any node.
 Retrying with another voter is safe, because a duplicate intent counts once.
@@ -24,6 +25,7 @@ from formation.core.event import (
     NetworkAttached,
     OpClass,
     OwnershipTransferred,
+    Topic,
     VmChange,
     VmDesired,
     VmRenamed,
@@ -38,6 +40,7 @@ from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spe
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
 from formation.p2p.service import P2pService
+from formation.state.log.op import PlainOp
 from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
 from formation.vmm.lifecycle.transitions import Verb, check_verb
@@ -97,10 +100,14 @@ class IntentSubmitter:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
         now_ms = self._reads.clock.now_ns() // NS_PER_MS
         check_intent(verify_ed25519, signed, network_id=self._reads.manifest.network_id, now_ms=now_ms)
-        object_id, trace_id, level = self._check_intent(signed)
-        if not self._state.status().may_write:
+
+        def check() -> tuple[str, TraceId, Level, tuple[Topic, PlainOp] | None]:
+            return *self._check_intent(signed), self._state.prepare_intent(signed) if self._state.status().may_write else None
+
+        object_id, trace_id, level, prepared = await self._state.checked(check, is_write=True)
+        if prepared is None:
             return await self._forward(raw, level)
-        token = await self._in_time(partial(self._state.append_intent, signed, level=level), level)
+        token = await self._in_time(partial(self._state.append_op, *prepared, level), level)
         return Accepted(object_id=object_id, trace_id=trace_id, lane=token.lane, seq=token.seq)
 
     async def write_event(self, event: Event, object_id: str) -> Token:

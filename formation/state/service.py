@@ -9,8 +9,9 @@ that do not fit are dropped, and sync repairs the loss.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
+from typing import TypeVar
 
 import structlog
 import trio
@@ -19,11 +20,13 @@ from formation.core.clock import Clock
 from formation.core.codec import verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
+    STATE_REFUSALS,
     ConflictError,
     DecodeError,
     DeniedError,
     FormationError,
     HostError,
+    QuorumError,
     UnavailableError,
     UsageError,
 )
@@ -76,6 +79,7 @@ from formation.state.replica.replica import Replica, ReplicaConfig
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.status import StateStatus, VoterStatus
 from formation.state.store.interface import Store
+from formation.state.sync.barrier import Freshness, ReadBarrier
 from formation.state.sync.service import Syncer
 from formation.state.view import View
 
@@ -87,6 +91,7 @@ CHANGE_COUNT_MAX = 256
 # The clock difference to any correct voter that lease deadlines allow for. NTP stays far below it.
 CLOCK_SKEW_MS = 500
 
+T = TypeVar("T")
 
 _logger = structlog.get_logger(__name__)
 
@@ -102,7 +107,16 @@ __all__ = [
     "View",
     "VoterStatus",
     "WriteRequest",
+    "unconfirmed",
 ]
+
+
+def unconfirmed(refusal: FormationError) -> QuorumError:
+    """Return the retryable error that replaces the refusal of a write while this node's state may be out of date."""
+    return QuorumError(
+        f"{refusal.message} (this node reaches too few voters, and may lack recent changes)",
+        hint="nothing was written; try again when formation status shows a quorum",
+    )
 
 
 class StateService:
@@ -137,6 +151,12 @@ class StateService:
             voters=lambda: self._voters,
             followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
             rng=rng,
+        )
+        self._barrier = ReadBarrier(
+            p2p=p2p,
+            replica=lambda: self.replica,
+            followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
+            want_sync=self._syncer.want_nowait,
         )
         self._fed = trio.Event()
         self._is_ready = False
@@ -181,6 +201,7 @@ class StateService:
                 nursery.start_soon(self._commit_loop)
                 nursery.start_soon(self._timers.run, self._tick)
                 nursery.start_soon(self._syncer.run)
+                nursery.start_soon(self._barrier.run)
                 nursery.start_soon(self._broadcaster.gossip_loop)
                 nursery.start_soon(self._broadcaster.relay_loop)
                 self._commit_wanted.set()
@@ -205,7 +226,7 @@ class StateService:
           UnavailableError: too many writes are pending.
           ConflictError: the event was void (level FINAL only).
         """
-        return await self._append(event.topic, event_op(event, object_id), level)
+        return await self.append_op(event.topic, event_op(event, object_id), level)
 
     def append_event_nowait(self, event: Event, object_id: str) -> None:
         """Queue an event without waiting for it, in order with other writes. Raises the same errors as `append_event`."""
@@ -221,8 +242,13 @@ class StateService:
           ConflictError: the account already has a VM of that name, or the intent was void (level FINAL only).
           UnavailableError: too many writes are pending.
         """
+        return await self.append_op(*self.prepare_intent(signed), level)
+
+    def prepare_intent(self, signed: SignedIntent) -> tuple[Topic, PlainOp]:
+        """Check an intent as `append_intent` does, and return the arguments for `append_op`."""
         event, object_id = self._checks.check_intent(self.replica, signed)
-        return await self._append(event.topic, intent_op(signed, object_id, op_class=event.op_class), level)
+        self._check_writable(event.verb)
+        return event.topic, intent_op(signed, object_id, op_class=event.op_class)
 
     def has_acted(self, signed: SignedIntent) -> bool:
         """Whether the intent has already taken effect in this node's final state."""
@@ -231,7 +257,8 @@ class StateService:
     def _was_carried(self, digest: bytes) -> bool:
         return any(op.digest == digest for _, entry in self.newest_blocks() for op in self.replica.judged(entry))
 
-    async def _append(self, kind: Topic, op: PlainOp, level: Level) -> Token:
+    async def append_op(self, kind: Topic, op: PlainOp, level: Level) -> Token:
+        """Write an operation that was already checked, and wait for `level`. Raises the same errors as `append_event`."""
         result: list[Token | FormationError] = []
         done = trio.Event()
 
@@ -250,6 +277,15 @@ class StateService:
         return result[0]
 
     def _enqueue(self, kind: Topic, op: PlainOp, level: Level, done: Done) -> Write:
+        self._check_writable(op[1])
+        return self._put(kind, op, level, done)
+
+    def _put(self, kind: Topic, op: PlainOp, level: Level, done: Done) -> Write:
+        write = self._writes.put(kind, op, level, done)
+        self._commit_wanted.set()
+        return write
+
+    def _check_writable(self, verb: str) -> None:
         if self.replica.state.is_banned(self._key.public_key):
             # Even if the lane is still open, no voter would acknowledge new blocks.
             raise DeniedError(
@@ -265,17 +301,28 @@ class StateService:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
         if not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
-        if (event := EVENT_BY_VERB[op[1]]).since:
+        if (event := EVENT_BY_VERB[verb]).since:
             check_known_to_all(event, (node for node in self.view.nodes() if self.view.may_write(node.node_id)))
-        write = self._writes.put(kind, op, level, done)
-        self._commit_wanted.set()
-        return write
 
-    def submit_nowait(self, ops: Sequence[WriteRequest], level: Level, done: Done) -> None:
+    def submit_nowait(self, ops: Sequence[WriteRequest], level: Level, done: Done, *, is_current: bool = True) -> None:
         """Queue a client's writes. `done` is called once all have reached `level` or failed, with the first error if any.
 
         At level FINAL, a void operation is a ConflictError.
+
+        Raises:
+          DeniedError, NotFoundError, ConflictError: `is_current` is false, and an operation was refused because of this node's
+            state. Nothing was queued, so the caller can catch up and submit again.
         """
+        checked: list[tuple[Topic, PlainOp] | FormationError] = []
+        for request in ops:
+            try:
+                kind, op = self._checks.check_request(self.replica, request)
+                self._check_writable(op[1])
+                checked.append((kind, op))
+            except FormationError as exc:
+                if not is_current and isinstance(exc, STATE_REFUSALS):
+                    raise
+                checked.append(exc)
         left = len(ops)
         failed: FormationError | None = None
 
@@ -289,10 +336,12 @@ class StateService:
 
         if not ops:
             done(UsageError("the request contains no operations", hint="include at least one operation"))
-        for request in ops:
+        for item in checked:
+            if isinstance(item, FormationError):
+                note(item)
+                continue
             try:
-                kind, op = self._checks.check_request(self.replica, request)
-                self._enqueue(kind, op, level, note)
+                self._put(*item, level, note)
             except FormationError as exc:
                 note(exc)
 
@@ -332,6 +381,41 @@ class StateService:
         return None if after_ms is None else sent_s + after_ms / 1000
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────
+
+    async def catch_up(self, *, is_write: bool = False, is_final: bool = False) -> bool:
+        """Wait until this node has every write that any node has acknowledged. Return False if that cannot be confirmed.
+
+        The arguments are those of `ReadBarrier.wait`.
+
+        Raises:
+          UnavailableError: this node is known to be behind, and did not catch up in time.
+        """
+        if self._disk.is_full:
+            return False
+        freshness = await self._barrier.wait(is_write=is_write, is_final=is_final)
+        if freshness is Freshness.BEHIND:
+            raise UnavailableError(
+                "this node is still catching up with the cluster",
+                hint="try again, or use another node; formation state status shows the progress",
+            )
+        return freshness is Freshness.CURRENT
+
+    async def checked(self, check: Callable[[], T], *, is_write: bool = False) -> T:
+        """Run a check of the state. If it refuses, catch up and run it again, because the state may have been out of date.
+
+        Raises:
+          UnavailableError: this node is behind, or the check of a write refused and no quorum confirmed the state.
+        """
+        try:
+            return check()
+        except STATE_REFUSALS:
+            is_current = await self.catch_up(is_write=is_write)
+        try:
+            return check()
+        except STATE_REFUSALS as exc:
+            if is_current or not is_write:
+                raise
+            raise unconfirmed(exc) from exc
 
     async def changes(self, *, since: int | None = None, wanted: ChangeFilter = EVERYTHING) -> AsyncIterator[Change | Gap]:
         """Yield the `wanted` changes after position `since` (None: from now), then each new one, until cancelled.
@@ -533,11 +617,13 @@ class StateService:
                 # The certificate freed space in this node's window.
                 self._commit_wanted.set()
         self._waiters.release()
+        self._barrier.note_progress()
 
     def _note_final(self, effect: Finalised) -> None:
         for seq, voids in effect.own:
             self._writes.release_final(seq, voids, self.replica.own_lane)
         self._waiters.release()
+        self._barrier.note_progress()
         self._others = self._broadcaster.follow_committee()
         if self._is_ready and self.replica.own_lane is None:
             # This node was admitted or dismissed, or its lane was closed because its key was used elsewhere. Pending writes are

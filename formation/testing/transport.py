@@ -67,6 +67,8 @@ class LoopbackNetwork:
         self.delay_range_s = delay_s
         self.gossip_loss = gossip_loss
         self.stream_loss = stream_loss
+        self.lag_s: dict[NodeId, float] = {}
+        """The extra delay of everything that a node receives."""
         self.gossip_sent_count = 0
         """Messages sent, counted per hop, including lost ones."""
         self.chunk_sent_count = 0
@@ -280,7 +282,7 @@ class LoopbackTransport:
         connection, other = self._network.connection(self._node_id, node_id), self._network.node(node_id)
         if connection is None or other is None:
             raise UnavailableError(f"not connected to {node_id}", hint="check that the node is running")
-        there, back = _Pipe(self._network), _Pipe(self._network)
+        there, back = _Pipe(self._network, node_id), _Pipe(self._network, self._node_id)
         if not other.take_stream(self._node_id, protocol, LoopbackStream(inward=there, outward=back)):
             raise UnavailableError(f"cannot open a {protocol} stream to {node_id}", hint="the node may run another version")
         connection.pipes = [pipe for pipe in connection.pipes if not pipe.is_done] + [there, back]
@@ -345,7 +347,7 @@ class LoopbackTransport:
             assert other is not None
             self._network.gossip_sent_count += 1
             if self._network.rng.random() >= self._network.gossip_loss:
-                other.take_message_soon(message, self._network.delay_s())
+                other.take_message_soon(message, self._network.delay_s() + self._network.lag_s.get(node_id, 0.0))
 
     def take_message_soon(self, message: _Message, delay_s: float) -> None:
         """Schedule the delivery of a message. Called by the peer's transport."""
@@ -409,8 +411,9 @@ class _Connection:
 class _Pipe:
     """One direction of a stream: chunks that arrive after a delay, in order."""
 
-    def __init__(self, network: LoopbackNetwork) -> None:
+    def __init__(self, network: LoopbackNetwork, receiver: NodeId) -> None:
         self._network = network
+        self._receiver = receiver
         self._chunks: deque[tuple[float, bytes]] = deque()
         self._size_bytes = 0
         self._arrives_at = 0.0
@@ -470,7 +473,9 @@ class _Pipe:
         self._notify()
 
     def _put(self, chunk: bytes) -> None:
-        self._arrives_at = max(self._arrives_at, trio.current_time() + self._network.chunk_delay_s())
+        self._arrives_at = max(
+            self._arrives_at, trio.current_time() + self._network.chunk_delay_s() + self._network.lag_s.get(self._receiver, 0.0)
+        )
         self._chunks.append((self._arrives_at, chunk))
         self._size_bytes += len(chunk)
         self._notify()

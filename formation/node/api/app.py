@@ -49,6 +49,7 @@ from formation.node.api.reachability import NetApi
 from formation.node.api.records import RecordsApi
 from formation.node.api.state import StateApi
 from formation.node.dashboard.server import Dashboard
+from formation.node.http import consistency
 from formation.node.http.caller import Caller, caller_of, with_caller
 from formation.node.http.problem import MEDIA_TYPE, only_formation_error, problem_json
 from formation.node.http.request_body import RequestBody
@@ -111,7 +112,7 @@ def make_api(parts: ApiParts) -> Application:
     """Build the ASGI application that serves both the unix socket and TCP."""
     routes = _routes_of(parts)
     app = Starlette(
-        routes=[_framework_route(route) for route in (*routes, *DescriptionApi(routes).routes())],
+        routes=[_framework_route(route, parts.reads.state.catch_up) for route in (*routes, *DescriptionApi(routes).routes())],
         exception_handlers={
             FormationError: _formation_error,
             ClientDisconnect: _client_gone,
@@ -193,7 +194,7 @@ async def _serve_inside(app: ASGIApp, method: str, path: str, query: str, begin:
     await app(with_caller(scope, Caller(is_operator=True)), receive, take)
 
 
-def _framework_route(route: ApiRoute) -> Route:
+def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
     async def endpoint(request: Request) -> Response:
         caller = caller_of(request.scope)
         if route.for_operators:
@@ -221,10 +222,19 @@ def _framework_route(route: ApiRoute) -> Route:
             last_event_id=request.headers.get("last-event-id", ""),
             wait_gone=partial(_wait_disconnect, request.receive),
         )
-        answer = await route.handle(route_request)
+        answer, reached = await consistency.handle_consistently(
+            partial(route.handle, route_request),
+            catch_up,
+            method=route.method,
+            route=route.path,
+            asked=request.headers.get(consistency.HEADER),
+            is_final=request.query_params.get("level") == "final",
+        )
         if isinstance(answer, StreamedResponse) and route.takes_stream:
             wait_gone = stream.carry_to_end
-        return _response(route, route_request, answer, wait_gone)
+        response = _response(route, route_request, answer, wait_gone)
+        response.headers[consistency.HEADER] = reached
+        return response
 
     return Route(route.path, endpoint, methods=[route.method])
 

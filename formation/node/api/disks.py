@@ -225,7 +225,7 @@ class DiskApi:
         with self._slots.take(caller), trio.move_on_after(PERMIT_TIMEOUT_S) as waiting:
             try:
                 permit = parse_permit(await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
-                located = self._authorize(permit)
+                located = await self._reads.state.checked(lambda: self._authorize(permit))
                 self._reads.vmm.disks.check_idle(located)
                 waiting.deadline = trio.current_time() + STALL_S_MAX
                 if permit.intent.verb == REMOVE_VERB:

@@ -186,6 +186,8 @@ class Dashboard:
         permit = _permit_for(session, str(scope["method"]), path)
         assert self._api is not None
         headers = [(name, value) for name, value in scope["headers"] if name == b"accept"]
+        # The page polls, so it needs no round trip to the voters.
+        headers.append((b"formation-consistency", b"local"))
         if permit:
             headers.append((b"formation-permit", permit.encode()))
         # A session has neither operator nor account rights in the API.

@@ -15,7 +15,8 @@ from __future__ import annotations
 import heapq
 import hmac
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 import structlog
@@ -102,6 +103,7 @@ class RemoteAuth:
         users: frozenset[AccountId],
         key_of: Callable[[str], bytes],
         now_s: Callable[[], int],
+        checked: Callable[[Callable[[], None]], Awaitable[None]],
         admins: frozenset[AccountId] = frozenset(),
         is_invited: Callable[[str], bool] = lambda _: False,
     ) -> None:
@@ -112,6 +114,7 @@ class RemoteAuth:
           operators, users: accounts that may use the API.
           key_of: returns an account's current 32-byte key.
           now_s: returns the Unix time.
+          checked: runs a check, and repeats it on the cluster's current state if it fails.
           admins: the operators that may also decide for the node.
           is_invited: returns whether an account id is the key of a device invitation.
         """
@@ -125,6 +128,7 @@ class RemoteAuth:
         self._is_invited = is_invited
         self._key_of = key_of
         self._now_s = now_s
+        self._checked = checked
         self._started_s = now_s()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -138,7 +142,7 @@ class RemoteAuth:
                 caller = self._check_token(scope, headers["authorization"])
             else:
                 request = parse_signature(headers)
-                caller = self._check_signed(scope, headers, request)
+                caller = await self._check_signed(scope, headers, request)
                 if not request.is_stream:
                     receive = await _whole_body(receive, headers, request)
         except FormationError as exc:
@@ -154,7 +158,7 @@ class RemoteAuth:
             raise DeniedError("the API token is read-only", hint="sign the request with an account key; see docs/api.md")
         return Caller(is_operator=True, is_token=True)
 
-    def _check_signed(self, scope: Scope, headers: Mapping[str, str], request: SignedRequest) -> Caller:
+    async def _check_signed(self, scope: Scope, headers: Mapping[str, str], request: SignedRequest) -> Caller:
         account_id = AccountId(request.account_id)
         nonces = self._nonces.get(account_id)
         if nonces is None and scope["path"] in (JOIN_PATH, LEAVE_PATH) and self._is_invited(account_id):
@@ -167,21 +171,26 @@ class RemoteAuth:
             )
         now_s = self._now_s()
         path, query = bytes(scope["raw_path"]).decode("latin-1"), bytes(scope["query_string"]).decode("latin-1")
-        check_signature(
+        check = partial(
+            check_signature,
             verify_ed25519,
             request,
-            key=self._key_of(account_id),
             method=scope["method"],
             target=f"{path}?{query}",
             headers=headers,
             node_id=self._node_id,
             now_s=now_s,
         )
+        # The account's key may have just been rotated through another node.
+        await self._checked(lambda: check(key=self._key_of(account_id)))
         if request.created_s < self._started_s:
             raise DeniedError(
                 "the request was signed before this node started",
                 hint="try again, and check that the client's clock is not behind",
             )
+        # Other requests may have expired nonces during the wait, so a replay must not pass on the earlier time.
+        if (now_s := self._now_s()) > request.expires_s:
+            raise DeniedError("the request expired while the node was catching up", hint="try again")
         nonces.take(request.nonce, expires_s=request.expires_s, now_s=now_s)
         return Caller(account_id=account_id, is_operator=account_id in self._operators, is_admin=account_id in self._admins)
 

@@ -287,7 +287,7 @@ class Attach:
     async def _serve_session(self, form: _Form, stream: ByteStream) -> None:
         with trio.fail_after(RESPONSE_TIMEOUT_S):
             request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), form)
-        vm = self._permitted(request)
+        vm = await self._reads.state.checked(lambda: self._permitted(request))
         if request.kind in ("exec", "use"):
             serve = self._program_here(vm.vm_id, request)
             with trio.fail_after(RESPONSE_TIMEOUT_S):

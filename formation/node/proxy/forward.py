@@ -232,7 +232,7 @@ class RequestForwarder:
             raise UnavailableError("timed out serving a forwarded request", hint="")
 
     async def _respond(self, request: ForwardedRequest, stream: ByteStream, response: _ResponseWriter) -> None:
-        self._check_permit(request.permit)
+        await self._reads.state.checked(lambda: self._check_permit(request.permit))
         check_route(request.method, request.path)
         if self._serve_here is None:
             raise UnavailableError("the node is still starting", hint="try again in a moment")

@@ -131,6 +131,8 @@ class ImageRelay:
                 request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), WorkRequest)
         except trio.TooSlowError:
             raise UnavailableError("timed out waiting for the request", hint="try again") from None
+        # The request may name an image, or be signed with a key, that was just written through another node.
+        await self._reads.state.catch_up()
         self._check_permit(request)
         handle = self._handlers.get(request.verb)
         if handle is None:

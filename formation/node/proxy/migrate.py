@@ -151,6 +151,7 @@ class MigrateApi:
         """Verify a permit and migrate the local VM that it names."""
         reads = self._reads
         check_signed(reads, permit)
+        await reads.state.catch_up()
         vm = reads.find_vm(permit.intent.object_id)
         role = reads.state.view.role(vm.vm_id, permit.account_id)
         if permit.intent.verb != PERMIT_VERB or role is None or role < Role.OPERATOR:

@@ -45,12 +45,17 @@ class FakeState:
     taken: list[tuple[Sequence[WriteRequest], Level]] = field(default_factory=list)
     waiting: list[Callable[[Token | FormationError], None]] = field(default_factory=list)
 
-    def submit_nowait(self, ops: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None]) -> None:
+    def submit_nowait(
+        self, ops: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None], *, is_current: bool
+    ) -> None:
         self.taken.append((ops, level))
         if self.answers_at_once:
             done(token(len(self.taken)))
         else:
             self.waiting.append(done)
+
+    async def catch_up(self, *, is_write: bool = False, is_final: bool = False) -> bool:
+        return True
 
 
 class Program:

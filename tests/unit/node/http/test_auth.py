@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -47,12 +47,17 @@ class Harness:
             users=frozenset({USER.account_id}),
             key_of=lambda account_id: self.keys.get(account_id, _first_key(account_id)),
             now_s=lambda: self.now_s,
+            checked=_run_once,
             is_invited=lambda account_id: account_id in self.invited,
         )
         self.client = Client(app)
 
     async def send(self, sent: Sent) -> Answer:
         return await self.client.request(sent.method, sent.path, query=sent.query, body=sent.body, headers=sent.headers)
+
+
+async def _run_once(check: Callable[[], None]) -> None:
+    check()
 
 
 def _first_key(account_id: str) -> bytes:
