@@ -171,6 +171,7 @@ class Vms:
         user: str = "",
         workdir: str = "",
         stop_timeout_s: int | None = None,
+        only_on: Iterable[str] = (),
         **more: Any,
     ) -> Vm:
         """Create a VM. Returns once the cluster has accepted it; `wait_ready` waits for the boot.
@@ -184,11 +185,13 @@ class Vms:
           user: `USER[:GROUP]` of the service, by name or number.
           workdir: the service's working directory.
           stop_timeout_s: seconds between the stop signal and SIGKILL.
+          only_on: names or ids of the only nodes that may have the VM, its disks and its secrets.
           more: further fields of `formation.core.event.VmSubmitted`.
 
         Raises:
           FormationError: the image does not exist, the name is taken, or there is no quorum.
         """
+        from formation.client.restriction import resolve_only_on
         from formation.client.vm_request import request_of
         from formation.core.model.process import ProcessSpec
 
@@ -207,6 +210,7 @@ class Vms:
         )
         given = {
             "process": process,
+            "only_on": resolve_only_on(self._cloud.api, only_on),
             "name": name,
             "vcpus": vcpus,
             "memory_mib": memory_mib,
@@ -268,6 +272,19 @@ class Vm(VmFacts):
         from formation.client.vm_request import desire_of
 
         self._cloud.submit(desire_of(self.refresh().record, phase), self.id)
+        return self.refresh()
+
+    def restrict(self, only_on: Iterable[str]) -> Vm:
+        """Replace the nodes that may have the VM, by name or id. An empty list lifts the restriction.
+
+        Raises:
+          DeniedError: this account is not the VM's owner.
+          ConflictError: a name is ambiguous, or the VM is on another node and must move first.
+        """
+        from formation.client.restriction import resolve_only_on
+        from formation.core.event import VmRestricted
+
+        self._cloud.submit(VmRestricted(only_on=resolve_only_on(self._cloud.api, only_on)), self.id)
         return self.refresh()
 
     def delete(self) -> None:

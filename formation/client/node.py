@@ -136,6 +136,12 @@ class Client:
             raise self._bad_response("the response to a secrets upload has no digest")
         return str(result["digest"])
 
+    def post_sealed_secrets(self, node_id: str, sealed: bytes) -> None:
+        """Have the node pass on secrets that are encrypted for the node `node_id`."""
+        headers = {"Content-Type": "application/octet-stream"}
+        with self._request("POST", f"/v1/secrets/{segment(node_id)}", body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S):
+            pass
+
     def ask_placement(self, raw: bytes) -> Any:
         """Return where the VM of a signed intent (COSE bytes) would be placed, without submitting the intent."""
         return self._post_signed("/v1/placement", raw)

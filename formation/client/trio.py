@@ -100,6 +100,7 @@ class Vm(VmFacts):
     refresh = look = _awaited_vm(cloud.Vm.refresh)
     start = _awaited_vm(cloud.Vm.start)
     stop = _awaited_vm(cloud.Vm.stop)
+    restrict = _awaited_vm(cloud.Vm.restrict)
     delete = _awaited(cloud.Vm.delete)
     run = _awaited(cloud.Vm.run)
 

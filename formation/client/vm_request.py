@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import string
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 _SUFFIX_LENGTH = 4
 
 
-def request_event(*, process: ProcessSpec | None = None, when_cut_off: WhenCutOff | None = None, **fields: Any) -> VmRequested:
+def request_event(
+    *, process: ProcessSpec | None = None, when_cut_off: WhenCutOff | None = None, only_on: Sequence[str] = (), **fields: Any
+) -> VmRequested:
     """Build the oldest event type that can carry this request for a VM.
 
     `vm.submitted` needs version 0.2.0 on every member, and programs written for 0.1.0 watch for `vm.requested`.
@@ -23,6 +25,7 @@ def request_event(*, process: ProcessSpec | None = None, when_cut_off: WhenCutOf
     Args:
       process: overrides of the image's service; one that overrides nothing counts as None.
       when_cut_off: None if the owner did not choose.
+      only_on: ids of the nodes to which the VM is restricted.
       fields: the fields of `VmRequested`.
     """
     from formation.core.event import VmRequested, VmSubmitted
@@ -30,9 +33,9 @@ def request_event(*, process: ProcessSpec | None = None, when_cut_off: WhenCutOf
 
     if process == ProcessSpec():
         process = None
-    if process is None and when_cut_off is None and not _has_newline(fields.get("env")):
+    if process is None and when_cut_off is None and not only_on and not _has_newline(fields.get("env")):
         return VmRequested(**fields)
-    return VmSubmitted(**fields, process=process, when_cut_off=when_cut_off)
+    return VmSubmitted(**fields, process=process, when_cut_off=when_cut_off, only_on=tuple(only_on))
 
 
 def update_event(*, process: ProcessSpec | None = None, **fields: Any) -> VmUpdated:

@@ -18,6 +18,7 @@ from formation.core.ids import check_digest, check_label, is_vm_id
 from formation.core.model.gpu import check_gpus
 from formation.core.model.guest_path import check_guest_path
 from formation.core.model.process import ProcessSpec, check_process
+from formation.core.model.restriction import check_only_on
 from formation.core.model.vm_networks import DEFAULT_NETWORK, check_networks
 from formation.core.scaling import REPLICA_COUNT_MAX, Scaling, check_scaling
 from formation.core.share import ShareSpec, check_shares
@@ -225,6 +226,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     restart: Restart = Restart.ON_FAILURE
     require: dict[str, str] = {}
     """Labels that the node must have, with exactly these values."""
+    only_on: tuple[str, ...] = ()
+    """Ids of the only nodes that may have the VM's placement, disks and secrets. Empty: any node."""
     apart: str = ""
     """An anti-affinity group: no two of the owner's VMs in it run on the same node. Empty: none."""
     spread: str = ""
@@ -410,6 +413,7 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
     check_digest(spec.image)
     _check_ranges(spec)
     check_labels(spec.require, what="require")
+    check_only_on(spec.only_on)
     check_gpus(spec.gpus, what="gpus")
     for field, group in (("apart", spec.apart), ("spread", spec.spread)):
         if group:

@@ -30,6 +30,7 @@ from formation.core.event import (
     VmDesired,
     VmRenamed,
     VmRequested,
+    VmRestricted,
     VmUpdated,
     parse_event,
 )
@@ -38,6 +39,7 @@ from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.node.queries.node import NodeQueries
+from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
 from formation.p2p.service import P2pService
 from formation.state.log.op import PlainOp
@@ -179,6 +181,7 @@ class IntentSubmitter:
         spec = check_vm_spec(event.spec)
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
+        check_clone(self._reads, spec)
         if view.image(spec.image) is None:
             raise _no_image(spec.image)
         return vm_id, trace_id_of(signed.digest), level_of(event)
@@ -211,7 +214,9 @@ class IntentSubmitter:
             raise _no_image(spec.image)
         if isinstance(event, VmUpdated):
             self._check_ports(vm, spec)
-        if isinstance(event, VmRenamed):
+        if isinstance(event, VmRestricted):
+            check_holder_stays(self._reads, vm, event.only_on)
+        elif isinstance(event, VmRenamed):
             self._check_name(spec.name, vm.vm_id, vm.owner)
         elif isinstance(event, NetworkAttached):
             self._check_networks((event.name,), vm.owner)

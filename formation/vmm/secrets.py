@@ -7,9 +7,10 @@ final lease; the connection authenticates the caller.
 3. A node keeps the secrets for as long as the VM exists. If the VM can fail over and no other node is known to have them, its
 holder copies them to the next node. If all copies are unreachable, the VM waits and reports that.
 4. Secrets are stored in files that only the node's user can read, never in the replicated state, logs or arguments.
+5. The secrets of a restricted VM are uploaded to its named nodes instead, and a node that has them copies them to the other
+named nodes. A node that the owner has since excluded then deletes its copy.
 
-The operator of a node that runs a VM can read its secrets, like its memory. `--require` matches self-declared labels, so the
-only way to exclude an operator is not to admit their nodes to the cluster.
+The operator of a node that runs a VM can read its secrets, like its memory. `--only-on` chooses those nodes.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from formation.core.errors import DeniedError, FormationError, HostError, NotFou
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import FORMAT, DamagedFileError, check_format, damaged, read_bytes
 from formation.core.ids import Digest, NodeId, check_digest, digest_of
+from formation.core.model.restriction import permits
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES, Secrets, parse_secrets
 from formation.core.spec import VmRecord
 from formation.p2p.kad.wire import secrets_key
@@ -46,6 +48,8 @@ ROUND_PAUSE_S = 0.3
 QUERIED_COUNT_MAX = 32
 # Expiry of secrets for which no VM was created, for example because the CLI was interrupted.
 UNUSED_S_MAX = 3600.0
+# Delay before another copy to a named node that did not accept one.
+COPY_PAUSE_S = 10.0
 # The first line of a stored file, before the CBOR that the digest covers. Files of version 0.1.0 have no such line.
 _MARKER = b"formation-secrets "
 _FIX = "start a node that has another copy of the secrets, or recreate the VM"
@@ -65,7 +69,13 @@ class SecretStore:
         self._folder, self._node_id, self._view, self._peers = folder, node_id, view, peers
         self._others: dict[str, NodeId] = {}
         """Digest -> another node that has those secrets."""
+        self._owners: dict[str, str] = {}
+        """Digest -> the account of those secrets, once read."""
         self._copying: set[str] = set()
+        self._shared: dict[str, set[NodeId]] = {}
+        """Digest -> the nodes that accepted a copy from this process."""
+        self._retry_at_s: dict[tuple[str, NodeId], float] = {}
+        """(digest, node) -> the time on trio's clock before which a failed copy is not repeated."""
         self._used: set[str] = set()
         """The digests that VMs referenced at the last cleanup."""
 
@@ -119,24 +129,66 @@ class SecretStore:
         """Whether a local VM can fail over, but no other reachable node is known to have its secrets."""
         spec, placement = record.spec, record.placement
         is_ours = placement is not None and placement.node_id == self._node_id
-        is_needed = bool(spec.secrets and spec.failover_s and is_ours) and spec.secrets not in self._copying
+        is_needed = (
+            bool(spec.secrets and spec.failover_s and is_ours and not spec.only_on) and spec.secrets not in self._copying
+        )
         return is_needed and not is_up(self._others.get(spec.secrets, NodeId("")))
 
+    async def settle_restricted(self, is_up: Callable[[str], bool]) -> list[tuple[VmRecord, NodeId]]:
+        """Delete the secrets that this node may no longer have, and return the copies that named nodes may lack."""
+        stored = set(map(_digest_of, await trio.to_thread.run_sync(self._files)))
+        now_s = trio.current_time()
+        self._retry_at_s = {key: at_s for key, at_s in self._retry_at_s.items() if at_s > now_s}
+        self._shared = {digest: nodes for digest, nodes in self._shared.items() if digest in stored}
+        users: dict[Digest, list[VmRecord]] = {}
+        for vm in self._view().vms():
+            if vm.spec.secrets in stored and vm.spec.secrets not in self._copying:
+                users.setdefault(Digest(vm.spec.secrets), []).append(vm)
+        copies: list[tuple[VmRecord, NodeId]] = []
+        for digest, vms in users.items():
+            if any(vm.spec.only_on for vm in vms):
+                lacking = await self._settle(digest, vms)
+                due = [(vm, to) for to, vm in lacking.items() if is_up(to) and (digest, to) not in self._retry_at_s]
+                copies += due[:1]
+        return copies
+
+    async def _settle(self, digest: Digest, vms: Sequence[VmRecord]) -> dict[NodeId, VmRecord]:
+        """Return the named nodes that may lack these secrets. If there are none, delete a copy that is not allowed here."""
+        if digest not in self._owners:
+            try:
+                data = await trio.to_thread.run_sync(self._read, digest)
+                self._owners[digest] = "" if data is None else parse_secrets(data).account
+            except FormationError:
+                # `find` reports a damaged file.
+                return {}
+        # Any account can put this digest into a spec, together with nodes of its choice.
+        own = [vm for vm in vms if vm.owner == self._owners[digest]]
+        has_them = {self._node_id, *self._shared.get(digest, ())}
+        named = {NodeId(node_id): vm for vm in own for node_id in vm.spec.only_on if self._view().may_write(node_id)}
+        lacking = {node_id: vm for node_id, vm in named.items() if node_id not in has_them}
+        if named and not lacking and not any(permits(vm.spec.only_on, self._node_id) for vm in own):
+            await self._drop(self._path(digest), age_s=0.0)
+        return lacking
+
     async def copy(self, record: VmRecord, node_id: NodeId) -> None:
-        """Copy a VM's secrets to the node that would start it next. Failures are only logged."""
+        """Copy a VM's secrets to a node that may start it. Failures are only logged."""
         digest = Digest(record.spec.secrets)
         self._copying.add(digest)
         try:
             data = await trio.to_thread.run_sync(self._read, digest)
-            if data is None:
+            current = self._view().vm(record.vm_id)
+            if data is None or current is None or not permits(current.spec.only_on, node_id):
                 return
+            _check_owner(parse_secrets(data), current)
             with trio.fail_after(FIND_DEADLINE_S):
                 payload = encode([record.vm_id, data])
                 await self._peers.request(node_id, COPY_PROTOCOL, payload, response_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
         except (FormationError, trio.TooSlowError) as exc:
+            self._retry_at_s[digest, node_id] = trio.current_time() + COPY_PAUSE_S
             log.info("secrets.not_copied", vm_id=record.vm_id, to=node_id, reason=str(exc))
         else:
             self._others[digest] = node_id
+            self._shared.setdefault(digest, set()).add(node_id)
             log.info("secrets.copied", vm_id=record.vm_id, to=node_id)
         finally:
             self._copying.discard(digest)
@@ -147,11 +199,16 @@ class SecretStore:
         gone, self._used = self._used - used, used
         for path in await trio.to_thread.run_sync(self._files):
             digest = _digest_of(path)
-            age_s = 0.0 if digest in gone else UNUSED_S_MAX
-            if digest not in used and await trio.to_thread.run_sync(_remove_old, path, age_s):
-                self._peers.stop_providing(secrets_key(digest))
-                self._others.pop(digest, None)
-                log.info("secrets.dropped", digest=digest)
+            if digest not in used:
+                await self._drop(path, age_s=0.0 if digest in gone else UNUSED_S_MAX)
+
+    async def _drop(self, path: Path, *, age_s: float) -> None:
+        digest = _digest_of(path)
+        if await trio.to_thread.run_sync(_remove_old, path, age_s):
+            self._peers.stop_providing(secrets_key(digest))
+            self._others.pop(digest, None)
+            self._owners.pop(digest, None)
+            log.info("secrets.dropped", digest=digest)
 
     # ---- other nodes
 
@@ -176,12 +233,16 @@ class SecretStore:
         record = self._view().vm(vm_id, Level.FINAL)
         if record is None or record.spec.secrets != digest_of(data):
             raise DeniedError(f"these are not the secrets of {vm_id[:40]}", hint="try again in a moment")
-        if not _is_held_by(record, node_id):
+        if not permits(record.spec.only_on, self._node_id):
+            raise DeniedError(f"{vm_id[:40]} is restricted to other nodes in this node's state", hint="try again in a moment")
+        # The digest proves the content, so a named node takes its copy from whichever node has one.
+        if not record.spec.only_on and not _is_held_by(record, node_id):
             raise DeniedError(
                 f"{node_id} does not hold the lease of {vm_id[:40]} in this node's state", hint="try again in a moment"
             )
         await self.keep(data)
-        self._others[record.spec.secrets] = node_id
+        if not record.spec.only_on:
+            self._others[record.spec.secrets] = node_id
         return b""
 
     async def _fetch(self, vm_id: str, digest: Digest) -> bytes:

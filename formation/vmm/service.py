@@ -404,6 +404,8 @@ class VmmService:
         if record is None or record.placement is None or record.spec.desired is not Desired.RUNNING:
             return ""
         if not self._places.may_fail_over(record):
+            if why := self._places.restriction_blocker(record):
+                return f"waiting for that node to return; {why}"
             return f"waiting for that node to return, or for: formation vm recover {record.spec.name}"
         if not self._state.status().has_quorum:
             return "failover needs a quorum"
@@ -482,6 +484,8 @@ class VmmService:
             return ""
         if not shall_run(record):
             return "it is not running"
+        if why := self._places.restriction_blocker(record):
+            return why
         if may_begin_elsewhere(record) and not record.spec.snapshots:
             return ""
         return migration_blocker(record.spec)[0] or self._migration.why_not(vm_id)
@@ -550,6 +554,8 @@ class VmmService:
             self._spares.prefetch(vms)
         self._retained_gib = -(-await self.disks.retained_bytes() // GIB)
         await self.secrets.drop_unused()
+        for record, node_id in await self.secrets.settle_restricted(self._places.is_up):
+            self._workers.spawn(self.secrets.copy, record, node_id)
         for record in vms:
             if self.secrets.lacks_copy(record, self._places.is_up):
                 with contextlib.suppress(ConflictError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from itertools import zip_longest
 from typing import Any
 
 from formation.cli.actions.process_flags import process_text
@@ -83,6 +84,12 @@ def _cpu_used(vm: Row) -> str:
     return f"{percent}% of its vCPUs, recent peak {peak}%" if percent is not None and vm.get("phase") == "running" else ""
 
 
+def only_on_text(vm: Row) -> str:
+    """List the nodes to which a VM is restricted, one on each line; empty if it may run on any."""
+    named = zip_longest(_spec(vm).get("only_on") or (), vm.get("only_on_names") or ())
+    return "\n".join(f"{name} ({node_id})" if name else str(node_id) for node_id, name in named)
+
+
 def failover_text(vm: Row) -> str:
     """Describe the failover policy in force, and any requested policy on a second line."""
     from formation.core.failover import policy_of
@@ -131,6 +138,7 @@ VM_FIELDS = (
     Column("Desired", lambda vm: str(_spec(vm).get("desired", "")), released="Wanted"),
     Column("Node", lambda vm: str(vm.get("node") or "")),
     Column("Placement", lambda vm: str((vm.get("placement") or {}).get("why", "")), released="Why there"),
+    Column("Only on", only_on_text),
     Column("Requires", lambda vm: ", ".join(f"{k}={v}" for k, v in sorted((_spec(vm).get("require") or {}).items()))),
     Column("Apart", lambda vm: str(_spec(vm).get("apart", ""))),
     Column("Spread", lambda vm: str(_spec(vm).get("spread", ""))),

@@ -14,7 +14,7 @@ from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
 from formation.cli.image.resolve import resolve_image
 from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, keep_chosen_default, policy_fields
-from formation.cli.vm.placement import print_placement
+from formation.cli.vm.placement import OnlyOn, print_placement, resolve_only_on_flag
 from formation.core.errors import UsageError
 from formation.core.units import parse_duration_s
 
@@ -26,6 +26,7 @@ EXAMPLES = (
     "formation create hello web --cpus 2 --memory 1GiB     named web, with this size",
     "formation create hello web --publish 8080:80          node port 8080 forwards to guest port 80",
     "formation create hello --require region=eu --dry-run  explain where it would be placed",
+    "formation create hello --only-on n1 --only-on n2      no other node gets its disks or secrets",
     "formation create trainer --gpu A100:2                 with two dedicated GPUs",
     "formation create hello --failover 30s                 starts empty elsewhere 30 s after its node is lost",
     "formation create hello --volume data=10GiB:/var/lib   with a persistent volume that can grow",
@@ -114,6 +115,7 @@ def create_vm(
         list[str] | None,
         typer.Option("--require", metavar="NAME=VALUE", help="Require a node label, such as region=eu or node=n1."),
     ] = None,
+    only_on: OnlyOn = None,
     apart: Annotated[
         str, typer.Option("--apart", metavar="GROUP", help="Never share a node with your other VMs in this group.")
     ] = "",
@@ -192,6 +194,7 @@ def create_vm(
     builder.set_health(health, times, retries=health_retries)
     process = ProcessOptions(args=args, entrypoint=entrypoint, user=user, workdir=workdir, stop_timeout=stop_timeout).apply()
     secrets = read_secrets(secret or [], secret_env or [])
+    builder.only_on = resolve_only_on_flag(cli, only_on or [])
     request = builder.build(resolve_image(cli, image, may_import=not dry_run), process)
     # An import does not count against --timeout.
     started_s = time.monotonic()

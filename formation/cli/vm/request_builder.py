@@ -69,6 +69,7 @@ class RequestBuilder:
         self._restart = Restart(restart)
         self._no_start = no_start
         self._require: dict[str, str] = {}
+        self.only_on: tuple[str, ...] = ()
         self._apart = self._spread = ""
         self._gpus: dict[str, int] | None = None
         self._cpu_pin = False
@@ -130,6 +131,7 @@ class RequestBuilder:
             **self.policy,
             restart=self._restart,
             require=self._require,
+            only_on=self.only_on,
             apart=self._apart,
             spread=self._spread,
             cpu_pin=self._cpu_pin,

@@ -51,15 +51,16 @@ def _as_variable(data: bytes) -> bytes:
 
 
 def upload_secrets(cli: Cli, given: tuple[Secret, ...], request: VmRequested) -> VmRequested:
-    """Upload secrets to the node, and return the request with a reference to them.
+    """Upload secrets to the node, or to the VM's named nodes, and return the request with a reference to them.
 
     Raises UsageError if a name is invalid or the secrets are too large, and NotFoundError without an account key.
     """
     import msgspec
 
+    from formation.client.restriction import send_secrets
     from formation.core.ids import account_id_of
     from formation.core.model.secret import SALT_SIZE_BYTES, Secrets, encode_secrets
 
     account = account_id_of(cli.signer().account_key)
     data = encode_secrets(Secrets(account=account, salt=secrets.token_bytes(SALT_SIZE_BYTES), secrets=given))
-    return msgspec.structs.replace(request, secrets=cli.own_client.post_secrets(data))
+    return msgspec.structs.replace(request, secrets=send_secrets(cli.own_client, data, request.spec.only_on))

@@ -18,13 +18,14 @@ from formation.cli.actions.flags import Name, NoWait, Timeout, parse_publish
 from formation.cli.actions.lookup import find_image, find_vm, label_of
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
 from formation.cli.actions.tracker import reason_of
-from formation.cli.actions.vm_columns import VM_FIELDS, failover_text
+from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, only_on_text
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.image.resolve import resolve_image
 from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, changed_policy
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
+from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag, restrict_vms
 from formation.cli.vm.resize import is_change_applied, send_change
 from formation.cli.vm.rollout import roll
 from formation.cli.vm.service import find_vms, is_standby
@@ -52,6 +53,7 @@ _AT_REST = ("stopped", "failed")
         "formation vm update web --publish 8080:80           replaces all published ports",
         "formation vm update shop --image shop:1.3           a service: one replica at a time",
         "formation vm update db --failover off               needs no restart",
+        "formation vm update db --only-on n1 --only-on n2    replaces the nodes that it may run on",
         "formation vm update db -- -c max_connections=500    new arguments for the service",
     ),
     trailing_args=True,
@@ -79,14 +81,18 @@ def update_vm(
     ] = False,
     failover: Failover = None,
     when_cut_off: WhenCutOffFlag = None,
+    only_on: OnlyOn = None,
+    anywhere: Annotated[bool, typer.Option("--anywhere", help="Lift the restriction of --only-on.")] = False,
     no_wait: NoWait = False,
     timeout: Timeout = "5m",
 ) -> int:
     """Update a VM's configuration.
 
-    Changes its image, environment, command, ports or failover policy. The VM keeps its disks, and restarts unless only the
-    policy changes.
+    Changes its image, environment, command, ports, failover policy or permitted nodes. The VM keeps its disks, and restarts
+    unless only the policy or the nodes change.
     """
+    if only_on and anywhere:
+        raise UsageError("--only-on and --anywhere exclude each other", hint="use only one of them")
     if publish and no_publish:
         raise UsageError("--publish and --no-publish exclude each other", hint="use only one of them")
     options = ProcessOptions(
@@ -99,11 +105,12 @@ def update_vm(
     )
     is_restart = not options.is_empty or bool(image or env or env_file or unset or publish or no_publish)
     has_policy = failover is not None or when_cut_off is not None
-    if not (is_restart or has_policy):
+    if not (is_restart or has_policy or only_on or anywhere):
         raise UsageError("no change was specified", hint=f"formation vm update {vm} --image IMAGE")
     timeout_s = parse_duration_s(timeout, what="--timeout")
     ports = tuple(parse_publish(text) for text in publish or ()) if publish or no_publish else None
     variables = parse_env(env or [], env_file or [], warn=cli.out.warn)
+    vms = find_vms(cli, [vm])
     found_image = resolve_image(cli, image) if image else None
 
     def update_one(one: dict[str, Any]) -> int:
@@ -116,7 +123,15 @@ def update_vm(
             status = _update(cli, one, event, no_wait=no_wait, timeout_s=timeout_s) or status
         return status
 
-    return roll(cli, find_vms(cli, [vm]), update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
+    if only_on or anywhere:
+        restrict_vms(cli, vms, resolve_only_on_flag(cli, only_on or []))
+        vms = find_vms(cli, [vm])
+        for one in vms:
+            if cli.out.is_for_people:
+                cli.out.line(f"{label_of(one)} may run on {', '.join(only_on_text(one).splitlines()) or 'any node'}")
+            elif not (is_restart or has_policy):
+                cli.out.record(one, VM_FIELDS, name="vm_id")
+    return roll(cli, vms, update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
 
 
 def _set_policy(

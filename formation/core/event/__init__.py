@@ -218,6 +218,7 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
 
     process: ProcessSpec | None = None
     when_cut_off: WhenCutOff | None = None
+    only_on: tuple[str, ...] = ()
 
 
 class VmDesired(Event, frozen=True, kw_only=True):
@@ -390,6 +391,15 @@ class VmFailoverSet(VmChange, frozen=True, kw_only=True):
     policy: FailoverPolicy
 
 
+class VmRestricted(VmChange, frozen=True, kw_only=True):
+    """The owner names the only nodes that may have a VM. Managers and delegated nodes may not, as they could name their own."""
+
+    verb, role, is_delegable, since = "vm.restricted", Role.OWNER, False, "0.2.0"
+
+    only_on: tuple[str, ...]
+    """Node ids, which must include the node that has the VM's disks. Empty: any node."""
+
+
 class VmFailoverConfirmed(Event, frozen=True, kw_only=True):
     """The lease holder obeys the requested failover policy from now on. It gets a new lease of that policy's length."""
 
@@ -493,6 +503,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmFailoverSet,
     VmFailoverConfirmed,
     VmRecovered,
+    VmRestricted,
     Ipv4RangeProposed,
     Ipv4Configured,
     InvitationIssued,

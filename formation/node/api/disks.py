@@ -26,6 +26,7 @@ from formation.core.intent import SignedIntent
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
 from formation.node.queries.node import NodeQueries
+from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on, send_frame
 from formation.p2p.transport import ByteStream
@@ -123,6 +124,9 @@ class DiskApi:
             located = self._locate(request.path["id"])
         else:
             permit, node_id = _read_permit(request.permit, EXPORT_VERB, request.path["id"])
+            if request.account_id not in ("", permit.account_id):
+                # Otherwise the operator of a node that saw the permit could use it here with their own account.
+                raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
             if node_id != self._reads.node_id:
                 return StreamedResponse(TAR, partial(_relay_archive, await self._pass_on(node_id, request.permit)))
             located = self._authorize(permit)
@@ -226,6 +230,10 @@ class DiskApi:
             try:
                 permit = parse_permit(await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
                 located = await self._reads.state.checked(lambda: self._authorize(permit))
+                if permit.intent.verb == EXPORT_VERB:
+                    vm, origin = self._reads.state.view.vm(located.origin.vm_id), located.origin
+                    only_on = origin.only_on if vm is None else vm.spec.only_on
+                    check_relay(self._reads, only_on, caller, name=origin.name or located.id)
                 self._reads.vmm.disks.check_idle(located)
                 waiting.deadline = trio.current_time() + STALL_S_MAX
                 if permit.intent.verb == REMOVE_VERB:

@@ -57,6 +57,8 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The IPv6 address on the mesh; empty unless the VM is placed on a node with the mesh."""
     mesh_ipv4: str
     """The IPv4 address on the mesh; also empty if the VM has none, or its guest runs without it."""
+    only_on_names: tuple[str, ...] = ()
+    """The current names of the nodes in `spec.only_on`, in the same order."""
     service: Service | None
     names: tuple[str, ...] = ()
     """The DNS names that lead other VMs to it. Lists of VMs omit them."""

@@ -2,7 +2,8 @@
 
 If the VM runs elsewhere, this node opens a direct stream to the lease holder and copies bytes. The holder requires a permit for
 that VM, signed by an account with a sufficient role: `vm.attach` for logs and usage, `vm.exec` for the console and exec. A
-forwarding node cannot forge a permit. It can reuse one until it expires, but only for that verb and VM.
+forwarding node cannot forge a permit. It can reuse one until it expires, but only for that verb and VM. The holder of a
+restricted VM therefore serves only its named nodes.
 
 Wire format: the caller sends an `AttachRequest` frame, then console input. The holder sends a status frame (empty on success,
 otherwise [code, message, hint]), then guest output until either side closes. Exec sessions use frames in both directions.
@@ -37,6 +38,7 @@ from formation.core.spec import VmRecord
 from formation.node.proxy.guest_exec import relay, serve_session
 from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
 from formation.node.queries.node import NodeQueries
+from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.service import P2pService
@@ -177,6 +179,7 @@ class Attach:
             raise ConflictError(f"{vm.spec.name} has not been placed on a node yet", hint=f"formation vm show {vm.spec.name}")
         if vm.placement.node_id == self._reads.node_id:
             return None
+        check_relay(self._reads, vm.spec.only_on, self._reads.node_id, name=vm.spec.name)
         if not request.permit:
             raise DeniedError(
                 f"{vm.spec.name} runs on another node, so the request needs its owner's signature",
@@ -277,17 +280,18 @@ class Attach:
     async def _serve(self, form: _Form, caller: NodeId, stream: ByteStream) -> None:
         try:
             with self._slots.take(caller):
-                await self._serve_session(form, stream)
+                await self._serve_session(form, caller, stream)
         except FormationError as exc:
             log.info("attach.refused", asker=caller, reason=exc.message)
             await _reject(stream, exc)
         except trio.TooSlowError:
             log.info("attach.refused", asker=caller, reason="timed out waiting for the request")
 
-    async def _serve_session(self, form: _Form, stream: ByteStream) -> None:
+    async def _serve_session(self, form: _Form, caller: NodeId, stream: ByteStream) -> None:
         with trio.fail_after(RESPONSE_TIMEOUT_S):
             request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), form)
         vm = await self._reads.state.checked(lambda: self._permitted(request))
+        check_relay(self._reads, vm.spec.only_on, caller, name=vm.spec.name)
         if request.kind in ("exec", "use"):
             serve = self._program_here(vm.vm_id, request)
             with trio.fail_after(RESPONSE_TIMEOUT_S):

@@ -77,6 +77,7 @@ from formation.state.machine.invitations import Invitations
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
 from formation.state.machine.objects import ObjectState, author_of
 from formation.state.machine.overlay import Overlay
+from formation.state.machine.placement_rules import void_clone
 from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
 from formation.state.machine.root_link import OBJECT_ID as ROOT_ID
@@ -359,6 +360,8 @@ class State:
         if cell is None:
             if event.record_key == VM and not isinstance(event, VmRequested):
                 return "no such vm"
+            if void := self._void_clone(event):
+                return void
             size_bytes = charge_of(event)
             void = self.quotas.charge(op.actor, objects=1, size_bytes=size_bytes)
             if not void and isinstance(event, VmRequested):
@@ -393,6 +396,11 @@ class State:
             self._note_tombstones(event.record_key, op.object_id)
         self.objects.touch(event.record_key, op.object_id, cell)
         return ""
+
+    def _void_clone(self, event: Event | None) -> str:
+        if not isinstance(event, VmRequested) or not event.source:
+            return ""
+        return void_clone(self.objects.find(VM, event.source.partition("/")[0]), event.spec.only_on)
 
     def _grow(self, cell: ObjectState, owner: str, op: ValidatedOp) -> str:
         """Charge the quota for an existing object's growth; return the void reason, or ""."""

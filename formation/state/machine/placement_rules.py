@@ -1,22 +1,65 @@
-"""The replicated rules of `core.failover`: who may be granted a VM's placement, and how its policy changes.
+"""The replicated rules of `core.failover` and `core.model.restriction`: who may be granted a VM's placement.
 
 Pure. Nodes of version 0.1.0 grant any expired placement and never change a default policy. A rule that would make their
 state differ therefore applies only when every member runs `RULES_SINCE`, or when the VM's spec already has a field that only
 such a cluster can have written.
+
+A restricted VM's latest holder is always a named node, apart from a standby replica without disks: no other node is granted
+the placement, and the restriction cannot exclude the holder.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from formation.core.event import VmRecovered
-from formation.core.failover import has_default_policy, policy_of
+from formation.core.failover import has_default_policy, is_disposable, policy_of
+from formation.core.model.restriction import is_within, permits
 from formation.core.spec import Recovery, VmPhase, VmSpec, WhenCutOff
+from formation.state.crdt import Stamp
+from formation.state.machine.claims import Lease
 from formation.state.machine.objects import ObjectState
 
 RULES_SINCE = "0.2.0"
+
+
+def void_holder(cell: ObjectState, node_id: str) -> str:
+    """Why the VM's owner does not let this node have its placement; empty if the node may have it."""
+    return "" if permits(_only_on(cell), node_id) else f"its owner has restricted it to other nodes than {node_id[:64]}"
+
+
+def void_clone(source: ObjectState | None, only_on: Sequence[str]) -> str:
+    """Why a clone with this restriction may not get the disks of `source`; empty if it may."""
+    if source is None or is_within(only_on, _only_on(source)):
+        return ""
+    return "a clone of a restricted vm must be restricted to the same nodes, or to some of them"
+
+
+def _only_on(cell: ObjectState) -> Sequence[str]:
+    own = cell.fields.get("")
+    return () if own is None else own.read().get("only_on", ())
+
+
+def void_restriction(cell: ObjectState, after: VmSpec, stamp: Stamp, *, lease: Lease | None) -> str:
+    """Why the VM's restriction may not become that of `after`; empty if it may."""
+    current = cell.fields[""].stamp("only_on")
+    if current is not None and stamp[0] < current[0]:
+        # A node could otherwise withhold an intent that widens the restriction, and submit it after a later one.
+        return "the vm's restriction was set by a later request; check the client's clock and try again"
+    if cell.placed is None:
+        holder = "" if after.recovery is None else after.recovery.node_id
+    else:
+        holder = "" if lease is None and _is_parked(cell) and is_disposable(after) else cell.placed[0]
+    if holder and not permits(after.only_on, holder):
+        return f"the vm's disks are on {holder}, which the restriction excludes; move the vm first"
+    return ""
+
+
+def _is_parked(cell: ObjectState) -> bool:
+    status = None if cell.placed is None else cell.fields.get(cell.placed[0])
+    return status is not None and status.read().get("phase") == VmPhase.STANDBY
 
 
 def void_claim(cell: ObjectState, spec: VmSpec, claimant: str, *, is_upgraded: Callable[[], bool]) -> str:
@@ -27,8 +70,7 @@ def void_claim(cell: ObjectState, spec: VmSpec, claimant: str, *, is_upgraded: C
     holder = cell.placed[0]
     if spec.failover_s or holder == claimant:
         return ""
-    status = cell.fields.get(holder)
-    if status is not None and status.read().get("phase") == VmPhase.STANDBY:
+    if _is_parked(cell):
         # The holder parked this replica, which hands it over.
         return ""
     if spec.when_cut_off is None and spec.recovery is None and not is_upgraded():

@@ -20,6 +20,7 @@ from formation.core.event import (
     VmReconfigured,
     VmRenamed,
     VmResized,
+    VmRestricted,
     VmScaled,
     VmUpdated,
     VolumeAdded,
@@ -27,6 +28,7 @@ from formation.core.event import (
     VolumeRemoved,
 )
 from formation.core.failover import policy_of
+from formation.core.model.restriction import NODE_ID_LENGTH
 from formation.core.spec import FailoverPolicy, SnapshotWish, VmSpec, VolumeSpec, check_single_line_env, check_vm_spec
 from formation.state.crdt import Fields, Stamp
 
@@ -42,7 +44,7 @@ def grown_by(before: VmSpec, after: VmSpec) -> int:
 def _charge_of(spec: VmSpec) -> int:
     env_size_bytes = sum(len(name.encode()) + len(value.encode()) for name, value in spec.env.items())
     process_size_bytes = 0 if spec.process is None else len(encode(spec.process))
-    return VOLUME_CHARGE_BYTES * len(spec.volumes) + env_size_bytes + process_size_bytes
+    return VOLUME_CHARGE_BYTES * len(spec.volumes) + NODE_ID_LENGTH * len(spec.only_on) + env_size_bytes + process_size_bytes
 
 
 def read_spec(fields: Fields) -> VmSpec:
@@ -77,6 +79,8 @@ def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
     if isinstance(event, NetworkAttached | NetworkDetached):
         # Only the node's packet filter changes, not the VM, so the revision stays the same.
         return check_vm_spec(msgspec.structs.replace(spec, networks=_changed_networks(spec, event)))
+    if isinstance(event, VmRestricted):
+        return check_vm_spec(msgspec.structs.replace(spec, only_on=event.only_on))
     if isinstance(event, VmFailoverSet):
         # The holder may be cut off and still obey the old policy. That is harmless only if nobody else may start the VM.
         if not event.policy.failover_s or event.policy == policy_of(spec):

@@ -15,6 +15,7 @@ from formation.core.event import (
     VmClaimed,
     VmFailoverConfirmed,
     VmRecovered,
+    VmRestricted,
 )
 from formation.core.event.state import ClaimEvent
 from formation.core.failover import HANDED_OVER, lease_ttl_ms
@@ -26,7 +27,14 @@ from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
-from formation.state.machine.placement_rules import RULES_SINCE, recovered_spec, void_claim, with_default_policy
+from formation.state.machine.placement_rules import (
+    RULES_SINCE,
+    recovered_spec,
+    void_claim,
+    void_holder,
+    void_restriction,
+    with_default_policy,
+)
 from formation.state.machine.quota import Quotas
 from formation.state.machine.versions import release_of
 from formation.state.machine.vm_changes import changed_spec, grown_by, handed_over, read_spec, with_policy, write_spec
@@ -73,7 +81,7 @@ class VmRules:
         return self._grant(op, cell, why=event.why, ttl_ms=event.ttl_ms, fence=fence)
 
     def _grant(self, op: ValidatedOp, cell: ObjectState, *, why: str, ttl_ms: int, fence: tuple[int, int]) -> str:
-        void = self._claims.claim(
+        void = void_holder(cell, op.node_id) or self._claims.claim(
             PLACEMENT, op.object_id, op.node_id, ttl_ms=ttl_ms, note=why, fence=fence, now_ms=self._time_ms()
         )
         if void:
@@ -122,6 +130,8 @@ class VmRules:
             return "no such vm"
         if event.disk_id and not event.node_id:
             return "a recovery from retained disks must name their node"
+        if event.node_id and (void := void_holder(cell, event.node_id)):
+            return void
         before = read_spec(cell.fields[""])
         write_spec(cell.fields[""], before, recovered_spec(before, event, fence, signer=op.account), op.stamp)
         self._end_placement(op.object_id)
@@ -143,12 +153,18 @@ class VmRules:
             after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
         except FormationError as exc:
             return exc.message
+        is_restricted = isinstance(event, VmRestricted)
+        if is_restricted and (void := void_restriction(cell, after, op.stamp, lease=self.placement(op.object_id))):
+            return void
         growth = grown_by(before, after)
         void = self._quotas.charge(cell.owner, objects=0, size_bytes=growth)
         if void:
             return void
         cell.charged += growth
         write_spec(own, before, after, op.stamp)
+        if is_restricted:
+            # Also stamp a restriction that is unchanged, so that it supersedes older requests.
+            own.replace("only_on", after.only_on, op.stamp)
         lease = self.placement(op.object_id)
         if lease is not None and before.failover_s and not after.failover_s:
             # The holder renews at the pace of the new policy from now on.
@@ -208,16 +224,17 @@ class VmRules:
                     SPACES[space].is_of_accounts != event.to.startswith("did:key:") or not self._writers.may_hold(event.to)
                 ):
                     return f"{event.to[:64]} cannot hold a claim in this space"
+                cell = self._objects.find(VM, key) if space == PLACEMENT else None
+                if cell is not None and (void := void_holder(cell, event.to)):
+                    return void
                 void = self._claims.transfer(space, key, op.actor, to=event.to, fence=fence, now_ms=now_ms)
-                if not void and space == PLACEMENT:
-                    cell = self._objects.find(VM, key)
-                    if cell is not None:
-                        cell.placed = (event.to, HANDED_OVER, op.hlc, *fence)
-                        if (status := cell.fields.get(op.node_id)) is not None:
-                            # A live-migrated VM keeps its status until the new holder reports.
-                            cell.fields.setdefault(event.to, Fields()).merge(status)
-                        _keep_status_of(cell, event.to)
-                        self._objects.touch(VM, key, cell)
+                if not void and cell is not None:
+                    cell.placed = (event.to, HANDED_OVER, op.hlc, *fence)
+                    if (status := cell.fields.get(op.node_id)) is not None:
+                        # A live-migrated VM keeps its status until the new holder reports.
+                        cell.fields.setdefault(event.to, Fields()).merge(status)
+                    _keep_status_of(cell, event.to)
+                    self._objects.touch(VM, key, cell)
                 return void
         raise AssertionError(f"no handler for the claim operation {op.verb}")
 

@@ -19,8 +19,10 @@ from formation.core.errors import ConflictError
 from formation.core.failover import is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
+from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, NodeRecord, Resources, VmPhase, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
+from formation.vmm.allocator.restriction import NamedNode, restricted_to
 from formation.vmm.allocator.scoring import (
     NOTHING,
     Constraints,
@@ -172,6 +174,13 @@ class Placer:
         others = {n.node_id: n for n in self.live_nodes() if n.node_id != self._node_id}
         if to == self._node_id:
             raise ConflictError(f"{name} is already on that node", hint="see where VMs run with: formation vm list")
+        if to and not permits(record.spec.only_on, to):
+            raise ConflictError(
+                f"cannot migrate {name} to that node: {restricted_to(self._named_nodes(record.spec).values())}",
+                hint=f"its owner can name more nodes: formation vm update {name} --only-on NODE --only-on NODE",
+            )
+        if not to and (why := self.restriction_blocker(record)):
+            raise ConflictError(f"cannot migrate {name}: {why}", hint=f"formation vm why {name}")
         if to and to not in others:
             raise ConflictError(f"cannot migrate {name}: the target node is unreachable", hint="formation node list")
         # A guest cannot migrate between different hypervisors or accelerators.
@@ -189,6 +198,18 @@ class Placer:
         if decision.node_id is None:
             raise ConflictError(f"cannot migrate {name}: {decision.why}", hint=f"formation vm why {name}")
         return others[decision.node_id]
+
+    def restriction_blocker(self, record: VmRecord) -> str:
+        """Return why a placed VM's restriction keeps it on its node; empty if another named node is up."""
+        named, holder = self._named_nodes(record.spec), record.placement and record.placement.node_id
+        if not named or any(node.is_member and key != holder and self.is_up(key) for key, node in named.items()):
+            return ""
+        return restricted_to(named.values()) + (", and none of the others is up" if len(named) > 1 else "")
+
+    def _named_nodes(self, spec: VmSpec) -> dict[str, NamedNode]:
+        view = self._state.view
+        records = ((node_id, view.node(node_id)) for node_id in spec.only_on)
+        return {key: NamedNode(key if node is None else node.name, view.may_write(key)) for key, node in records}
 
     def rejection_reason(self, record: VmRecord) -> str:
         """Return why this node cannot receive a VM now; empty if it can."""
@@ -300,6 +321,7 @@ class Placer:
             if spec.spread and vm.spec.spread == spec.spread:
                 spread[node_id] += 1
         return Constraints(
+            only_on=self._named_nodes(spec),
             require=spec.require | self._where_source_is(vm_id, spec) | self._where_disks_are(vm_id, spec),
             apart=spec.apart,
             apart_from=frozenset(apart),

@@ -5,7 +5,7 @@ Rules:
 2. No node is overcommitted. Stopped VMs count too, because they can start at any time.
 3. Rendezvous hashing (Thaler and Ravishankar 1998) picks among the nodes that fit, so a node joining or leaving changes only
 the choices that it wins or had won.
-4. Required labels and anti-affinity groups are hard constraints. A spread group is a preference.
+4. The owner's named nodes, required labels and anti-affinity groups are hard constraints. A spread group is a preference.
 5. A GPU, and a fixed host port, belong to one VM.
 6. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
 """
@@ -22,6 +22,7 @@ from formation.core.model.gpu import gpus_text
 from formation.core.share import ShareSpec, lacking_share
 from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord
 from formation.core.units import MIB, format_size
+from formation.vmm.allocator.restriction import NOT_NAMED, NamedNode, no_named_node, restricted_to
 
 NOTHING = Resources(vcpus=0, memory_mib=0, disk_gib=0)
 # Host CPUs that are never dedicated; they run the node, hypervisor threads and unpinned VMs.
@@ -41,6 +42,8 @@ class Decision:
 class Constraints:
     """A VM's placement constraints other than capacity."""
 
+    only_on: Mapping[str, NamedNode] = field(default_factory=dict)
+    """The only nodes that may take the VM, by id. Empty: any node."""
     require: Mapping[str, str] = field(default_factory=dict)
     """Labels that the node must have, with exactly these values."""
     apart: str = ""
@@ -87,6 +90,19 @@ def place(
       nodes: the live nodes.
       promises: node id -> resources reserved for the VMs placed there.
     """
+    if not wants.only_on:
+        return _place_among(vm_id, needs, nodes, promises, wants)
+    live = {node.node_id: node for node in nodes}
+    named = [live[node_id] for node_id, node in wants.only_on.items() if node.is_member and node_id in live]
+    if not any(node.hypervisor for node in named):
+        return Decision(node_id=None, why=no_named_node(wants.only_on, live))
+    decision = _place_among(vm_id, needs, named, promises, wants)
+    return Decision(node_id=decision.node_id, why=f"{restricted_to(wants.only_on.values())}, of which: {decision.why}")
+
+
+def _place_among(
+    vm_id: str, needs: Resources, nodes: Iterable[NodeRecord], promises: Mapping[str, Resources], wants: Constraints
+) -> Decision:
     hosts = sorted((node for node in nodes if node.hypervisor), key=lambda node: node.node_id)
     if not hosts:
         return Decision(node_id=None, why="no live node can run VMs")
@@ -128,7 +144,9 @@ def verdicts(
     found = []
     for node in sorted(nodes, key=lambda node: (node.name, node.node_id)):
         free = free_of(node.capacity, promises.get(node.node_id, NOTHING))
-        if not node.hypervisor:
+        if wants.only_on and node.node_id not in wants.only_on:
+            why = NOT_NAMED
+        elif not node.hypervisor:
             why = "cannot run VMs"
         elif node.cordon is not Cordon.OPEN:
             why = f"is {node.cordon}"

@@ -44,6 +44,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str = ""
     owner: str = ""
+    only_on: tuple[str, ...] = ()
     is_disposable: bool = False
     revision: int = 0
     """The highest spec revision seen. A state that is catching up replays older removals."""
@@ -65,6 +66,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
             self,
             name=spec.name,
             owner=record.owner,
+            only_on=spec.only_on,
             is_disposable=is_disposable(spec),
             revision=max(self.revision, spec.revision),
             volumes=volumes,

@@ -43,6 +43,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     name: Text = ""
     """The VM's name at that time."""
     owner: Text = ""
+    only_on: tuple[str, ...] = ()
+    """The VM's restriction at that time. It applies to these disks once the VM is deleted."""
     fence: tuple[Count, Count] = (0, 0)
     """The fence of the placement under which the VM last used the disks."""
     reason: Text = ""

@@ -23,9 +23,10 @@ import structlog
 import trio
 
 from formation.core.clock import hlc_ms
-from formation.core.errors import FormationError, NotFoundError
+from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.failover import EMPTY_DISKS, HANDED_OVER, is_disposable
 from formation.core.ids import NodeId
+from formation.core.model.restriction import is_within
 from formation.core.spec import Placement, VmPhase, VmRecord, VmStatus
 from formation.vmm.dependencies import State
 from formation.vmm.disks.catalog import DiskCatalog, Entry
@@ -139,10 +140,20 @@ class Retention:
                     f"the node has no retained disks {recovery.disk_id} that belong to the VM's owner",
                     hint="formation disk list",
                 )
+            if not is_within(record.spec.only_on, self.restriction_of(origin)):
+                raise ConflictError(
+                    f"the disks {recovery.disk_id} are of a restricted VM, and {record.spec.name} may run on other nodes",
+                    hint=f"restrict it to the same nodes first: formation vm update {record.spec.name} --only-on NODE",
+                )
             return recovery.disk_id
         # The state lacked the VM for a while, and has it again with the same placement.
         same = (record.vm_id, placement.fence, UNKNOWN_VM)
         return next((disk_id for disk_id, one in self.origins.items() if (one.vm_id, one.fence, one.reason) == same), "")
+
+    def restriction_of(self, origin: Origin) -> tuple[str, ...]:
+        """Return the nodes to which retained disks are restricted: those of their VM, or its last ones if it is deleted."""
+        source = self._state.view.vm(origin.vm_id)
+        return origin.only_on if source is None else source.spec.only_on
 
     def _may_attach(self, origin: Origin, record: VmRecord, *, signer: str) -> bool:
         """Using another VM's disks needs their owner's own signature; a role on this VM or a transferred VM is not enough."""
@@ -201,7 +212,8 @@ class Retention:
         if record is not None:
             entry = entry.updated(record)
         name = entry.name or (held.name if held is not None else "")
-        return Origin(vm_id=vm_id, name=name, owner=entry.owner, fence=held.fence if held else (0, 0), reason=reason)
+        fence = held.fence if held else (0, 0)
+        return Origin(vm_id=vm_id, name=name, owner=entry.owner, only_on=entry.only_on, fence=fence, reason=reason)
 
     async def retain(self, vm_id: str) -> None:
         """Turn the files of a VM that no longer belongs here into a retained set.

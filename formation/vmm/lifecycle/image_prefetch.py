@@ -11,6 +11,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.ids import Digest, NodeId
+from formation.core.model.restriction import permits
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.allocator.scoring import weight
@@ -44,12 +45,13 @@ class ImagePrefetcher:
         now_s = trio.current_time()
         self._not_before = {digest: at_s for digest, at_s in self._not_before.items() if at_s > now_s}
         hosts = [node.node_id for node in self._placer.live_nodes() if node.hypervisor]
-        for digest in sorted({vm.spec.image for vm in vms if vm.placement is not None}):
+        # The copy is useful only on a node that may run the VM.
+        for digest, only_on in sorted({(vm.spec.image, vm.spec.only_on) for vm in vms if vm.placement is not None}):
             image = self._state.view.image(digest)
             if image is None or digest in self._not_before:
                 continue
             holders = sorted(holder for holder in image.holders if self._placer.is_up(holder))
-            others = [node_id for node_id in hosts if node_id not in holders]
+            others = [node_id for node_id in hosts if node_id not in holders and permits(only_on, node_id)]
             if len(holders) != 1 or not others or max(others, key=partial(weight, digest)) != self._node_id:
                 continue
             self._copying = digest

@@ -31,6 +31,7 @@ VM unless it is disposable. `Retention` deletes the original disks once the targ
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
@@ -42,8 +43,10 @@ from formation.core.errors import ConflictError, FormationError, HostError, Quor
 from formation.core.event import VmMoving
 from formation.core.failover import HANDED_OVER
 from formation.core.ids import NodeId
+from formation.core.model.restriction import permits
 from formation.core.spec import NodeRecord, VmRecord
 from formation.p2p.router.framing import request_on, send_frame
+from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.p2p.transport import ByteStream
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.retention import MOVING_TO
@@ -80,6 +83,8 @@ MOVE_S_MAX = 3600.0
 GONE_WAIT_S = 0.5
 # Resuming after a failed attempt takes two hypervisor commands and one write.
 GO_ON_S_MAX = 10.0
+# How soon a transfer ends after the VM's owner has excluded its target.
+RESTRICTION_POLL_S = 0.1
 # Attempts per VM during a drain.
 TRY_COUNT_MAX = 3
 
@@ -263,7 +268,19 @@ class Migration:
             await send_frame(stream, encode(Channel(token, name)))
             return MonitoredStream(stream, pulse)
 
-        return await pulse.run(lambda: vm.send(open_channel))
+        def is_permitted() -> bool:
+            record = self._state.view.vm(vm.vm_id)
+            return record is None or permits(record.spec.only_on, to)
+
+        async def wait_excluded() -> None:
+            while is_permitted():  # noqa: ASYNC110 - the state has no event for one field
+                await trio.sleep(RESTRICTION_POLL_S)
+
+        # The owner may have narrowed the restriction since the target was chosen.
+        with suppress(CallerGoneError):
+            if is_permitted():
+                return await run_while(lambda: pulse.run(lambda: vm.send(open_channel)), wait_excluded)
+        raise ConflictError("the VM's owner has excluded the target node", hint="formation vm show lists its nodes")
 
     async def _go_on(self, vm: BootedVm, held: LedgerEntry) -> None:
         """Resume after an aborted attempt. No lease transfer was sent, so this node still holds the VM."""
