@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 import reprlib
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,6 +58,11 @@ SETTINGS: dict[str, Setting] = {
     ),
     "node.manifest": Setting(str, "path of the cluster manifest", env="FORMATION_NETWORK"),
     "node.listen": Setting(list, "multiaddrs to listen on"),
+    "node.bootstrap": Setting(
+        list,
+        "members of the cluster to connect to, in addition to the manifest's addresses: /ip4/192.0.2.1/tcp/4700/p2p/NODE_ID, …",
+        may_be_empty=True,
+    ),
     "node.allow_peers": Setting(
         list, "ids of the nodes allowed to connect, in addition to voters; empty: all nodes", may_be_empty=True
     ),
@@ -219,6 +226,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.debian_mirror": [],
         "node.manifest": str(config_path(env, is_root=is_root).parent / "network.toml"),
         "node.listen": ["/ip4/0.0.0.0/tcp/4700"],
+        "node.bootstrap": [],
         "node.allow_peers": [],
         "node.deny_peers": [],
         "node.network_key": "",
@@ -372,6 +380,52 @@ def settings_to_toml(settings: Mapping[str, Value]) -> str:
             lines += ["", f"[{section}]"] if lines else [f"[{section}]"]
         lines += [f"# {SETTINGS[name].meaning} ({entry.origin})", f"{key} = {_toml_value(entry.value)}"]
     return "\n".join(lines) + "\n"
+
+
+def with_settings(text: str, changes: Mapping[str, Any], *, where: str) -> str:
+    """Return a valid configuration file's text with these `node.` settings set, or removed if None. Comments are kept.
+
+    Raises:
+      UsageError: the file's layout is too unusual to edit.
+    """
+    wanted = tomllib.loads(text)
+    table = wanted.setdefault("node", {})
+    lines = text.removesuffix("\n").split("\n") if text else []
+    headers = [index for index, line in enumerate(lines) if re.match(r"\s*\[\s*node\s*\]", line)]
+    if not headers:
+        lines.append("[node]")
+    start = headers[0] + 1 if headers else len(lines)
+    for name, value in changes.items():
+        key = name.removeprefix("node.")
+        if table.get(key) != value:
+            first, end = _span_of(lines, key, start)
+            lines[first:end] = [] if value is None else [f"{key} = {_toml_value(value)}"]
+            table.pop(key) if value is None else table.update({key: value})
+    edited = "\n".join(lines) + "\n"
+    if _parsed(edited) != wanted:
+        raise UsageError(f"cannot edit {where}", hint="write the node's settings as NAME = VALUE lines below a [node] line")
+    return edited
+
+
+def _span_of(lines: list[str], key: str, start: int) -> tuple[int, int]:
+    """Return the lines of a key in the section that begins at `start`, or the empty span after the section's last key."""
+    first = after_last = start
+    while first < len(lines) and not lines[first].lstrip().startswith("["):
+        # A value may continue on further lines.
+        ends = range(first + 1, len(lines) + 1)
+        end = next((end for end in ends if _parsed("\n".join(lines[first:end]) + "\n") is not None), first + 1)
+        found = _parsed("\n".join(lines[first:end]) + "\n")
+        if found and key in found:
+            return first, end
+        first, after_last = end, end if found else after_last
+    return after_last, after_last
+
+
+def _parsed(text: str) -> dict[str, Any] | None:
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        return None
 
 
 def check_socket_path(path: Path) -> Path:

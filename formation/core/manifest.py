@@ -3,12 +3,16 @@
 The cluster id is the SHA-256 of the genesis in deterministic CBOR, and every signature in the cluster covers it. The file is
 TOML and includes the founders' signatures. A `Draft` has no keys yet; `formation demo` or `formation init` completes it. A
 `Founding` has all keys but may lack signatures, and only `formation cluster` commands accept it.
+
+New clusters sign no addresses: each founder's entry has the placeholder `/p2p/NODE_ID`, which keeps the genesis valid for the
+cells and exports of 0.1.0. A file of format 2 has *hints* instead, which no signature covers and anyone may edit.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any
@@ -23,6 +27,8 @@ from formation.core.files.user_file import MissingFileError, read_user_toml
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, NetworkId, NodeId, check_label, node_id_of, public_key_of_node
 
 FORMAT = 1
+"""Of the genesis, and of files without hints."""
+HINTED_FORMAT = 2
 # Larger deployments should be split into cells.
 VOTER_COUNT_MAX = 31
 FILE_SIZE_MAX_BYTES = 64 * 1024
@@ -39,7 +45,7 @@ class Voter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     name: str
     public_key: bytes
     addresses: tuple[str, ...]
-    """Multiaddrs without /p2p."""
+    """As signed. Use `Manifest.addresses_of` to dial."""
 
     @property
     def node_id(self) -> NodeId:
@@ -97,14 +103,62 @@ class _SignedSuccessorGenesis(SignedGenesis, frozen=True):
     genesis: SuccessorGenesis
 
 
+class TrustedCommittee(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A later committee that the cluster's history must include. The keys of earlier voters cannot forge such a history."""
+
+    epoch: Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+    hash: _Hash
+    """SHA-256 of the committee's CBOR."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hints:
+    """The unsigned part of a manifest file."""
+
+    addresses: Mapping[bytes, tuple[str, ...]] = field(default_factory=dict)
+    """Founder's key → multiaddrs, which replace the signed ones."""
+    trusted: TrustedCommittee | None = None
+
+    def addresses_of(self, voter: Voter) -> tuple[str, ...]:
+        """Return where a founder may be reached, if that is known."""
+        return self.addresses.get(voter.public_key, without_placeholders(voter.addresses))
+
+
+NO_HINTS = Hints()
+
+
+def unknown_address(node_id: str) -> str:
+    """Return the placeholder for a voter that must be found by its id. Founders and seats need at least one address."""
+    return f"/p2p/{node_id}"
+
+
+def without_placeholders(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return the addresses that can be dialled."""
+    return tuple(address for address in addresses if not address.startswith("/p2p/"))
+
+
+def move_addresses_to_hints(voters: Sequence[Voter]) -> tuple[tuple[Voter, ...], Hints]:
+    """Return the founders as a new cluster signs them, and their addresses as hints. Raises UsageError for a bad address."""
+    for voter in voters:
+        if not all(_MULTIADDR.fullmatch(address) for address in voter.addresses):
+            raise UsageError(
+                f"voter {voter.name[:63]}: addresses must be multiaddrs", hint="write it like /ip4/192.0.2.1/tcp/4700"
+            )
+    signed = tuple(Voter(voter.name, voter.public_key, (unknown_address(voter.node_id),)) for voter in voters)
+    return signed, Hints({voter.public_key: voter.addresses for voter in voters})
+
+
 class Manifest:
     """An immutable genesis with valid signatures from all its voters."""
 
-    def __init__(self, genesis: Genesis, signatures: Sequence[Signature], *, verify: Verify = verify_ed25519) -> None:
+    def __init__(
+        self, genesis: Genesis, signatures: Sequence[Signature], *, verify: Verify = verify_ed25519, hints: Hints = NO_HINTS
+    ) -> None:
         """Validate the genesis and its signatures, or raise UsageError."""
         _check_genesis(genesis)
         self.genesis = genesis
         self.signatures = tuple(signatures)
+        self.hints = hints
         message = signed_bytes(Context.MANIFEST, network_id=self.network_id, payload=encode(genesis))
         signed = {s.public_key for s in signatures if verify(s.public_key, message, s.signature)}
         missing = [v.name for v in genesis.voters if v.public_key not in signed]
@@ -149,6 +203,10 @@ class Manifest:
         """The founding committee, in order."""
         return self.genesis.voters
 
+    def addresses_of(self, voter: Voter) -> tuple[str, ...]:
+        """Return where a founder may be reached, if that is known."""
+        return self.hints.addresses_of(voter)
+
     @property
     def fault_count_max(self) -> int:
         """f: the number of Byzantine voters that the founding committee tolerates."""
@@ -166,7 +224,7 @@ class Manifest:
 
     def to_toml(self) -> str:
         """Format the manifest as a file for `read_manifest`."""
-        return _to_toml(self.genesis, {s.public_key: s.signature for s in self.signatures})
+        return _to_toml(self.genesis, {s.public_key: s.signature for s in self.signatures}, self.hints)
 
     def to_cbor(self) -> bytes:
         """Encode the manifest for `parse_manifest`."""
@@ -189,10 +247,11 @@ def parse_manifest(raw: bytes, *, verify: Verify = verify_ed25519) -> Manifest:
 class Founding:
     """An immutable genesis that some founders may not have signed yet."""
 
-    def __init__(self, genesis: Genesis, signatures: Sequence[Signature] = ()) -> None:
+    def __init__(self, genesis: Genesis, signatures: Sequence[Signature] = (), *, hints: Hints = NO_HINTS) -> None:
         """Validate the genesis, or raise UsageError, and classify the signatures."""
         _check_genesis(genesis)
         self.genesis = genesis
+        self.hints = hints
         message = signed_bytes(Context.MANIFEST, network_id=self.network_id, payload=encode(genesis))
         self.signatures = tuple(s for s in signatures if verify_ed25519(s.public_key, message, s.signature))
         """The valid signatures."""
@@ -222,14 +281,15 @@ class Founding:
             )
         value = sign_value(key.sign, Context.MANIFEST, network_id=self.network_id, payload=encode(self.genesis))
         others = (s for s in self.signatures if s.public_key != key.public_key)
-        return Founding(self.genesis, (*others, Signature(key.public_key, value.signature)))
+        return Founding(self.genesis, (*others, Signature(key.public_key, value.signature)), hints=self.hints)
 
     def to_toml(self) -> str:
         """Format as a file for `read_founding`, or for `read_manifest` once all founders have signed."""
-        return _to_toml(self.genesis, {s.public_key: s.signature for s in self.signatures})
+        return _to_toml(self.genesis, {s.public_key: s.signature for s in self.signatures}, self.hints)
 
 
-def _to_toml(genesis: Genesis, signature_of: Mapping[bytes, bytes]) -> str:
+def _to_toml(genesis: Genesis, signature_of: Mapping[bytes, bytes], hints: Hints) -> str:
+    is_hinted = hints.trusted is not None or any(hints.addresses_of(voter) != voter.addresses for voter in genesis.voters)
     is_complete = all(voter.public_key in signature_of for voter in genesis.voters)
     first = (
         "# A Formation cluster manifest. It contains no secrets; copy it to each node that joins."
@@ -239,7 +299,7 @@ def _to_toml(genesis: Genesis, signature_of: Mapping[bytes, bytes]) -> str:
     lines = [
         first,
         f"# network id: {sha256(encode(genesis)).hex()}",
-        f"format = {genesis.format}",
+        f"format = {HINTED_FORMAT if is_hinted else FORMAT}",
         f'name = "{genesis.name}"',
         f"founded_ms = {genesis.founded_ms}",
     ]
@@ -248,19 +308,33 @@ def _to_toml(genesis: Genesis, signature_of: Mapping[bytes, bytes]) -> str:
         ancestors = ", ".join(f'"{each.hex()}"' for each in before.ancestors)
         lines += ["", "[predecessor]", f"ancestors = [{ancestors}]", f"last_height = {before.last_height}"]
         lines += [f"height = {before.height}", f'root = "{before.root.hex()}"']
+    if hints.trusted is not None:
+        lines += ["", "[trusted]", f"epoch = {hints.trusted.epoch}", f'committee = "{hints.trusted.hash.hex()}"']
     for voter in genesis.voters:
-        addresses = ", ".join(f'"{a}"' for a in voter.addresses)
-        lines += ["", "[[voter]]", f'name = "{voter.name}"', f'node_id = "{voter.node_id}"', f"addresses = [{addresses}]"]
+        lines += ["", "[[voter]]", f'name = "{voter.name}"', f'node_id = "{voter.node_id}"']
+        lines.append(f"addresses = {_toml_list(hints.addresses_of(voter))}")
+        if is_hinted and voter.addresses != (unknown_address(voter.node_id),):
+            lines.append(f"signed_addresses = {_toml_list(voter.addresses)}")
         if voter.public_key in signature_of:
             lines.append(f'signature = "{signature_of[voter.public_key].hex()}"')
     return "\n".join(lines) + "\n"
 
 
-def found_network(name: str, *, voters: Sequence[tuple[str, KeyPair, Sequence[str]]], founded_ms: int) -> Manifest:
-    """Create and sign a manifest for voters given as (name, key, addresses). Raises UsageError if it is invalid."""
-    genesis = Genesis(
-        FORMAT, name, founded_ms, tuple(Voter(n, key.public_key, tuple(addresses)) for n, key, addresses in voters)
-    )
+def _toml_list(addresses: Sequence[str]) -> str:
+    return "[" + ", ".join(f'"{address}"' for address in addresses) + "]"
+
+
+def found_network(
+    name: str, *, voters: Sequence[tuple[str, KeyPair, Sequence[str]]], founded_ms: int, signs_addresses: bool = True
+) -> Manifest:
+    """Create and sign a manifest for voters given as (name, key, addresses). Raises UsageError if it is invalid.
+
+    Args:
+      signs_addresses: make the addresses part of the genesis, so that 0.1.0 can read the file.
+    """
+    founders = tuple(Voter(n, key.public_key, tuple(addresses)) for n, key, addresses in voters)
+    founders, hints = (founders, NO_HINTS) if signs_addresses else move_addresses_to_hints(founders)
+    genesis = Genesis(FORMAT, name, founded_ms, founders)
     network_id = NetworkId(sha256(encode(genesis)))
     signatures = [
         Signature(
@@ -268,7 +342,7 @@ def found_network(name: str, *, voters: Sequence[tuple[str, KeyPair, Sequence[st
         )
         for _, key, _ in voters
     ]
-    return Manifest(genesis, signatures)
+    return Manifest(genesis, signatures, hints=hints)
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -280,7 +354,7 @@ class Draft(msgspec.Struct, frozen=True):
 
 def read_manifest(path: Path) -> Manifest:
     """Read a fully signed manifest. Raises NotFoundError if the file is missing, UsageError if it is invalid."""
-    genesis, signatures = _read_genesis(path)
+    genesis, signatures, hints = _read_genesis(path)
     unsigned = [v.name for v in genesis.voters if all(s.public_key != v.public_key for s in signatures)]
     if unsigned:
         raise UsageError(
@@ -288,24 +362,24 @@ def read_manifest(path: Path) -> Manifest:
             hint="run formation cluster sign on the host of each founder that has not signed",
         )
     try:
-        return Manifest(genesis, signatures)
+        return Manifest(genesis, signatures, hints=hints)
     except UsageError as exc:
         raise UsageError(f"{path}: {exc.message}", hint=exc.hint) from exc
 
 
 def read_founding(path: Path) -> Founding:
     """Read a manifest that may lack signatures. Raises the same errors as `read_manifest`."""
-    genesis, signatures = _read_genesis(path)
+    genesis, signatures, hints = _read_genesis(path)
     try:
-        return Founding(genesis, signatures)
+        return Founding(genesis, signatures, hints=hints)
     except UsageError as exc:
         raise UsageError(f"{path}: {exc.message}", hint=exc.hint) from exc
 
 
-def _read_genesis(path: Path) -> tuple[Genesis, list[Signature]]:
+def _read_genesis(path: Path) -> tuple[Genesis, list[Signature], Hints]:
     document = _read_toml(path)
     rows = _voter_rows(path, document)
-    voters, signatures = [], []
+    voters, signatures, addresses = [], [], {}
     for index, row in enumerate(rows, start=1):
         where = f"{path}: voter {index}"
         node_id, signature_hex = row.get("node_id"), row.get("signature", "")
@@ -318,7 +392,12 @@ def _read_genesis(path: Path) -> tuple[Genesis, list[Signature]]:
             public_key, signature = public_key_of_node(node_id), bytes.fromhex(signature_hex)
         except (UsageError, ValueError) as exc:
             raise UsageError(f"{where}: {exc}", hint="get a new copy of the manifest from a cluster member") from exc
-        voters.append(Voter(_text(where, row, "name"), public_key, _addresses(where, row)))
+        if document["format"] == HINTED_FORMAT:
+            addresses[public_key] = _addresses(where, row) if row.get("addresses", []) != [] else ()
+            signed = _addresses(where, row, "signed_addresses") if "signed_addresses" in row else (unknown_address(node_id),)
+        else:
+            signed = _addresses(where, row)
+        voters.append(Voter(_text(where, row, "name"), public_key, signed))
         if "signature" in row:
             signatures.append(Signature(public_key, signature))
     founded_ms = document.get("founded_ms")
@@ -327,9 +406,19 @@ def _read_genesis(path: Path) -> tuple[Genesis, list[Signature]]:
             f"{path}: founded_ms is missing or not an integer", hint="get a new copy of the manifest from a cluster member"
         )
     fields = FORMAT, _text(str(path), document, "name"), founded_ms, tuple(voters)
+    hints = Hints(addresses, _read_trusted(path, document["trusted"]) if "trusted" in document else None)
     if "predecessor" in document:
-        return SuccessorGenesis(*fields, _read_predecessor(path, document["predecessor"])), signatures
-    return Genesis(*fields), signatures
+        return SuccessorGenesis(*fields, _read_predecessor(path, document["predecessor"])), signatures, hints
+    return Genesis(*fields), signatures, hints
+
+
+def _read_trusted(path: Path, table: Any) -> TrustedCommittee:
+    try:
+        return msgspec.convert([table["epoch"], bytes.fromhex(table["committee"])], TrustedCommittee)
+    except (KeyError, TypeError, ValueError, msgspec.ValidationError) as exc:
+        raise UsageError(
+            f"{path}: the table [trusted] is invalid", hint="get a new copy of the manifest from a cluster member"
+        ) from exc
 
 
 def _read_predecessor(path: Path, table: Any) -> Predecessor:
@@ -395,12 +484,12 @@ def _read_toml(path: Path) -> dict[str, Any]:
     if not document:
         raise UsageError(f"{path}: the file is empty", hint="get a new copy from a cluster member, or run formation init")
     # `true` and 1.0 equal 1 in Python.
-    if type(document.get("format")) is not int or document["format"] != FORMAT:
+    if type(document.get("format")) is not int or document["format"] not in (FORMAT, HINTED_FORMAT):
         raise UsageError(
-            f"{path}: unsupported format {document.get('format')!r}; this version supports {FORMAT}",
+            f"{path}: unsupported format {document.get('format')!r}; this version supports {FORMAT} and {HINTED_FORMAT}",
             hint="check that this file is a cluster manifest, or upgrade formation",
         )
-    unknown = sorted(set(document) - {"format", "name", "founded_ms", "predecessor", "voter"})
+    unknown = sorted(set(document) - {"format", "name", "founded_ms", "predecessor", "trusted", "voter"})
     if unknown:
         raise UsageError(f"{path}: unknown key {unknown[0]!r}", hint="see peers/README.md for the format")
     return document
@@ -411,7 +500,8 @@ def _voter_rows(path: Path, document: dict[str, Any]) -> list[dict[str, Any]]:
     if not isinstance(rows, list) or not rows or not all(isinstance(row, dict) for row in rows):
         raise UsageError(f"{path}: no [[voter]] table", hint="see peers/README.md for the format")
     for index, row in enumerate(rows, start=1):
-        unknown = sorted(set(row) - {"name", "node_id", "addresses", "signature"})
+        hinted = {"signed_addresses"} if document["format"] == HINTED_FORMAT else set()
+        unknown = sorted(set(row) - {"name", "node_id", "addresses", "signature"} - hinted)
         if unknown:
             raise UsageError(f"{path}: voter {index}: unknown key {unknown[0]!r}", hint="see peers/README.md for the format")
     return rows
@@ -424,10 +514,8 @@ def _text(where: str, row: dict[str, Any], key: str) -> str:
     return value
 
 
-def _addresses(where: str, row: dict[str, Any]) -> tuple[str, ...]:
-    value = row.get("addresses")
+def _addresses(where: str, row: dict[str, Any], key: str = "addresses") -> tuple[str, ...]:
+    value = row.get(key)
     if not isinstance(value, list) or not value or not all(isinstance(a, str) and _MULTIADDR.fullmatch(a) for a in value):
-        raise UsageError(
-            f"{where}: addresses must be a list of multiaddrs", hint='write addresses = ["/ip4/192.0.2.1/tcp/4700"]'
-        )
+        raise UsageError(f"{where}: {key} must be a list of multiaddrs", hint=f'write {key} = ["/ip4/192.0.2.1/tcp/4700"]')
     return tuple(value)

@@ -15,6 +15,7 @@ from formation.core.config import Value, check_socket_path
 from formation.core.errors import HostError, UsageError
 from formation.core.ids import AccountId, NodeId, check_label, public_key_of_account, public_key_of_node
 from formation.core.model.ipv4_range import parse_ipv4_range
+from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec import PORT_MAX, Resources, parse_labels
@@ -57,6 +58,7 @@ class NodeSettings:
     debian_mirror: tuple[str, ...] = ()
     manifest: Path
     listen: tuple[str, ...]
+    bootstrap: Mapping[NodeId, tuple[str, ...]] = field(default_factory=dict)
     allow_peers: frozenset[NodeId]
     deny_peers: frozenset[NodeId]
     network_key: Path | None
@@ -136,6 +138,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         debian_mirror=check_mirror(value("debian_mirror")),
         manifest=_absolute(value("manifest")),
         listen=tuple(listen),
+        bootstrap=_bootstrap(value("bootstrap")),
         allow_peers=_node_ids(value("allow_peers"), "node.allow_peers"),
         deny_peers=_node_ids(value("deny_peers"), "node.deny_peers"),
         network_key=_absolute(value("network_key")) if value("network_key") else None,
@@ -199,6 +202,11 @@ def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSetting
         acme_eab_key_file=_absolute(key_file) if key_file else None,
         data_dir=own,
     )
+
+
+def _bootstrap(value: object) -> dict[NodeId, tuple[str, ...]]:
+    assert isinstance(value, list)
+    return parse_peer_addresses(value, what="node.bootstrap")
 
 
 def _node_ids(value: object, setting: str) -> frozenset[NodeId]:

@@ -111,14 +111,14 @@ async def build_node(settings: NodeSettings) -> Node:
     # Peers see this generator's output in Kademlia keys, and must not be able to predict which peer is queried next.
     rng = random.SystemRandom()
 
-    voters = {voter.node_id: voter.addresses for voter in manifest.voters if voter.node_id != key.node_id}
+    voters = {voter.node_id: manifest.addresses_of(voter) for voter in manifest.voters if voter.node_id != key.node_id}
     linked = frozenset(voters) if key.public_key in {voter.public_key for voter in manifest.voters} else frozenset()
     network_key = None if settings.network_key is None else read_network_key(settings.network_key)
     transport = make_libp2p_transport(key, settings.listen, security=settings.security, network_key=network_key)
     clock = SystemClock()
     p2p = P2pService(
         transport=transport,
-        known_peers=voters,
+        known_peers=voters | {peer: (*given, *voters.get(peer, ())) for peer, given in settings.bootstrap.items()},
         linked=linked,
         rng=rng,
         store=FilePeerStore(settings.data_dir / "peers.cbor"),

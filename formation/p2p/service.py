@@ -138,6 +138,7 @@ class P2pService:
         self._book = PeerBook(transport.node_id)
         self._now_ms = now_ms
         self._scores = PeerScores(denied=denied, allowed=allowed)
+        self._configured = dict(known_peers)
         self._table = PeerTable(transport.node_id, known_peers)
         self._links = Links(
             transport=transport, linked=linked, presence=self._presence, rng=rng, protocol=LINK_PROTOCOL + link_suffix
@@ -387,7 +388,8 @@ class P2pService:
         return self._table.states(now_s=trio.current_time())
 
     def add_known_peer(self, node_id: NodeId, addresses: tuple[str, ...]) -> None:
-        """Keep a peer connected. Calling this again replaces its addresses."""
+        """Keep a peer connected. Calling this again replaces its addresses, except for those in `known_peers`."""
+        addresses = tuple(dict.fromkeys((*self._configured.get(node_id, ()), *addresses)))
         if self._table.add_known(node_id, addresses, now_s=trio.current_time()):
             self._discovery.note_known(node_id)
 
@@ -512,6 +514,10 @@ class P2pService:
             return 0, 0, 0
         puncher = self._reach.puncher
         return puncher.punched_count, puncher.failed_count, self._reach.autonat.refused_count
+
+    def own_addresses(self) -> tuple[str, ...]:
+        """Return the multiaddrs that this node announces: those of its interfaces, and circuits through its relays."""
+        return self._transport.own_addresses()
 
     def remembered_addresses(self, node_id: NodeId) -> tuple[str, ...]:
         """Return a peer's addresses from the address book."""

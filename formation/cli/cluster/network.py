@@ -77,12 +77,12 @@ def create_network(
 ) -> None:
     """Create a cluster manifest.
 
-    Every founder must then sign it with `formation cluster sign`.
+    Every founder must then sign it with `formation cluster sign`. The addresses are optional hints, which are not signed.
     """
-    from formation.core.manifest import FORMAT, Founding, Genesis
+    from formation.core.manifest import FORMAT, Founding, Genesis, move_addresses_to_hints
 
-    voters = tuple(map(_voter, voter))
-    founding = Founding(Genesis(FORMAT, name, int(time.time() * _MS_PER_S), voters))
+    voters, hints = move_addresses_to_hints(tuple(map(_voter, voter)))
+    founding = Founding(Genesis(FORMAT, name, int(time.time() * _MS_PER_S), voters), hints=hints)
     if out.exists():
         raise ConflictError(f"{out} already exists", hint="a manifest is never overwritten: choose another file name")
     _write(out, founding.to_toml())
@@ -158,7 +158,7 @@ def _record(founding: Founding, path: Path) -> dict[str, Any]:
             {
                 "name": voter.name,
                 "node_id": str(voter.node_id),
-                "addresses": list(voter.addresses),
+                "addresses": list(founding.hints.addresses_of(voter)),
                 "signature": conditions.get(voter.name, "valid"),
             }
             for voter in genesis.voters
@@ -174,9 +174,9 @@ def _voter(text: str) -> Voter:
 
     name, _, rest = text.partition("=")
     node_id, _, addresses = rest.partition("@")
-    if not name or not node_id or not addresses:
+    if not name or not node_id or ("@" in rest and not addresses):
         raise UsageError(f"--voter: {text[:120]!r} is not a valid voter", hint="write NAME=NODE_ID@/ip4/192.0.2.1/tcp/4700")
-    return Voter(name, public_key_of_node(node_id), tuple(addresses.split(",")))
+    return Voter(name, public_key_of_node(node_id), tuple(addresses.split(",")) if addresses else ())
 
 
 def _key_path(cli: Cli, data_dir: Path | None) -> Path:

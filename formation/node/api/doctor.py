@@ -106,18 +106,21 @@ def _quorum(reads: NodeQueries) -> Finding:
 
 
 def _bootstrap(reads: NodeQueries) -> Finding:
-    """Check the connections to the manifest's nodes, the only ones that a node with an empty data directory can dial."""
-    named = [voter for voter in reads.manifest.voters if voter.node_id != reads.node_id]
+    """Check the connections to the nodes that a node with an empty data directory would dial."""
+    manifest, bootstrap = reads.manifest, reads.settings.bootstrap
+    named = {voter.node_id: manifest.addresses_of(voter) for voter in manifest.voters} | dict(bootstrap)
+    named.pop(reads.node_id, None)
+    where = "the manifest or node.bootstrap" if bootstrap else "the manifest"
     if not named:
         return ok("the manifest lists no other node")
     connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
-    if count := sum(voter.node_id in connected for voter in named):
-        return ok(f"connected to {count} of the {len(named)} other nodes in the manifest")
-    first = named[0]
-    text = f"not connected to any node in the manifest, such as {first.name} at {', '.join(first.addresses) or 'no address'}"
-    return Finding(
-        mark=Mark.WARN if connected else Mark.FAIL, text=text, fix=f"formation peer ping {first.node_id} shows the cause"
-    )
+    if count := len(connected & named.keys()):
+        return ok(f"connected to {count} of the {len(named)} other nodes in {where}")
+    first = next(iter(bootstrap.keys() & named.keys() or named))
+    name = next((voter.name for voter in manifest.voters if voter.node_id == first), reads.node_name(first))
+    text = f"not connected to any node in {where}, such as {name} at {', '.join(named[first]) or 'no address'}"
+    fix = f"formation peer ping {first} shows the cause; if those nodes are gone or have moved, set node.bootstrap"
+    return Finding(mark=Mark.WARN if connected else Mark.FAIL, text=text, fix=fix)
 
 
 def _udp(reads: NodeQueries) -> Finding:

@@ -13,6 +13,7 @@ from formation.core.errors import (
     FormationError,
 )
 from formation.core.ids import NodeId, node_id_of
+from formation.core.manifest import without_placeholders
 from formation.p2p.service import P2pService
 from formation.p2p.transport import Verdict
 from formation.state.replica import gossip
@@ -54,7 +55,7 @@ class Broadcaster:
         for seat in state.committee.seats:
             node_id = node_id_of(seat.public_key)
             if node_id != self._node_id:
-                self._p2p.add_known_peer(node_id, seat.addresses)
+                self._p2p.add_known_peer(node_id, without_placeholders(seat.addresses))
         self._p2p.set_linked(linked)
         self._p2p.set_voters(frozenset(state.committee.committee.node_ids))
         return self._linked

@@ -14,10 +14,12 @@ from formation.core.manifest import (
     VOTER_COUNT_MAX,
     Founding,
     Genesis,
+    Hints,
     Manifest,
     Predecessor,
     Signature,
     SuccessorGenesis,
+    TrustedCommittee,
     Voter,
     found_network,
     parse_manifest,
@@ -175,8 +177,8 @@ BROKEN: dict[str, tuple[str | bytes, str, str]] = {
     "empty": ("", "the file is empty", "get a new copy"),
     "no format": (without("format"), "unsupported format None", "this file is a cluster manifest"),
     "format of the future": (
-        TEXT.replace("format = 1", "format = 2"),
-        "unsupported format 2; this version supports 1",
+        TEXT.replace("format = 1", "format = 3"),
+        "unsupported format 3; this version supports 1 and 2",
         "upgrade",
     ),
     "format true": (TEXT.replace("format = 1", "format = true"), "unsupported format True", "this file is a cluster manifest"),
@@ -278,3 +280,24 @@ def test_a_successor_survives_both_formats_and_signs_its_predecessor(tmp_path):
         path.write_text(manifest.to_toml().replace(*edit))
         with pytest.raises(UsageError, match=error):
             read_manifest(path)
+
+
+def test_hints_can_be_edited_without_changing_the_cluster(tmp_path: Path) -> None:
+    voters = [("ada", KEYS[0], ["/ip4/192.0.2.1/tcp/4700"])]
+    manifest = found_network("home", voters=voters, founded_ms=1, signs_addresses=False)
+    assert b"192.0.2.1" not in manifest.to_cbor()
+    path = tmp_path / "network.toml"
+    for written, read in (('"/dns4/ada.example/tcp/1"', ("/dns4/ada.example/tcp/1",)), ("", ())):
+        path.write_text(manifest.to_toml().replace('"/ip4/192.0.2.1/tcp/4700"', written))
+        edited = read_manifest(path)
+        assert (edited.network_id, edited.addresses_of(edited.voters[0])) == (manifest.network_id, read)
+
+
+def test_a_manifest_with_signed_addresses_keeps_its_id_when_it_gets_hints(tmp_path: Path) -> None:
+    old = found()
+    assert "format = 1" in old.to_toml()
+    hints = Hints({KEYS[0].public_key: ("/ip4/198.51.100.1/tcp/1",)}, TrustedCommittee(3, bytes(32)))
+    (tmp_path / "network.toml").write_text(Manifest(old.genesis, old.signatures, hints=hints).to_toml())
+    read = read_manifest(tmp_path / "network.toml")
+    assert (read.network_id, read.hints.trusted) == (old.network_id, hints.trusted)
+    assert [read.addresses_of(voter) for voter in read.voters[:2]] == [("/ip4/198.51.100.1/tcp/1",), old.voters[1].addresses]

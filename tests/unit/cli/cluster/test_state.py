@@ -162,7 +162,7 @@ def test_founders_sign_one_after_the_other(run: Run, home: Path) -> None:
         result = run("network", "node-id", "--data-dir", name, "-o", "json")
         seats += ["--voter", f"{name}={json.loads(result.out)['node_id']}@/ip4/192.0.2.1/tcp/470{len(seats) // 2}"]
         assert run("network", "node-id", "--data-dir", name).out.strip() == json.loads(result.out)["node_id"]
-    assert run("network", "create", "home", *seats[:4], "--out", "net.toml").status == 2
+    assert run("network", "create", "home", *seats[:2], *seats[:2], "--out", "net.toml").status == 2
     assert run("network", "create", "home", *seats, "--out", "net.toml").status == 0
     for name in "abc":
         assert run("network", "sign", "net.toml", "--data-dir", name).status == 0
@@ -186,9 +186,12 @@ def test_a_change_after_signing_invalidates_the_signature(run: Run, home: Path) 
     run("network", "create", "home", "--voter", f"a={node_id}@/ip4/192.0.2.1/tcp/4700", "--out", "net.toml")
     run("network", "sign", "net.toml", "--data-dir", "a")
     (home / "net.toml").write_text((home / "net.toml").read_text().replace("192.0.2.1", "192.0.2.2"))
+    assert "by all founders" in run("network", "show", "net.toml").out, "addresses are not signed"
+    (home / "net.toml").write_text((home / "net.toml").read_text().replace('"home"', '"away"'))
     assert "INVALID" in run("network", "show", "net.toml").out
     assert run("network", "sign", "net.toml", "--data-dir", "a").status == 0
-    assert read_manifest(home / "net.toml").voters[0].addresses == ("/ip4/192.0.2.2/tcp/4700",)
+    manifest = read_manifest(home / "net.toml")
+    assert manifest.addresses_of(manifest.voters[0]) == ("/ip4/192.0.2.2/tcp/4700",)
 
 
 def test_only_a_founder_can_sign(run: Run, home: Path) -> None:

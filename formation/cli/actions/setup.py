@@ -1,0 +1,180 @@
+"""Creates a machine's keys and files, for `formation init` and `formation join`.
+
+Files are first written under temporary names, so that every local error appears before the step that cannot be undone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.core.errors import HostError, UsageError
+from formation.core.units import format_count
+
+if TYPE_CHECKING:
+    from formation.core.crypto.keys import KeyPair
+    from formation.core.manifest import Manifest
+
+NODE_KEY_NAME = "node.key"
+CONFIG_HEADER = "# Formation. Every setting with its meaning: formation node --print-config\n"
+_FILE_MODE = 0o600
+_DIRECTORY_MODE = 0o700
+_LABEL_LENGTH_MAX = 63
+_SERVICE_CONFIG = Path("/etc/formation/config.toml")
+_SERVICE_UNITS = (Path("/lib/systemd/system/formation.service"), Path("/etc/systemd/system/formation.service"))
+
+Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Node name. Default: the hostname.")]
+Listen = Annotated[list[str] | None, typer.Option("--listen", metavar="MULTIADDR", help="Address to listen on for peers.")]
+DataDir = Annotated[Path | None, typer.Option("--data-dir", metavar="DIRECTORY", help="Data directory.")]
+
+_COLUMNS = (
+    Column("", lambda row: str(row["done"])),
+    Column("", lambda row: str(row["what"])),
+    Column("", lambda row: str(row["detail"]), whole=True),
+    Column("", lambda row: str(row["path"]), whole=True),
+)
+
+
+class Setup:
+    """One run of a set-up command, which records what each step did. Methods raise HostError if a write fails."""
+
+    def __init__(self, cli: Cli) -> None:
+        self._cli = cli
+        self._rows: list[dict[str, str]] = []
+        self._staged: list[tuple[Path, Path]] = []
+        self._created: list[Path] = []
+
+    def record(self, done: str, what: str, path: Path, detail: str = "") -> None:
+        """Add a line to the report."""
+        self._rows.append({"done": done, "what": what, "detail": detail, "path": str(path)})
+
+    def make_keys(self, data_dir: Path, node_key: KeyPair) -> None:
+        """Create an account key and store the node's key, unless they exist."""
+        from formation.core.crypto.keys import KeyPair
+
+        self._store_key("account key", self._cli.path("client.account_key"), KeyPair.generate())
+        self._rows[-1]["detail"] = self._cli.keystore.account_id()
+        self._store_key("node key", data_dir / NODE_KEY_NAME, node_key)
+        self._rows[-1]["detail"] = str(node_key.node_id)
+
+    def _store_key(self, what: str, path: Path, key: KeyPair) -> None:
+        from formation.core.crypto.keys import write_key_file
+
+        is_new = not path.exists()
+        if is_new:
+            self._make_directory(path.parent)
+            write_key_file(path, key)
+            self._created.append(path)
+        self.record("made" if is_new else "kept", what, path)
+
+    def stage(self, what: str, path: Path, text: str, detail: str = "") -> None:
+        """Prepare a file that `commit` creates or replaces. A replaced file keeps its owner and mode."""
+        target = path.resolve()
+        temporary = target.with_name(f".{target.name}.new")
+        with _write_errors(path):
+            before = target.stat() if target.exists() else None
+            if before is not None and target.read_bytes() == text.encode():
+                self.record("kept", what, path, detail)
+                return
+            self._make_directory(target.parent)
+            temporary.unlink(missing_ok=True)
+            self._staged.append((temporary, target))
+            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _FILE_MODE), "wb") as file:
+                if before is not None:
+                    os.fchmod(file.fileno(), before.st_mode & 0o777)
+                    with contextlib.suppress(PermissionError):
+                        os.fchown(file.fileno(), before.st_uid, before.st_gid)
+                file.write(text.encode())
+                file.flush()
+                os.fsync(file.fileno())
+        self.record("made" if before is None else "changed", what, path, detail)
+
+    def commit(self) -> None:
+        """Put the staged files in place, in order. Stage the manifest last, because a node starts once that exists."""
+        from formation.core.files.atomic_write import sync_directory
+
+        for temporary, target in self._staged:
+            with _write_errors(target):
+                temporary.replace(target)
+                sync_directory(target.parent)
+
+    def roll_back(self, *, keeps_keys: bool = False) -> None:
+        """Remove the staged files and, unless `keeps_keys`, the keys and directories that this run created."""
+        for path in (*(temporary for temporary, _ in self._staged), *(() if keeps_keys else reversed(self._created))):
+            with contextlib.suppress(OSError):
+                path.rmdir() if path.is_dir() else path.unlink()
+
+    def report(self) -> None:
+        """Print what was made and kept."""
+        self._cli.out.headers = False
+        self._cli.out.rows(self._rows, _COLUMNS, name="path")
+
+    def _make_directory(self, path: Path) -> None:
+        with _write_errors(path):
+            missing = [each for each in (*reversed(path.parents), path) if not each.exists()]
+            self._created += missing
+            path.mkdir(parents=True, exist_ok=True, mode=_DIRECTORY_MODE)
+
+
+@contextlib.contextmanager
+def _write_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as exc:
+        raise HostError(f"cannot write {path}: {exc.strerror}", hint="fix its owner or mode, or choose another path") from exc
+
+
+def exists(path: Path) -> bool:
+    """Whether a file exists. Raises HostError if its directory cannot be read."""
+    with _write_errors(path):
+        return path.exists()
+
+
+def node_key_of(data_dir: Path) -> KeyPair:
+    """Read the node's key, or generate one without storing it."""
+    from formation.core.crypto.keys import KeyPair, read_key_file
+
+    path = data_dir / NODE_KEY_NAME
+    return read_key_file(path) if exists(path) else KeyPair.generate()
+
+
+def chosen_settings(cli: Cli, *, name: str | None, listen: list[str] | None, data_dir: Path | None) -> dict[str, object]:
+    """Return the settings that the common flags choose, or raise UsageError."""
+    from formation.core.ids import check_label
+
+    for address in listen or ():
+        if not re.fullmatch(r"/(ip4|ip6|dns)[!#-~]+", address):
+            raise UsageError(f"--listen: {address!r} is not a multiaddr", hint="write /ip4/0.0.0.0/tcp/4700")
+    chosen: dict[str, object] = {"node.name": check_label(name or cli.setting("node.name") or host_label(), what="--name")}
+    if listen:
+        chosen["node.listen"] = list(listen)
+    if data_dir:
+        chosen["node.data_dir"] = str(data_dir.absolute())
+    return chosen
+
+
+def host_label() -> str:
+    """Return the hostname as a DNS label."""
+    label = "".join(c if c.isascii() and c.isalnum() else "-" for c in socket.gethostname().split(".")[0].lower())
+    return label.strip("-")[:_LABEL_LENGTH_MAX].strip("-") or "node"
+
+
+def describe_manifest(manifest: Manifest) -> str:
+    """Summarise a manifest for the report."""
+    return f"{manifest.name}, {format_count(len(manifest.voters), 'voter')}, id {manifest.network_id.hex()[:16]}…"
+
+
+def start_hint(cli: Cli) -> str:
+    """Return the commands that start the node and show its status."""
+    if cli.config_file == _SERVICE_CONFIG and any(map(os.path.exists, _SERVICE_UNITS)):
+        return "\nNext: systemctl start formation\n      formation status"
+    return "\nNext: formation node        (runs in the foreground)\n      formation status      (in another terminal)"
