@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from formation.core.codec import verify_ed25519
 from formation.core.crypto.keys import KeyPair
+from formation.core.quorum import quorum_size
 
 DISK_FOLDER = os.environ.get("TMPDIR") or "/var/tmp"
 _MESSAGE = bytes(256)
@@ -36,10 +37,10 @@ class Costs:
     def certified_s(self, voter_count: int) -> float:
         """Return the minimum latency of a certified write.
 
-        The writer signs, syncs and sends. The voters verify, sign, sync and respond in parallel. The writer verifies 2f
-        responses.
+        The writer signs, syncs and sends. The voters verify, sign, sync and respond in parallel. The writer verifies
+        the responses that complete a quorum.
         """
-        return 2 * (self.sign_s + self.sync_s + self.hop_s) + (1 + 2 * ((voter_count - 1) // 3)) * self.verify_s
+        return 2 * (self.sign_s + self.sync_s + self.hop_s) + quorum_size(voter_count) * self.verify_s
 
 
 def measure_costs() -> Costs:

@@ -5,7 +5,7 @@ docs/protocol.md describes the protocol and its safety argument. State can be re
 | level | when | tolerates f Byzantine voters | used for |
 |---|---|---|---|
 | observed | the block is valid on this node | no | progress display |
-| certified | 2f+1 voters have it on disk | yes: unique per lane | class C (commutative): specs, status, images, values |
+| certified | a quorum has it on disk | yes: unique per lane | class C (commutative): specs, status, images, values |
 | final | a final cut covers it | yes: same position everywhere | class O (ordered): claims, roles, keys, deletion, committee |
 
 Sources: Giridharan et al., "Autobahn" (SOSP 2024: lanes and a cut); Baudet et al., "FastPay" (2020: broadcast without

@@ -3,7 +3,7 @@
 A `ProofResponse` is verified in this order:
 
     links         from a trusted committee to the newest, each signed by the previous one
-    certificate   2f+1 voters of the newest committee finalised a proposal that carries (height, state root)
+    certificate   a quorum of the newest committee finalised a proposal that carries (height, state root)
     Merkle path   item → piece → bucket → root (`verify_item`)
     item          its bytes, or its absence, which is provable because items are sorted
 

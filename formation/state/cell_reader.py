@@ -61,7 +61,7 @@ SERVE_TIMEOUT_S = 10.0
 SERVER_TIMEOUT_S = 10.0
 # For all servers together. Two reads (cell record and item) fit within the client's 60 s timeout.
 READ_TIMEOUT_S = 20.0
-# f+1 of the largest committee. If that many servers fail, trying more will not help.
+# One more than may be down or Byzantine in the largest committee. If that many servers fail, trying more will not help.
 SERVER_COUNT_MAX = 11
 # Clusters whose checkpoint height is remembered, at 1 KiB each.
 SEEN_COUNT_MAX = 1_024

@@ -44,7 +44,7 @@ class Level(StrEnum):
     OBSERVED = "observed"
     """The block is valid on this node."""
     CERTIFIED = "certified"
-    """2f+1 voters have the block on disk, and no other block can replace it."""
+    """A quorum of voters has the block on disk, and no other block can replace it."""
     FINAL = "final"
     """The spine has ordered the block. Reported for class-O operations, and for others that turn out void."""
 

@@ -80,6 +80,7 @@ from formation.state.replica.snapshot_join import Snapshot
 from formation.state.status import StateStatus, VoterStatus
 from formation.state.store.interface import Store
 from formation.state.sync.barrier import Freshness, ReadBarrier
+from formation.state.sync.peer_selection import voters_to_ask
 from formation.state.sync.service import Syncer
 from formation.state.view import View
 
@@ -148,7 +149,7 @@ class StateService:
             p2p=p2p,
             founders=Committee(0, tuple(seat.public_key for seat in seats)),
             network_id=manifest.network_id,
-            voters=lambda: self._voters,
+            voters=lambda: voters_to_ask(self.replica.state.committee),
             followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
             rng=rng,
         )
@@ -709,7 +710,3 @@ class StateService:
         except DecodeError:
             self._p2p.report(node_id, Offence.MALFORMED)
             raise
-
-    @property
-    def _voters(self) -> tuple[NodeId, ...]:
-        return self._broadcaster.voters

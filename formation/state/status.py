@@ -26,6 +26,8 @@ class StateStatus:
     has_quorum: bool
     """Enough voters are online to certify blocks."""
     is_voter: bool
+    is_indispensable: bool
+    """No quorum can exist without this node, in the current committee or in one that may have succeeded it."""
     may_write: bool
     """This node is a voter or has been admitted."""
     lane_count: int

@@ -130,9 +130,8 @@ class Leases:
             nursery.start_soon(self._watch_loop)
 
     def refresh(self) -> None:
-        """Update from the committee's size. Call it before the first use, and then regularly."""
-        status = self._state.status()
-        self._is_indispensable = status.is_voter and len(status.voters) - 1 < status.quorum_size
+        """Update from the committee. Call it before the first use, when a change of it is decided, and regularly."""
+        self._is_indispensable = self._state.status().is_indispensable
         self._verified_by_s = min(self._verified_by_s, trio.current_time() + VERIFY_S_MAX)
         self._deadlines_changed.set()
 

@@ -51,7 +51,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--duration", type=_seconds, default="10m", help="how long to inject faults: 90s, 10m (default), 4h")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(1 << 31), help="default: random")
     parser.add_argument(
-        "--voters", type=int, choices=(4, 7, 10), default=4, help="number of voters, 3f+1, of which f are Byzantine"
+        "--voters", type=int, choices=range(4, 11), default=4, help="number of voters, of which f are Byzantine"
     )
     parser.add_argument(
         "--vms", type=int, choices=range(1, 9), default=2, help="number of VMs with failover; one more has it off"

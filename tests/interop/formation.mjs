@@ -217,9 +217,9 @@ function splitSequence (data) {
   return parts
 }
 
-const quorumSize = voters => 2 * Math.floor((voters.length - 1) / 3) + 1
+const quorumSize = voters => Math.ceil((voters.length + Math.floor((voters.length - 1) / 3) + 1) / 2)
 
-// Verifies a final_chain of one epoch's committee and returns its first proposal, which 2f+1 of these voters made final.
+// Verifies a final_chain of one epoch's committee and returns its first proposal, which a quorum of these voters made final.
 function verifyFinalChain (raw, networkId, voters, epoch) {
   const [below, certificate] = decode(raw)
   const [last, signedVotes] = decode(certificate)

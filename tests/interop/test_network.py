@@ -104,8 +104,8 @@ def link_to_quorum(network: LocalCluster, js: JsPeer) -> list[str]:
 
 
 def certify(js: JsPeer, block: dict[str, Any]) -> None:
-    """Wait until the peer itself has verified a certificate of its block: acks of 2f+1 voters."""
-    wait_for(lambda: js("signers", seq=block["seq"])["count"] >= QUORUM, what="2f+1 voters acknowledge the peer's block")
+    """Wait until the peer itself has verified a certificate of its block: acks of a quorum."""
+    wait_for(lambda: js("signers", seq=block["seq"])["count"] >= QUORUM, what="a quorum acknowledges the peer's block")
 
 
 def op_at(node: LocalNode, block: dict[str, Any]) -> Any:

@@ -196,7 +196,7 @@ def root_cell(
 ) -> int:
     """Show or set the root cell.
 
-    The root is set once 2f+1 voters have run the same command. From then on, account keys can change only in the root cell.
+    The root is set once a quorum of voters has run the same command. Account keys can then change only in the root cell.
     """
     from formation.core.manifest import read_manifest
 

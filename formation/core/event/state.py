@@ -236,7 +236,7 @@ class CellRemoved(CellEvent, frozen=True, kw_only=True):
 
 
 class RootNamed(Event, frozen=True, kw_only=True):
-    """A voter votes for this cluster's root cell. It takes effect with 2f+1 identical votes. Object id: `root`."""
+    """A voter votes for this cluster's root cell. It takes effect with a quorum of identical votes. Object id: `root`."""
 
     verb, topic, record, op_class = "root.named", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
     effect, writer = Effect.ORDERED, Writer.VOTER
@@ -251,7 +251,7 @@ class RootNamed(Event, frozen=True, kw_only=True):
 
 
 class CommitteeProposed(Event, frozen=True, kw_only=True):
-    """A voter proposes a new committee. It takes effect with 2f+1 identical proposals.
+    """A voter proposes a new committee. It takes effect with a quorum of identical proposals.
 
     Object id: `epoch/N`, where N is the epoch that the change would begin.
     """
@@ -287,7 +287,7 @@ class NodeDismissed(Event, frozen=True, kw_only=True):
 
 
 class Ipv4RangeProposed(Event, frozen=True, kw_only=True):
-    """A voter votes for the mesh's IPv4 range. It takes effect with 2f+1 identical votes. Object id: `ipv4-range`."""
+    """A voter votes for the mesh's IPv4 range. It takes effect with a quorum of identical votes. Object id: `ipv4-range`."""
 
     verb, topic, record, op_class = "ipv4.range_proposed", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
     effect, writer, since = Effect.ORDERED, Writer.VOTER, "0.2.0"

@@ -160,7 +160,7 @@ class Learner:
             self._certify(alike[: self._committee.quorum_size])
 
     def _certify(self, votes: tuple[VoteEntry, ...], *, is_journalled: bool = False) -> None:
-        """Record a certificate of 2f+1 verified votes."""
+        """Record a quorum of verified votes as a certificate."""
         one = votes[0]
         view = one.vote.view
         if view <= self._book.final.view or self.is_ended:

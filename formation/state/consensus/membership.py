@@ -186,6 +186,19 @@ class CommitteeState:
         """Return voter key → proposed seats, for showing progress towards a quorum."""
         return self._proposed
 
+    def current_and_next(self) -> tuple[Committee, ...]:
+        """Return the committee and, once a change is decided, its successor, which may already be in office elsewhere."""
+        if self.decision is None:
+            return (self.committee,)
+        return self.committee, _committee(self.committee.epoch + 1, self.decision.seats)
+
+    def is_indispensable(self, key: bytes) -> bool:
+        """Whether no height can become final without this voter.
+
+        Such a voter always learns of a decision, because the handover needs its freeze. It may miss the handover itself.
+        """
+        return all(key in each.index_of and not each.offline_count_max for each in self.current_and_next())
+
     def apply(self, voter_key: bytes, event: CommitteeProposed, object_id: str, *, height: int) -> str:
         """Apply a voter's proposal for the next epoch, replacing its earlier one. Return a void reason, or "".
 

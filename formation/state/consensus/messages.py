@@ -1,8 +1,8 @@
 """Consensus messages: proposals, votes and certificates.
 
 A proposal carries a *cut*: a certified head for each lane that advanced since its parent. A vote names one proposal hash in one
-view. Its kind (notarize, nullify or finalize) is its COSE context, so one kind cannot pass for another. 2f+1 matching votes
-form a certificate. A finalize certificate and its proposal prove finality to anyone who knows the committee.
+view. Its kind (notarize, nullify or finalize) is its COSE context, so one kind cannot pass for another. A quorum of matching
+votes forms a certificate. A finalize certificate and its proposal prove finality to anyone who knows the committee.
 
 The leader signs a small header with the proposal's hash, so a proof of two proposals in one view takes only 300 bytes.
 
@@ -141,7 +141,7 @@ class Vote(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 
 
 class Votes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Votes with the same kind, view and hash, sorted by voter. 2f+1 of them form a certificate."""
+    """Votes with the same kind, view and hash, sorted by voter. A quorum of them forms a certificate."""
 
     kind: int
     votes: tuple[bytes, ...]
@@ -149,7 +149,7 @@ class Votes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class FinalCertificate(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A proposal and 2f+1 finalize votes, sorted by voter. Proves that the proposal and its ancestors are final."""
+    """A proposal and a quorum of finalize votes, sorted by voter. Proves that the proposal and its ancestors are final."""
 
     proposal: bytes
     """CBOR of the SignedProposal."""

@@ -7,10 +7,10 @@ docs/protocol.md. A voter follows these rules:
 
 1. *Notarize* at most one proposal per view, during that view. Its parent must be notarised, all views in between nullified, and
    every head in its cut certified here. It must not regress in any lane.
-2. On 2f+1 notarize votes, enter the next view and, unless this voter nullified the view, *finalize* it.
-3. On timeout or f+1 nullify votes, *nullify*, unless this voter finalized the view, and never finalize it afterwards. On 2f+1
-   nullify votes, enter the next view.
-4. 2f+1 finalize votes make the proposal and its ancestors final.
+2. On a quorum of notarize votes, enter the next view and, unless this voter nullified the view, *finalize* it.
+3. On timeout or f+1 nullify votes, *nullify*, unless this voter finalized the view, and never finalize it afterwards. On a
+   quorum of nullify votes, enter the next view.
+4. A quorum of finalize votes makes the proposal and its ancestors final.
 5. Store every signed message before it is sent or counted (`Promise`): a notarize vote with its proposal, and a finalize vote
    with its notarisation. After any crash, even of all voters, either a correct voter can prove why it must not nullify a view
    or all can nullify it, so the view ends. With only the votes stored, one Byzantine voter and a power cut could stall
@@ -445,10 +445,10 @@ class Spine:
         self._out.extend(Send(kind, raw) for kind, raw in own_frames(self._book, view, self.voter))
 
     def _may_be_too_short(self, view: int) -> bool:
-        """Whether a longer timeout might have saved this nullified view. Up to f leaders in a row may simply be down."""
+        """Whether a longer timeout might have saved this nullified view. Up to n - q leaders in a row may simply be down."""
         if self._oracle.is_banned(self._committee.leader(view)):
             return False
-        return bool(self._book.facts(view).proposals) or view - self.final.view > self._committee.fault_count_max
+        return bool(self._book.facts(view).proposals) or view - self.final.view > self._committee.offline_count_max
 
     def _finalize(self) -> None:
         """Apply rule 2 to each new notarisation, in arrival order."""
@@ -500,6 +500,7 @@ class Spine:
 
     def _run_timer(self, now_ns: int) -> None:
         facts = self._book.views.get(self.view)
+        # One of f+1 votes is a correct voter's timeout.
         if facts is not None and len(facts.votes[Kind.NULLIFY]) > self._committee.fault_count_max:
             self._nullify()
         if self._is_wanted and self._is_view_futile(facts):

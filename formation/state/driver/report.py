@@ -37,6 +37,7 @@ def status_of(
         quorum_size=committee.committee.quorum_size,
         has_quorum=sum(v.is_online for v in voters) >= committee.committee.quorum_size,
         is_voter=replica.voter is not None,
+        is_indispensable=committee.is_indispensable(key.public_key),
         may_write=replica.state.may_write(key.public_key),
         lane_count=len(replica.lanes),
         observed_count=observed,

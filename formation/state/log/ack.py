@@ -1,7 +1,7 @@
 """Signed, cumulative acknowledgements (acks), and their tally per lane.
 
 An ack of (lane, seq, hash) covers that block and all its ancestors. One signature covers every lane that advanced since the
-voter's last ack. Acks from 2f+1 voters form a certificate. The replica and the store ensure that a voter never signs two hashes
+voter's last ack. Acks from a quorum form a certificate. The replica and the store ensure that a voter never signs two hashes
 for one (lane, seq), and sends an ack only after block and ack are on disk.
 """
 

@@ -1,6 +1,6 @@
 """One replica's state of one lane.
 
-`certified` is the last block that 2f+1 voters acknowledged, and `final` the last that the spine covered. The `tail` holds the
+`certified` is the last block that a quorum acknowledged, and `final` the last that the spine covered. The `tail` holds the
 certified blocks between the two. The `chain` holds accepted blocks above `certified`. Blocks join only at the chain's head;
 `waiting` holds those that arrived out of order, or whose time or dependencies are not yet satisfied.
 

@@ -3,7 +3,7 @@
 Nobody requests or chooses an address. Every replica assigns the next free one when it applies the operation that creates a VM
 or advertises a node, so addresses cannot collide and cost no round of consensus.
 
-1. There are no addresses until 2f+1 voters have voted for the same range. The same majority can replace the range; addresses
+1. There are no addresses until a quorum of voters has voted for the same range. A quorum can also replace the range; addresses
    outside the new one are then reassigned.
 2. The search for a free address continues where the last one ended, so a freed address is reused as late as possible.
 3. Each address is charged to a *sponsor*: the voter that wrote the operation, or that admitted the node that did. Half of the
@@ -139,12 +139,10 @@ class Addresses:
         self._assign_missing()
 
     def _count_votes(self) -> bool:
-        """Adopt a new range if 2f+1 voters want it; return whether that happened."""
+        """Adopt a new range if a quorum wants it; return whether that happened."""
         committee = self._committee.committee
         counts = Counter(self.votes[node_id] for node_id in committee.node_ids if node_id in self.votes)
-        # A strict majority as well, so that two ranges cannot both win in a committee that is not of size 3f+1.
-        needed = max(committee.quorum_size, len(committee.voters) // 2 + 1)
-        wanted = next((IPv4Network(text) for text, count in counts.items() if count >= needed), None)
+        wanted = next((IPv4Network(text) for text, count in counts.items() if count >= committee.quorum_size), None)
         if wanted is None or wanted == self.range:
             return False
         self.range = wanted

@@ -3,7 +3,7 @@
 Accounts and global names live in the root. Names are read there on demand. Keys must be copied, because a cell checks every
 intent's signature in its own final order without querying anyone. Rules, applied in final order:
 
-1. 2f+1 current voters choose the root by submitting the same manifest (`root.named`). The choice is permanent, since another
+1. A quorum of voters chooses the root by submitting the same manifest (`root.named`). The choice is permanent, since another
    root could have other keys for the same accounts. Submitting it again updates `servers` and, by `links`, the committee.
 2. `account.imported` carries a proof of the root's item `account/ACCOUNT_ID`, so any writer may submit it. It sets the
    account's signing and recovery keys. Proof that the item is absent restores the account's first key.

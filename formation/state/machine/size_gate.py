@@ -34,7 +34,8 @@ class SizeGate:
         """Return why the event must wait for an upgrade, if the node with key `writer` writes it now."""
         if isinstance(event, CommitteeProposed):
             keys = [seat.public_key for seat in event.voters]
-            return "" if is_legacy_size(len(keys)) else self.void_until_upgraded(_SIZES, writer, *keys)
+            is_legacy = is_legacy_size(len(keys)) and is_legacy_size(len(self._committee.seats))
+            return "" if is_legacy else self.void_until_upgraded(_SIZES, writer, *keys)
         if isinstance(event, CellRecorded | RootNamed | AccountImported) and not _has_only_legacy_sizes(event):
             return self.void_until_upgraded(_SIZES, writer)
         return ""
@@ -46,19 +47,20 @@ class SizeGate:
         """
         committee = self._committee.committee
         seat_names = {seat.public_key: seat.name for seat in self._committee.seats}
-        # An older node cannot follow such a committee. Ignoring members' claims keeps a liar from blocking its own removal.
+        # An older node cannot follow a committee of a new size, so a member that then claims to be older is lying.
         has_upgraded = not is_legacy_size(len(committee.voters))
-        members = () if has_upgraded else filter(self._writers.may_write, (*committee.voters, *self._writers.admitted))
+        new = set(involved) - seat_names.keys()
         older = set()
-        for key in {*members, *involved}:
+        for key in {*committee.voters, *self._writers.admitted, *involved}:
+            if self._writers.is_banned(key) or (has_upgraded and key not in new):
+                continue
             cell = self._objects.find(RecordKind.NODE.value, node_id_of(key))
             advertised = None if cell is None else cell.fields.get("")
             if advertised is not None:
                 record = advertised.read()
-                is_excused = key in seat_names and (has_upgraded or self._writers.is_banned(key))
-                if release_of(record["version"]) < release_of(ANY_SIZE_SINCE) and not is_excused:
+                if release_of(record["version"]) < release_of(ANY_SIZE_SINCE):
                     older.add(record["name"])
-            elif key in involved and key in seat_names and not has_upgraded:
+            elif key in involved and key in seat_names:
                 older.add(seat_names[key])
         return f"{what} needs version {ANY_SIZE_SINCE} on all nodes; older or unknown: {describe_names(older)}" if older else ""
 

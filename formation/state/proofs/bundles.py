@@ -13,7 +13,7 @@ The chain of trust is the same as for a joining node: the genesis names the foun
 previous committee, and a quorum of the newest committee signed the proof. The user must check that the genesis is that of the
 right cluster, by comparing its id or supplying a manifest.
 
-An op bundle holds the operation's block and its hash-linked successors, up to one that has acks from 2f+1 voters of one epoch
+An op bundle holds the operation's block and its hash-linked successors, up to one that has acks from a quorum of one epoch
 (*certified*), or is named by a final cut (*final* at or before that height), or both. It does not prove that the operation took
 effect; that needs the whole state. All input is untrusted.
 """
@@ -96,7 +96,7 @@ class Quorum:
     epoch: int
     committee: Committee
     voters: tuple[int, ...]
-    """Indices in the committee, ascending; at least 2f+1."""
+    """Indices in the committee, ascending; at least a quorum."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -91,7 +91,7 @@ class Acks:
         """Whether every head in the ack already has a quorum, and its voter was heard from recently.
 
         Such an ack proves nothing new, and the voter's next ack subsumes it. Skipping it saves a third of the signature checks,
-        because n - (2f+1) of n acks arrive after the certificate.
+        because those beyond the quorum arrive after the certificate.
         """
         heard_ns = self.last_ack_ns.get(ack.voter)
         if heard_ns is None or now_ns - heard_ns >= HEARD_MS_MAX * NS_PER_MS:

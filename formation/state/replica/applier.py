@@ -171,7 +171,7 @@ class Applier:
         for head in (*proposal.closes, *covered_heads(proposal.handover)[1]):
             self._close_lane(LaneId(head.lane), now_ns)
         for raw in proposal.equivocations:
-            # 2f+1 voters verified the proof's signatures before it became final.
+            # A quorum verified the proof's signatures before it became final.
             self._state.ban(parse_equivocation(raw).key, raw)
         ended = self._state.writers.take_ended()
         # Other voters' acks are not journalled, so a replay would drop lanes that were kept because of them.

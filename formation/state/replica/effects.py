@@ -164,7 +164,7 @@ class SyncWanted:
 
 @dataclass(frozen=True, slots=True)
 class Diverged:
-    """2f+1 voters agree on a state that differs from ours. This replica is corrupt and must stop."""
+    """A quorum agrees on a state that differs from ours. This replica is corrupt and must stop."""
 
     height: int
 

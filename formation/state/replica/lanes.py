@@ -6,7 +6,7 @@ Rules (see docs/protocol.md):
    author's rate is *held*, never rejected. A block at a sequence number that a quorum acknowledged skips the clock, deps, rate
    and window checks; otherwise a slow clock or a long absence would lock this node out. (If the lane forked there,
    `Lane.adopt_nowait` switches branches.) A block that a final cut covers needs no check, not even of its signature, because
-   2f+1 voters finalised its hash.
+   a quorum finalised its hash.
 2. A voter acknowledges a lane only if it has no evidence against it, the key is not banned, and it has not voted to close the
    lane at a lower block. It acknowledges a superseded lane, or a former writer's, only as far as another voter has, so all
    voters stop at the same block. It never acknowledges two hashes for one (lane, seq): the chain up to `acked_seq` changes only

@@ -5,7 +5,7 @@
 It connects `Lanes` (blocks, acks, certificates), `Spine` (Simplex consensus over cuts), `Applier` (cuts to blocks), `State`
 (blocks to state), `Checkpoints` and the committee handover. It adds these rules (see docs/protocol.md):
 
-1. **Levels.** A block is *observed* when it joins its chain, *certified* when 2f+1 voters have acknowledged it, and *final*
+1. **Levels.** A block is *observed* when it joins its chain, *certified* when a quorum has acknowledged it, and *final*
    when a cut that covers it is applied. The change feed reports the levels.
 2. **Write ahead** (invariant I9). Everything that must survive a crash is journalled in order. Acks, votes, proposals, freezes
    and feed rows are released only by the `Stored` that confirms their `Commit`. Recovery replays the records through the same
@@ -13,8 +13,8 @@ It connects `Lanes` (blocks, acks, certificates), `Spine` (Simplex consensus ove
 3. **Consensus on demand.** A height is needed while a certified ordered operation is not final, certified data has waited
    COVER_MS or amounts to COVER_OP_COUNT operations, a checkpoint's root is not agreed, or the committee is changing. Otherwise
    the spine sends nothing.
-4. **Checkpoints.** All replicas capture the state's buckets and root at the same heights. Once 2f+1 voters have finalised that
-   root, the journal restarts there. If they finalise another root, this replica is corrupt: it emits `Diverged` and must stop.
+4. **Checkpoints.** All replicas capture the state's buckets and root at the same heights. Once a quorum has finalised that
+   root, the journal restarts there. If it finalises another root, this replica is corrupt: it emits `Diverged` and must stop.
 5. **Closing lanes.** A leader proposes to close an abandoned or forked lane once no voter is known to have acknowledged beyond
    its certified head. A voter accepts only if it has not done so either, and then acknowledges nothing higher. Two quorums
    share a correct voter, so no certified block is cut off.

@@ -1,4 +1,4 @@
-"""Joining from a snapshot: from the manifest to a state signed by 2f+1 voters, through untrusted peers.
+"""Joining from a snapshot: from the manifest to a state signed by a quorum, through untrusted peers.
 
 The manifest names the founders. Each committee signs the handover to the next (`verify_links`). The newest committee finalised
 a proposal with the checkpoint's root, and the root fixes every piece's hash. A malicious peer can therefore only delay a join.

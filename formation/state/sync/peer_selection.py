@@ -11,6 +11,7 @@ import random
 from collections.abc import Collection
 
 from formation.core.ids import NodeId
+from formation.state.consensus.membership import CommitteeState
 
 # Share of rounds reserved for voters, which get new data first.
 VOTER_SHARE = 0.5
@@ -19,6 +20,14 @@ BACKOFF_FIRST_S = 2.0
 BACKOFF_MAX_S = 240.0
 # Failed peers tracked: more than are ever connected.
 BACKOFF_PEER_COUNT_MAX = 1024
+
+
+def voters_to_ask(committee: CommitteeState) -> tuple[NodeId, ...]:
+    """Return the nodes that count as voters here.
+
+    That includes the voters of a decided change, because the only old voter that saw the handover become final may be down.
+    """
+    return tuple(dict.fromkeys(node_id for each in committee.current_and_next() for node_id in each.node_ids))
 
 
 def candidates(

@@ -44,7 +44,7 @@ from formation.state.log.committee import Committee
 NETWORK_ID = NetworkId(b"n" * 32)
 LANES = tuple(bytes([n]) * 42 for n in range(1, 5))
 FORKER, CARELESS = LANES[:2]
-SIZES = (4, 7, 10, 13)
+SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13)
 STEPS = 14
 
 
@@ -311,7 +311,7 @@ class World:
         knowing = sum(any(self.knows(voter, head, block) for head in voter.certificates) for voter in self.voters.values())
         assert block.lane == FORKER, "a certified block was lost"
         assert block.lane in self.closed, "a certified block was lost"
-        assert knowing <= self.state.committee.fault_count_max, "a block was lost whose certificate f+1 held"
+        assert knowing <= self.state.committee.offline_count_max, "a block was lost whose certificate every quorum held"
         self.lost.add(block)
 
     def knows(self, voter: Voter, head: Head, block: Head) -> bool:
@@ -366,7 +366,7 @@ def run(seed: int, sizes: Sequence[int]) -> World:
 @settings(max_examples=120, deadline=None)
 @given(seed=st.integers(0, 1 << 32), sizes=st.lists(st.sampled_from(SIZES), min_size=1, max_size=4))
 def test_committee_changes_contradict_no_certified_block(seed: int, sizes: list[int]) -> None:
-    """Only a forked lane may lose a block, and only if at most f correct voters hold its certificate."""
+    """Only a forked lane may lose a block, and only if at most n - q correct voters hold its certificate."""
     world = run(seed, sizes)
     assert follow(world.founders, world.links) == world.state.committee
 
@@ -410,7 +410,7 @@ def test_correct_rules_pass_the_mutation_seeds_and_permitted_loss_occurs() -> No
 
 
 def too_high(committee: Committee, named: Sequence[FreezeEntry]) -> int:
-    return len(named) - 2 * committee.fault_count_max + 1
+    return committee.quorum_size + len(named) - len(committee.voters) - committee.fault_count_max + 1
 
 
 def blind(head: Head, supported: Head | None, lanes: membership.HandoverLanes) -> Verdict:
@@ -429,7 +429,7 @@ def highest(heads: Sequence[Head], support_min: int, lanes: membership.HandoverL
     ("name", "broken", "expected"),
     [
         ("_support_min", too_high, "a certified block was lost"),
-        ("_check_closed", blind, "a block was lost whose certificate f+1 held"),
+        ("_check_closed", blind, "a block was lost whose certificate every quorum held"),
         ("_supported", lowest, "a certified block was"),
         ("_supported", highest, "a certified block was contradicted"),
         ("_is_settled", lambda head, lanes: True, "no handover although all is known"),

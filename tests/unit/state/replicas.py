@@ -62,7 +62,7 @@ def verify(key: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def make_manifest(*keys: bytes, name: str = "other") -> bytes:
-    """Return the CBOR manifest of these 3f+1 founders, with fake signatures."""
+    """Return the CBOR manifest of these founders, with fake signatures."""
     founders = tuple(Voter(f"v{i}", key, ("/ip4/192.0.2.9/tcp/1",)) for i, key in enumerate(keys))
     genesis = Genesis(FORMAT, name, NOW_MS, founders)
     message = signed_bytes(Context.MANIFEST, network_id=NetworkId(sha256(encode(genesis))), payload=encode(genesis))

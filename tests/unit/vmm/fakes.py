@@ -183,6 +183,7 @@ class FakeState:
     clock: Clock = field(default_factory=lambda: FakeClock())
     """The voters' clock."""
     has_quorum: bool = True
+    is_indispensable: bool = False
     before: FakeState | None = None
     """The service before the node restarted. Its pending operations can still be ordered until `settle`."""
     answer_delay_s: float = 0.0
@@ -232,6 +233,7 @@ class FakeState:
     def status(self) -> StateStatus:
         voter = VoterStatus(name="", node_id="", is_online=self.has_quorum, last_ack_age_s=None)
         known = {"voters": (voter,) * 4, "quorum_size": 3, "has_quorum": self.has_quorum, "is_voter": True, "is_level": True}
+        known["is_indispensable"] = self.is_indispensable
         return StateStatus(**dict.fromkeys(StateStatus.__dataclass_fields__, 0) | known)
 
     def lease_deadline_s(self, space: str, key: str, *, sent_ms: int, sent_s: float) -> float | None:

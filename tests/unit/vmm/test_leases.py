@@ -93,6 +93,20 @@ async def test_without_renewal_the_process_ends_before_the_lease(
     assert "vm.failed" not in rig.state.verbs()
 
 
+async def test_indispensable_voter_keeps_its_vm_until_a_larger_committee_is_decided(
+    tmp_path: Path, autojump_clock: Clock
+) -> None:
+    rig = make_rig(tmp_path, fake_hypervisor())
+    rig.state.is_indispensable = True
+    async with watched(rig) as checker:
+        fail_renewals(rig)
+        await trio.sleep(TTL_S + 60)
+        assert checker.ended_at is None
+        rig.state.is_indispensable = False
+        await trio.sleep(60)
+        assert checker.ended_at is not None
+
+
 async def test_checker_detects_a_node_that_ignores_the_deadline(
     tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -612,7 +612,7 @@ def test_older_parent_needs_all_views_in_between_nullified() -> None:
 
 
 def test_a_parent_must_be_known_and_notarised() -> None:
-    """The voter requests both the parent's bytes and its 2f+1 votes."""
+    """The voter requests both the parent's bytes and its certificate."""
     lab = Lab()
     lab.enter(2)
     one = propose(1)
