@@ -44,7 +44,9 @@ _FINAL_VERBS = frozenset(
 # Changes that affect the packet filter but not the VM itself. A new owner also means different networks.
 _NETWORK_VERBS = frozenset({"network.attached", "network.detached", "owner.transferred"})
 # Changes that assign IPv4 addresses when they become final.
-_ADDRESS_VERBS = frozenset({"ipv4.range_proposed", "ipv4.configured", "node.admitted", "node.dismissed", "invitation.redeemed"})
+_ADDRESS_VERBS = frozenset(
+    {"ipv4.range_proposed", "ipv4.configured", "node.admitted", "node.dismissed", "node.left", "invitation.redeemed"}
+)
 _MESH_VERBS = _NETWORK_VERBS | _ADDRESS_VERBS
 _PLACEMENT_PREFIX = "placement/"
 # The claims that decide which guest ports are open to the ingress.

@@ -36,6 +36,7 @@ from formation.core.crypto.keys import read_secret_file
 from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.event import NodeAdvertised
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.files.text_file import decode_text
 from formation.net.config.firewall import DNS_PORT
 from formation.net.config.ipam import NAME_SERVER_IPV4
@@ -47,6 +48,7 @@ from formation.net.linux.namespace import serve_in
 from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
+from formation.node.cluster.proposer import Proposer
 from formation.node.dashboard.server import Dashboard
 from formation.node.http.auth import RemoteAuth
 from formation.node.http.caller import Application, LocalAuth
@@ -67,6 +69,8 @@ API_DRAIN_S = 1.0
 HANDSHAKE_TIMEOUT_S = 10.0
 # How often a follower checks whether it has been admitted. An operator is usually waiting for this.
 ADMISSION_POLL_S = 1.0
+# How often the node checks whether it is to leave its cluster. An operator is waiting for this too.
+DEPARTURE_POLL_S = 1.0
 # Retry interval for the node's advertisement. Until it succeeds, peers know the node only by its id.
 ADVERTISE_RETRY_S = 5.0
 # The socket's mode (0600) controls access to the API.
@@ -101,9 +105,13 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     supervisor = find_supervisor()
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir):
+        departure = settings.data_dir / DEPARTURE_FILE_NAME
+        if departure.exists():
+            raise UsageError("this node has begun to leave its cluster", hint="finish that with formation cluster leave")
         node = await build_node(settings)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
+            nursery.start_soon(_end_on_departure, departure)
             try:
                 async with trio.open_nursery() as services:
                     await _start_services(services, node)
@@ -154,6 +162,7 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     services.start_soon(_advertise, node, addresses)
     services.start_soon(advertise_capacity, node.reads)
     services.start_soon(propose_ipv4_range, node.reads)
+    services.start_soon(Proposer(node.reads).run)
     bulk = BulkServer(state=node.state, reads=view_reads(lambda: node.state.view), path=node.settings.data_dir / SOCKET_NAME)
     await services.start(bulk.run)
     await _start_api(services, node)
@@ -408,6 +417,13 @@ async def _end_on_signal(scope: trio.CancelScope) -> None:
     signal.signal(signal.SIGALRM, _drain_overdue)
     signal.setitimer(signal.ITIMER_REAL, DRAIN_DEADLINE_S)
     scope.cancel()
+
+
+async def _end_on_departure(path: Path) -> None:
+    """Stop as on SIGTERM once `formation cluster leave` has created this file. systemd does not restart after that."""
+    while not await trio.Path(path).exists():  # noqa: ASYNC110 - another process creates the file
+        await trio.sleep(DEPARTURE_POLL_S)
+    signal.raise_signal(signal.SIGTERM)
 
 
 def _end_now(number: int, _frame: object) -> None:

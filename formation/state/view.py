@@ -8,6 +8,7 @@ cached until their source changes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol, TypeVar
 
@@ -39,6 +40,8 @@ from formation.state.machine.objects import ObjectState
 R = TypeVar("R")
 # Cached records: enough for all VMs of a large cluster.
 CACHE_COUNT_MAX = 16_384
+# Decoding base58 takes longer than listing a node.
+_key_of = lru_cache(maxsize=CACHE_COUNT_MAX)(public_key_of_node)
 
 _LASTING = ("phase", "since_ms", "reason", "generation")
 """Status fields that stay valid after the lease holder releases the VM."""
@@ -122,7 +125,11 @@ class View:
         return self._state.may_write(public_key_of_node(node_id))
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
-        """Return all advertised nodes, sorted by id."""
+        """Return the advertised voters and admitted nodes, sorted by id."""
+        return tuple(node for node in self.known_nodes(level) if self._state.is_member(_key_of(node.node_id)))
+
+    def known_nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
+        """Like `nodes`, but including former members."""
         return self._all(RecordKind.NODE, level, _node)
 
     def node(self, node_id: str, level: Level = Level.CERTIFIED) -> NodeRecord | None:

@@ -93,6 +93,7 @@ from formation.core.event import (
     event_body,
 )
 from formation.core.event.state import Seat
+from formation.core.event.voters import Motion, NodeLeft, VoterApproved
 from formation.core.health import HealthCheck
 from formation.core.ids import account_id_of, node_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
@@ -149,6 +150,7 @@ SMALL = Resources(vcpus=1, memory_mib=256, disk_gib=1)
 VOLUME = VolumeSpec(name="data", size_gib=10, path="/var/lib/data")
 PORTS = (PortMap(80, "tcp", 8080),)
 
+MOTION = Motion(add=SEATS[:1], remove=(bytes(32),), is_dismissal=True, is_forced=False, is_withdrawn=False, height=7)
 EVENTS: tuple[Event, ...] = (
     NodeAdvertised(
         name="n0",
@@ -268,6 +270,8 @@ EVENTS: tuple[Event, ...] = (
     InvitationIssued(expires_ms=1_795_433_600_000, is_voter=True, account="", signature=b""),
     InvitationRevoked(),
     InvitationRedeemed(invitation=bytes(range(32)), name="attic", signature=bytes(range(64))),
+    VoterApproved(motion=MOTION, at_ms=1_795_433_600_000, intent=b""),
+    NodeLeft(),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 
@@ -438,6 +442,10 @@ def life_of_one_voter(make_intent: Callable[..., SignedIntent], manifest: bytes)
     yield Topic.COMMITTEE, [event_op(Ipv4RangeProposed(range="10.213.0.0/16"), "ipv4-range")]
     invitation = InvitationIssued(expires_ms=NOW_MS + 9_999, is_voter=False, account="", signature=b"")
     yield Topic.COMMITTEE, [event_op(invitation, "ab" * 32)]
+    motion = Motion(
+        add=(Seat("new", bytes(32), ("/a",)),), remove=(), is_dismissal=False, is_forced=False, is_withdrawn=False, height=0
+    )
+    yield Topic.COMMITTEE, [event_op(VoterApproved(motion=motion, at_ms=NOW_MS, intent=b""), "voters")]
 
 
 assert CHUNK is not None

@@ -231,10 +231,11 @@ def test_every_state_item_matches_its_schema() -> None:
         "root",
         "ipv4",
         "invitation",
+        "approval",
     }
 
 
-SPLIT = ("account", "committee", "root", "ipv4")
+SPLIT = ("account", "committee", "root", "ipv4", "approval")
 
 
 # ── the bulk socket ───────────────────────────────────────────────────────────────────────────────────────────────────

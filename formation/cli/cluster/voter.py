@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import time
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -9,19 +12,20 @@ import typer
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
-from formation.core.errors import EXIT_PENDING, UsageError
+from formation.core.errors import EXIT_PENDING, ConflictError, NotFoundError, UsageError
 from formation.core.units import format_count, format_duration
 
 group = root_group("voter")
 
-_CHANGE_EXAMPLES = (
-    "formation voter add e=12D3KooW…@/ip4/192.0.2.5/tcp/4700 f=… g=…     4 voters become 7",
-    "formation voter add e=…,/ip6/2001:db8::5/tcp/4700 f=… g=…           a voter with two addresses",
-)
-Seats = Annotated[
-    list[str], typer.Argument(metavar="NAME=NODE_ID@MULTIADDR...", help="New voters; formation cluster node-id prints an id.")
-]
-Force = Annotated[bool, typer.Option("--force", help="Proceed even if the new voters are not running yet.")]
+# An approved change takes about a second; several go through one after another.
+_CHANGE_WAIT_S = 60.0
+# How long to wait for a new voter that is still connecting or catching up.
+_OBSTACLE_WAIT_S = 15.0
+_POLL_S = 0.2
+_NODE_ID_PREFIX = "12D3KooW"
+
+Force = Annotated[bool, typer.Option("--force", help="Proceed even if the next committee may have no quorum.")]
+Dismiss = Annotated[bool, typer.Option("--dismiss", help="Also end the old voter's membership, as for a dead machine.")]
 
 SEAT_COLUMNS = (
     Column("VOTER", lambda seat: str(seat["name"])),
@@ -41,57 +45,98 @@ SEAT_COLUMNS = (
 def list_voters(cli: Cli) -> None:
     """List voters.
 
-    Also shows open proposals, and the followers that may write.
+    Also shows the pending changes with their approvals, and the followers that may write.
     """
     _show(cli, cli.client.get("/v1/voters"))
 
 
-@command(group, "add", examples=_CHANGE_EXAMPLES)
-def add_voters(cli: Cli, seats: Seats, force: Force = False) -> int:
-    """Propose adding voters.
+@command(
+    group,
+    "add",
+    examples=(
+        "formation voter add attic",
+        "formation voter add e=12D3KooW…@/ip4/192.0.2.5/tcp/4700     choose the name and the addresses",
+    ),
+)
+def add_voters(
+    cli: Cli,
+    seats: Annotated[
+        list[str], typer.Argument(metavar="NODE...", help="Node name or id, or NAME=NODE_ID@MULTIADDR[,MULTIADDR].")
+    ],
+    force: Force = False,
+) -> int:
+    """Make a node a voter.
 
-    Add three at a time, because the committee has 3f+1 voters. The change takes effect once 2f+1 voters have proposed it.
+    The change is made once a quorum of voters has approved it; until then, the exit status is 8. The command counts for this
+    voter, and for all voters that list your account in node.admins. Several nodes are added in one step.
     """
-    return _propose(cli, add=seats, remove=[], force=force)
+    return _finish(cli, *change_voters(cli, {"action": "propose", "add": seats, "remove": [], "force": force}))
 
 
-@command(group, "remove", examples=("formation voter remove e f g     7 voters become 4",), aliases=("rm",))
-def remove_voters(cli: Cli, names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Voters to remove.")]) -> int:
-    """Propose removing voters.
+@command(
+    group,
+    "remove",
+    examples=("formation voter remove attic", "formation voter remove attic --dismiss     its machine is gone for good"),
+    aliases=("rm",),
+)
+def remove_voters(
+    cli: Cli,
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Voters to remove.")],
+    force: Force = False,
+    dismiss: Dismiss = False,
+) -> int:
+    """Take a voter's vote away.
 
-    Remove three at a time, because the committee has 3f+1 voters. The change takes effect once 2f+1 voters have proposed it.
+    The node stays a member and keeps its VMs, unless you give --dismiss. Approval works as for formation voter add.
     """
-    return _propose(cli, add=[], remove=names, force=False)
+    return _remove(cli, {"action": "propose", "add": [], "remove": names, "force": force}, dismiss=dismiss)
+
+
+@command(group, "approve", examples=("formation voter approve attic", "formation voter approve d e f"))
+def approve(
+    cli: Cli,
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Node name, id or id prefix.")],
+    force: Force = False,
+) -> int:
+    """Approve a node's pending addition or removal.
+
+    An approval lasts for a week. The exit status is 8 while other voters must still approve, or the new voter is not ready.
+    """
+    return _finish(cli, *change_voters(cli, {"action": "approve", "nodes": nodes, "force": force}))
 
 
 @command(
     group,
     "replace",
     examples=(
-        "formation voter replace d e=12D3KooW…@/ip4/192.0.2.5/tcp/4700",
+        "formation voter replace d e --dismiss",
         "formation voter replace d d=12D3KooW…@/ip4/198.51.100.7/tcp/4700     same node, new address",
     ),
 )
 def replace_voters(
     cli: Cli,
-    pairs: Annotated[
-        list[str], typer.Argument(metavar="OLD NAME=NODE_ID@MULTIADDR...", help="Pairs of an old and a new voter.")
-    ],
+    pairs: Annotated[list[str], typer.Argument(metavar="OLD NEW...", help="Pairs of a voter and a node, as for voter add.")],
     force: Force = False,
+    dismiss: Dismiss = False,
 ) -> int:
-    """Propose replacing voters.
+    """Replace voters in one step.
 
-    The change takes effect once 2f+1 voters have proposed it.
+    Approval works as for formation voter add.
     """
     if len(pairs) % 2:
-        raise UsageError("expected pairs of an old and a new voter", hint="formation voter replace OLD NAME=NODE_ID@MULTIADDR")
-    return _propose(cli, add=pairs[1::2], remove=pairs[::2], force=force)
+        raise UsageError("expected pairs of an old and a new voter", hint="formation voter replace OLD NEW")
+    return _remove(cli, {"action": "propose", "add": pairs[1::2], "remove": pairs[::2], "force": force}, dismiss=dismiss)
 
 
-@command(group, "withdraw", examples=("formation voter withdraw",))
-def withdraw(cli: Cli) -> None:
-    """Withdraw this voter's proposal."""
-    _show(cli, cli.client.post_json("/v1/voters", {"action": "withdraw"}))
+@command(group, "withdraw", examples=("formation voter withdraw attic", "formation voter withdraw     all approvals"))
+def withdraw(
+    cli: Cli, nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="Node name, id or id prefix.")] = None
+) -> None:
+    """Withdraw this voter's approvals.
+
+    The command also counts for all voters that list your account in node.admins.
+    """
+    _show(cli, change_voters(cli, {"action": "withdraw"} | ({"nodes": nodes} if nodes else {}))[0])
 
 
 @command(group, "admit", examples=("formation voter admit attic", "formation voter admit 12D3KooW…"))
@@ -112,13 +157,115 @@ def dismiss(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="
     _show(cli, cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node}))
 
 
-def _propose(cli: Cli, *, add: list[str], remove: list[str], force: bool) -> int:
-    epoch = cli.client.get("/v1/voters")["epoch"]
-    proposal = {"action": "propose", "add": add, "remove": remove, "force": force}
-    voters = cli.client.post_json("/v1/voters", proposal)
+def _remove(cli: Cli, request: dict[str, Any], *, dismiss: bool) -> int:
+    before = cli.client.get("/v1/voters")
+    voters, is_done = change_voters(cli, request | ({"dismiss": True} if dismiss else {}), before=before)
+    former = {seat["node_id"] for seat in before["seats"]} - {seat["node_id"] for seat in voters["seats"]}
+    for node in voters["admitted"] if is_done else ():
+        if node["node_id"] in former and dismiss:
+            # The other operators did not ask for the dismissal.
+            voters = cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node["node_id"]})
+        elif node["node_id"] in former or (dismiss and {node["name"], node["node_id"]} & set(request["remove"])):
+            cli.out.hint(
+                f"{node['name']} is still a member. To end that, on {node['by']}: formation voter dismiss {node['node_id']}"
+            )
+    return _finish(cli, voters, is_done)
+
+
+def _finish(cli: Cli, voters: Row, is_done: bool) -> int:
     _show(cli, voters)
-    is_open = voters["epoch"] == epoch and voters["decided"] is None
-    return EXIT_PENDING if is_open else 0
+    return 0 if is_done else EXIT_PENDING
+
+
+def change_voters(cli: Cli, request: dict[str, Any], *, before: Row | None = None) -> tuple[Row, bool]:
+    """Send a request to `POST /v1/voters`, signed by the account if there is one. Return the voters, and whether it is done."""
+    before = before or cli.client.get("/v1/voters")
+    if "height" not in before:
+        # The node runs version 0.1.0.
+        voters = cli.client.post_json("/v1/voters", request)
+        return voters, voters["epoch"] != before["epoch"] or voters["decided"] is not None
+    plan = cli.client.post_json("/v1/voters", request | {"dry_run": True})
+    motions = plan["motions"]
+    is_withdrawal = request["action"] == "withdraw"
+    if not motions and not is_withdrawal:
+        cli.out.remark("Nothing to change: the committee is already so.")
+        return _wait(cli, cli.client.get("/v1/voters"), [])
+    for motion in motions:
+        cli.out.remark(f"{'Withdrawing' if is_withdrawal else 'Approving'}: {_change_text(motion)}")
+    intents = _signed(cli, request, motions) if plan["can_sign"] else []
+    voters = cli.client.post_json("/v1/voters", {"action": "submit", "intents": intents} if intents else request)
+    return (voters, True) if is_withdrawal else _wait(cli, voters, motions)
+
+
+def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[Row]) -> list[str]:
+    """Sign the motions, so that they count at the other voters that the account administers; none without an account."""
+    from formation.client.intents import build_signed_intent, network_id_of
+    from formation.core.event.voters import MOTION_VERB
+
+    try:
+        signer = cli.signer()
+    except (NotFoundError, UsageError):
+        return []
+    network_id = network_id_of(cli.own_client)
+    intents = (build_signed_intent(signer, network_id, verb=MOTION_VERB, body=_checked(request, each)) for each in motions)
+    return [base64.b64encode(intent.signed.raw).decode() for intent in intents]
+
+
+def _checked(request: Mapping[str, Any], shown: Row) -> bytes:
+    """Return a motion's bytes, if they say what was asked for and shown. The signature gives this one node more power."""
+    from formation.core.codec import decode
+    from formation.core.event.voters import Motion
+    from formation.core.ids import node_id_of
+
+    raw = base64.b64decode(shown["motion"])
+    motion = decode(raw, Motion, what="motion")
+    added, removed = [node_id_of(seat.public_key) for seat in motion.add], sorted(map(node_id_of, motion.remove))
+    is_as_shown = (
+        added == [seat["node_id"] for seat in shown["add"]]
+        and removed == sorted(seat["node_id"] for seat in shown["remove"])
+        and motion.is_dismissal == shown["is_dismissal"]
+        and (motion.is_withdrawn, motion.is_forced) == (request["action"] == "withdraw", bool(request.get("force")))
+    )
+    asked = [(added, request.get("add", ())), (removed, request.get("remove", ()))]
+    if "nodes" in request:
+        asked = [(sorted({*added, *removed}), request["nodes"])]
+    if not is_as_shown or not (motion.is_withdrawn or all(_could_name(texts, ids) for ids, texts in asked)):
+        raise ConflictError("the node returned a different change than the one requested", hint="run this on another voter")
+    return raw
+
+
+def _could_name(texts: Sequence[str], node_ids: Sequence[str]) -> bool:
+    """Whether the arguments account for all these nodes. A name can stand for any one node, an id only for its own."""
+    given = [text.partition("=")[2].partition("@")[0] or text for text in texts]
+    prefixes = tuple(text for text in given if text.startswith(_NODE_ID_PREFIX))
+    return sum(not node_id.startswith(prefixes) for node_id in node_ids) <= len(given) - len(prefixes)
+
+
+def _wait(cli: Cli, voters: Row, motions: Sequence[Row]) -> tuple[Row, bool]:
+    """Wait while the changes can go through without anybody's help."""
+    wanted, epoch, since_s = {motion["change_id"] for motion in motions}, voters["epoch"], time.monotonic()
+    while True:
+        open_ = [proposal for proposal in voters["proposals"] if proposal["change_id"] in wanted]
+        approved = [proposal for proposal in open_ if proposal["agreed_count"] >= proposal["needed_count"]]
+        is_moving = voters["decided"] is not None or any(not proposal["waiting"] for proposal in approved)
+        limit_s = _CHANGE_WAIT_S if is_moving else _OBSTACLE_WAIT_S if approved else 0
+        if time.monotonic() >= since_s + limit_s:
+            seated = {seat["node_id"] for seat in voters["seats"]}
+            return voters, not open_ and all(_is_made(motion, seated) for motion in motions)
+        time.sleep(_POLL_S)
+        voters = cli.client.get("/v1/voters")
+        if voters["epoch"] != epoch:
+            epoch, since_s = voters["epoch"], time.monotonic()
+
+
+def _is_made(motion: Row, seated: set[str]) -> bool:
+    added = {seat["node_id"] for seat in motion["add"]}
+    return added <= seated and seated.isdisjoint({seat["node_id"] for seat in motion["remove"]} - added)
+
+
+def _change_text(change: Row) -> str:
+    verbs = {"add": "add", "remove": "remove and dismiss" if change["is_dismissal"] else "remove"}
+    return ", ".join(f"{verb} {seat['name']} ({seat['node_id']})" for key, verb in verbs.items() for seat in change[key])
 
 
 def _show(cli: Cli, voters: Row) -> None:
@@ -136,19 +283,29 @@ def _show(cli: Cli, voters: Row) -> None:
     if decided:
         out.line(f"Decided at height {decided['height']}, in progress: {decided['command']}")
     for proposal in voters["proposals"]:
-        _show_proposal(cli, proposal)
+        show_proposal(cli, proposal)
     if voters["admitted"]:
         names = ", ".join(f"{node['name']} (by {node['by']})" for node in voters["admitted"])
         out.line(f"Followers with write access: {names}")
+    if len(voters["seats"]) == 2:
+        out.warn("two voters survive no loss: writes need both. Add a third, or a witness: formation cluster invite --voter")
 
 
-def _show_proposal(cli: Cli, proposal: dict[str, Any]) -> None:
-    agreed, needed = proposal["agreed_count"], proposal["needed_count"]
-    cli.out.line(f"Proposed by {', '.join(proposal['by'])} ({agreed} of {needed} needed): {proposal['command']}")
-    left = needed - agreed
-    if left > 0:
-        which = ", ".join(proposal["missing"])
-        cli.out.hint(f"Run the same command on {left} more of {which}:\n  {proposal['command']}")
+def show_proposal(cli: Cli, proposal: Row) -> None:
+    """Print a pending change, who has approved it, and what it waits for."""
+    agreed, needed, by = proposal["agreed_count"], proposal["needed_count"], ", ".join(proposal["by"])
+    if "change_id" in proposal:
+        left_s = None if proposal["expires_ms"] is None else max(0.0, proposal["expires_ms"] / 1000 - time.time())
+        expiry = "" if left_s is None else f", for another {format_duration(left_s)}"
+        cli.out.line(f"Pending: {_change_text(proposal)}\n  approved by {by} ({agreed} of {needed} needed){expiry}")
+    else:
+        cli.out.line(f"Proposed by {by} ({agreed} of {needed} needed): {proposal['command']}")
+    if waiting := proposal.get("waiting"):
+        cli.out.line(f"  waiting: {waiting['text']}")
+        cli.out.hint(f"Hint: {waiting['hint']}")
+    if agreed < needed:
+        what = "this" if "change_id" in proposal else "the same command"
+        cli.out.hint(f"Run {what} on {needed - agreed} more of {', '.join(proposal['missing'])}:\n  {proposal['command']}")
 
 
 def _age(age_s: object) -> str:

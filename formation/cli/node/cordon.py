@@ -51,6 +51,19 @@ def drain_node(
     stopped and started elsewhere instead.
     """
     timeout_s = parse_duration_s(timeout, what="--timeout")
+    name = str(cli.client.get("/v1/status")["node"]["name"])
+    moved_count, staying = drain(cli, timeout_s=timeout_s)
+    if staying:
+        raise ConflictError(
+            f"{name} is not drained: {moved_count} moved, {len(staying)} still here with their disks",
+            hint="fix the cause and drain again, or service the machine with them on it; to undo the drain: formation uncordon",
+        )
+    cli.out.remark(f"{name} is drained: {moved_count} moved.")
+    cli.out.hint("To accept VMs again: formation uncordon")
+
+
+def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
+    """Drain the node. Return how many VMs moved, and the names of those that stay, with the reasons."""
     deadline_s = time.monotonic() + timeout_s
     name = str(cli.client.get("/v1/status")["node"]["name"])
     _set(cli, "draining")
@@ -71,13 +84,7 @@ def drain_node(
     moved_count = len(reported - staying.keys())
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
-    if staying:
-        raise ConflictError(
-            f"{name} is not drained: {moved_count} moved, {len(staying)} still here with their disks",
-            hint="fix the cause and drain again, or service the machine with them on it; to undo the drain: formation uncordon",
-        )
-    cli.out.remark(f"{name} is drained: {moved_count} moved.")
-    cli.out.hint("To accept VMs again: formation uncordon")
+    return moved_count, staying
 
 
 def _set(cli: Cli, cordon: str) -> None:

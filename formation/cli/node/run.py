@@ -42,7 +42,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
         raise _reason(group) from group
 
 
-def shut_down_guests(flags: dict[str, Any], *, config: Path | None) -> None:
+def shut_down_guests(flags: dict[str, Any], *, config: Path | None, is_quiet: bool = False) -> None:
     """Shut down the guests of a stopped node, printing one line for each.
 
     Raises:
@@ -58,7 +58,7 @@ def shut_down_guests(flags: dict[str, Any], *, config: Path | None) -> None:
     set_up_logs(level="error", form="auto", is_for_good=False)
     settings = node_settings(load_settings(flags, config=config))
     ends = trio.run(end_guests, settings)
-    if not ends:
+    if not ends and not is_quiet:
         print(f"no guests are running in {settings.data_dir}")
     for vm_id, end in sorted(ends.items()):
         print(printable(f"{vm_id}: {end.message if isinstance(end, FormationError) else _ENDS[end]}"))

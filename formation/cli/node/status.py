@@ -95,9 +95,16 @@ def _node(status: Row) -> str:
 
 def _network(status: Row) -> str:
     network = _part(status, "network")
-    faults = network.get("fault_count_max", "?")
+    # Version 0.1.0 reports only this number.
+    faults = "" if "tolerance" in network else f", tolerates {network.get('fault_count_max', '?')} faulty"
     voters = format_count(network.get("voters", "?"), "voter")
-    return f"{network.get('name', '?')}: {voters}, tolerates {faults} faulty\n{network.get('id', '')}"
+    return f"{network.get('name', '?')}: {voters}{faults}\n{network.get('id', '')}"
+
+
+def _tolerance(status: Row) -> str:
+    tolerance = _part(_part(status, "network"), "tolerance")
+    advice = f"\n{tolerance['advice']}: {tolerance.get('command', '')}" if tolerance.get("advice") else ""
+    return f"{tolerance.get('text', '')}{advice}"
 
 
 def _voters(status: Row) -> str:
@@ -154,6 +161,7 @@ STATUS_FIELDS = (
     Column("Node", _node),
     Column("Cluster", _network, released="Network"),
     Column("Quorum", quorum_text, style=lambda s: "green" if _part(s, "state").get("has_quorum") else "red"),
+    Column("Tolerates", _tolerance),
     Column("Voters", _voters),
     Column("State", _state),
     Column("Peers", _peers, style=lambda s: "red" if _peers(s).startswith("CUT OFF") else ""),

@@ -113,6 +113,13 @@ def render(model: Model, width: int, height: int) -> list[Line]:
     return [*_exactly([*head], width, len(head)), *_exactly(body, width, line_count), *_exactly([_footer(model)], width, 1)]
 
 
+def _tolerance(network: Record) -> str:
+    tolerance = network.get("tolerance")
+    if not tolerance:
+        return ""
+    return printable(f"  may fail {tolerance.get('failure_count_now')}, lie {tolerance.get('byzantine_count_now')}")
+
+
 def _header(model: Model) -> list[Line]:
     status = model.status
     node, network, state = (status.get(part) or {} for part in ("node", "network", "state"))
@@ -127,6 +134,7 @@ def _header(model: Model) -> list[Line]:
         Span("formation", "bold"),
         Span(f"  node {printable(str(node.get('name', '?')))}  cluster {printable(str(network.get('name', '?')))}  "),
         Span(f"quorum {online}/{len(voters)} {'ok' if has_quorum else 'LOST'}", "green" if has_quorum else "red"),
+        Span(_tolerance(network)),
         Span(f"  peers {connected}/{len(peers)}  "),
         _age(model),
     )

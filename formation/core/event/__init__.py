@@ -89,6 +89,7 @@ from formation.core.event.vm_status import (
     VmStopping,
     VmUsed,
 )
+from formation.core.event.voters import NodeLeft, VoterApproved
 from formation.core.grants import Role
 from formation.core.health import HealthCheck
 from formation.core.model.process import ProcessSpec
@@ -509,6 +510,8 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     InvitationIssued,
     InvitationRevoked,
     InvitationRedeemed,
+    VoterApproved,
+    NodeLeft,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

@@ -48,6 +48,8 @@ from formation.node.api.placement import PlacementApi
 from formation.node.api.reachability import NetApi
 from formation.node.api.records import RecordsApi
 from formation.node.api.state import StateApi
+from formation.node.cluster.leave_api import LeaveApi
+from formation.node.cluster.voter_api import VoterApi
 from formation.node.dashboard.server import Dashboard
 from formation.node.http import consistency
 from formation.node.http.caller import Caller, caller_of, with_caller
@@ -139,6 +141,8 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *image_work,
         *RelayApi(reads, parts.relay, StateQueries(reads).find_node).routes(),
         *StateApi(reads).routes(),
+        *VoterApi(reads).routes(),
+        *LeaveApi(reads).routes(),
         *PlacementApi(reads).routes(),
         *MigrateApi(reads).routes(),
         *DiskApi(reads).routes(),

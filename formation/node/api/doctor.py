@@ -48,6 +48,7 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
     return {
         "node": ok(f"{reads.settings.name} is running (version {__version__}, up {up})"),
         "quorum": _quorum(reads),
+        "tolerance": _tolerance(reads),
         "bootstrap": _bootstrap(reads),
         "reach": _reach(reads),
         "mesh": _mesh(reads),
@@ -103,6 +104,19 @@ def _quorum(reads: NodeQueries) -> Finding:
             mark=Mark.WARN, text=f"{text}; offline: {', '.join(silent)}", fix="on each offline voter, run `formation node`"
         )
     return ok(text)
+
+
+def _tolerance(reads: NodeQueries) -> Finding:
+    found = reads.tolerance()
+    text, fix = f"the cluster tolerates {found.text}", f"{found.advice}: {found.command}"
+    if found.failure_count_now < found.failure_count:
+        return Finding(mark=Mark.WARN, text=text, fix=fix)
+    if len(reads.state.view.voter_ids()) == 2:
+        return Finding(mark=Mark.WARN, text=f"{text}: writes need both voters", fix=fix)
+    if relayed := reads.relayed_voters():
+        text = f"{text}, unless the relay fails through which this voter reaches {_some(relayed)}"
+        return Finding(mark=Mark.WARN, text=text, fix="open the peer port on one side; formation net check shows how")
+    return ok(f"{text}; {fix}" if found.advice else text)
 
 
 def _bootstrap(reads: NodeQueries) -> Finding:

@@ -1,6 +1,6 @@
-"""API routes for the replicated state: status, voters, operations, accounts, values and claims.
+"""API routes for the replicated state: status, operations, accounts, values and claims.
 
-Changing the voters or requesting a checkpoint requires the unix socket or an account in `node.admins`.
+Requesting a checkpoint requires the unix socket or an account in `node.admins`.
 """
 
 from __future__ import annotations
@@ -14,29 +14,24 @@ from formation.core.codec import encode
 from formation.core.errors import (
     ConflictError,
     DecodeError,
-    DeniedError,
-    NotFoundError,
     QuorumError,
     UnavailableError,
     UsageError,
 )
-from formation.core.event import CheckpointWanted, CommitteeProposed, Event, NodeAdmitted, NodeDismissed
-from formation.core.event.state import Seat
-from formation.core.ids import NodeId, node_id_of, public_key_of_node
-from formation.node.http.route import ROWS, ApiRoute, Download, RouteRequest, RouteResponse, check_admin, json_object
+from formation.core.event import CheckpointWanted
+from formation.core.ids import NodeId, node_id_of
+from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_final
+from formation.node.http.route import ROWS, ApiRoute, Download, RouteRequest, RouteResponse, check_admin
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries, names_of, parse_seat
+from formation.node.queries.state import StateQueries, names_of
 from formation.state.change_feed import Level
 from formation.state.checkpoint import BUCKET_COUNT, SnapshotAssembly, SnapshotHead
 from formation.state.consensus.finality_proof import parse_final_chain
-from formation.state.consensus.membership import check_seats
 from formation.state.consensus.simplex import Spine
 from formation.state.log.block import Entry
 from formation.state.proofs import bundles, lookup
 from formation.state.replica import sync_wire
 
-# Shorter than the client's timeout. A stored write still takes effect after it.
-FINAL_TIMEOUT_S = 20.0
 # A voter stores a checkpoint a second or two after it is agreed.
 CHECKPOINT_POLL_S = 0.1
 # The peer responds from memory.
@@ -62,8 +57,6 @@ class StateApi:
             ApiRoute("GET", "/v1/state/diff", self.get_diff, query=("peer",)),
             ApiRoute("GET", "/v1/state/export", self.get_export, answer="application/cbor-seq"),
             ApiRoute("POST", "/v1/state/checkpoint", self.post_checkpoint),
-            ApiRoute("GET", "/v1/voters", self.get_voters),
-            ApiRoute("POST", "/v1/voters", self.post_voters, body=dict[str, Any]),
             ApiRoute("GET", "/v1/ops/{ref}", self.get_op),
             ApiRoute("GET", "/v1/ops/{ref}/bundle", self.get_op_bundle, answer="application/cbor-seq"),
             ApiRoute("GET", "/v1/accounts/{id}", self.get_account),
@@ -174,8 +167,9 @@ class StateApi:
           ConflictError: the last checkpoint is too recent.
           QuorumError: the voters did not agree in time.
         """
-        self._check_operator(request, "request a checkpoint")
-        await self._write_final(CheckpointWanted(), "checkpoint")
+        check_admin(request, "request a checkpoint")
+        check_voter(self._reads)
+        await write_final(self._reads, CheckpointWanted(), "checkpoint")
         height = self._state.replica.due_checkpoint_height
         with trio.move_on_after(FINAL_TIMEOUT_S):
             while self._state.status().checkpoint_height < height:  # noqa: ASYNC110 - stored in a turn of its own, no event says so
@@ -187,94 +181,6 @@ class StateApi:
                 hint="the checkpoint completes when a quorum is online: formation state status",
             )
         return shown
-
-    # ── committee ──
-
-    async def get_voters(self, _: RouteRequest) -> RouteResponse:
-        """Get the committee, proposed changes to it, and the admitted nodes."""
-        return self._queries.voters()
-
-    async def post_voters(self, request: RouteRequest) -> RouteResponse:
-        """Propose a committee change or admit a node as this voter, and wait until that is final.
-
-        Body: `{"action": "propose", "add": ["NAME=NODE_ID@MULTIADDR"…], "remove": ["NAME"…], "force": false}`, `{"action":
-        "withdraw"}`, or `{"action": "admit" | "dismiss", "node": "NODE"}`.
-
-        Raises:
-          DeniedError: the caller is not an admin, or this node is not a voter.
-          UsageError: the body or the proposed committee is invalid.
-          ConflictError: the change is void, or the new voters are not connected.
-          QuorumError: the change was stored but did not become final in time.
-        """
-        self._check_operator(request, "change the voters or admitted nodes")
-        body = json_object(request.body)
-        action = body.get("action")
-        committee = self._state.replica.state.committee
-        epoch = committee.committee.epoch
-        match action:
-            case "propose":
-                seats = self._wanted_seats(_texts(body, "add"), _texts(body, "remove"), is_forced=body.get("force") is True)
-                await self._write_final(CommitteeProposed(voters=seats), f"epoch/{epoch + 1}")
-            case "withdraw":
-                await self._write_final(CommitteeProposed(voters=committee.seats), f"epoch/{epoch + 1}")
-            case "admit" | "dismiss":
-                node_id = self._queries.find_node(str(body.get("node", "")))
-                host = self._state.replica.state.host_of(public_key_of_node(node_id))
-                if action == "dismiss" and host not in ("", self._reads.node_id):
-                    raise ConflictError(
-                        f"{self._reads.node_name(node_id)} was admitted by {self._reads.node_name(host)}",
-                        hint=(f"run formation voter dismiss {node_id} on that voter, or on any voter if that one was replaced"),
-                    )
-                event: Event = NodeAdmitted() if action == "admit" else NodeDismissed()
-                await self._write_final(event, node_id)
-            case _:
-                raise UsageError(f"unknown action {str(action)[:40]!r}", hint="use propose, withdraw, admit or dismiss")
-        return self._queries.voters()
-
-    def _check_operator(self, request: RouteRequest, what: str) -> None:
-        check_admin(request, what)
-        if not self._state.status().is_voter:
-            raise DeniedError("this node is not a voter", hint="run the command on a voter; formation voter list shows them")
-
-    def _wanted_seats(self, add: list[str], remove: list[str], *, is_forced: bool) -> tuple[Seat, ...]:
-        seats = self._state.replica.state.committee.seats
-        new = tuple(map(parse_seat, add))
-        names = {seat.name for seat in seats}
-        for name in remove:
-            if name not in names:
-                raise NotFoundError(f"no voter is named {name[:64]!r}", hint=f"voters are {', '.join(sorted(names))}")
-        wanted = tuple(seat for seat in seats if seat.name not in remove) + new
-        if len(wanted) % 3 != 1:
-            raise UsageError(
-                f"invalid committee size {len(wanted)}: {len(seats)} voters, {len(new)} added, {len(remove)} removed",
-                hint="the size must be 3f+1 (1, 4, 7, 10, …): add or remove three voters at once, or replace one",
-            )
-        reason = check_seats(wanted)
-        if reason:
-            raise UsageError(reason, hint="formation voter list shows the current voters")
-        if not is_forced:
-            self._check_reachable(seats, new)
-        return wanted
-
-    def _check_reachable(self, seats: tuple[Seat, ...], new: tuple[Seat, ...]) -> None:
-        """Require new voters to be connected as followers: a committee with absent voters could stall the cluster forever."""
-        connected = {peer.node_id for peer in self._reads.p2p.peers() if peer.connected}
-        voting = {seat.public_key for seat in seats}
-        absent = [seat.name for seat in new if seat.public_key not in voting and node_id_of(seat.public_key) not in connected]
-        if absent:
-            raise ConflictError(
-                f"these new voters are not connected to this node: {', '.join(absent)}",
-                hint=("start them with this cluster's manifest and wait until formation status shows them, or use --force"),
-            )
-
-    async def _write_final(self, event: Event, object_id: str) -> None:
-        with trio.move_on_after(FINAL_TIMEOUT_S) as scope:
-            await self._state.append_event(event, object_id, level=Level.FINAL)
-        if scope.cancelled_caught:
-            raise QuorumError(
-                f"the write is stored on this node, but did not become final within {FINAL_TIMEOUT_S:.0f} s",
-                hint="the write takes effect when a quorum is online: formation state status",
-            )
 
     # ── operations ──
 
@@ -360,10 +266,3 @@ def _row(row: sync_wire.FrontierRow | None) -> dict[str, Any] | None:
     if row is None:
         return None
     return {"head_seq": row.seq, "certified_seq": row.certified_seq, "is_frozen": row.is_frozen}
-
-
-def _texts(body: Mapping[str, Any], key: str) -> list[str]:
-    value = body.get(key, [])
-    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise UsageError(f"{key} must be a list of strings", hint="GET /v1/openapi.json describes the API")
-    return value

@@ -133,6 +133,20 @@ class Sight(_Shape):
     """How long too few voters have been reachable; null while enough are."""
 
 
+class Tolerance(_Shape):
+    """The faults under which the cluster stays correct and accepts writes. A Byzantine voter also counts as a failure."""
+
+    failure_count: int
+    byzantine_count: int
+    failure_count_now: int
+    """In addition to the voters that are offline or banned."""
+    byzantine_count_now: int
+    text: str
+    advice: str
+    """What would improve it."""
+    command: str
+
+
 class Network(_Shape):
     """The cluster that the node belongs to."""
 
@@ -141,6 +155,9 @@ class Network(_Shape):
     voters: int
     quorum_size: int
     fault_count_max: int
+    """Byzantine voters that a committee of this size tolerates."""
+    offline_count_max: int
+    tolerance: Tolerance
     sight: Sight
 
 

@@ -52,6 +52,8 @@ MEMORY_FREE_WARN_BYTES = 256 * MIB
 # The network of a `RUN --network` step.
 _BUILD_NETWORK_PROGRAMS = ("slirp4netns", "ip")
 _TUN_FIX = f"as root: modprobe tun && chmod 666 {TUN}; in a container, pass the device"
+# What does not apply to a node that is configured to run no VMs, such as a witness.
+_VM_HOST_CHECKS = frozenset({"kvm", "mke2fs", "confinement"})
 # The result of adjtimex(2) for an unsynchronised clock.
 _TIME_ERROR = 5
 _TIMEX_SIZE_BYTES = 512
@@ -112,7 +114,8 @@ async def examine_host(settings: NodeSettings, can: Capabilities | None = None) 
 
     async with trio.open_nursery() as nursery:
         for name, check in CHECKS.items():
-            nursery.start_soon(run, name, check)
+            is_needed = settings.hypervisor != "none" or name not in _VM_HOST_CHECKS
+            nursery.start_soon(run, name, check if is_needed else _not_needed)
     found |= {name: ok(f"not used: {why}") for name, why in others.items()}
     return [finding_json(name, found[name]) for name in (*list(CHECKS)[:1], *others, *list(CHECKS)[1:])]
 
@@ -129,6 +132,10 @@ def _run_check(check: Callable[[Host], Finding], host: Host) -> Finding:
 def finding_json(name: str, finding: Finding) -> dict[str, str]:
     """Convert a finding to its JSON form."""
     return {"name": name, "mark": finding.mark.value, "text": finding.text, "fix": finding.fix}
+
+
+def _not_needed(_: Host) -> Finding:
+    return ok("not needed: this node runs no VMs")
 
 
 def _hypervisor(host: Host) -> Finding:
@@ -217,7 +224,10 @@ def _builds(host: Host) -> Finding:
             check_sandbox(data_dir if os.access(data_dir, os.W_OK) else None)
         except FormationError as exc:
             problems.append((exc.message, exc.hint))
-    return _warn_of("some or all images cannot be built", problems) or ok("the tools are installed, and a test step ran")
+    warning = _warn_of("some or all images cannot be built", problems)
+    if warning is not None and host.settings.hypervisor == "none":
+        return ok(f"not needed on a witness; {warning.text}")
+    return warning or ok("the tools are installed, and a test step ran")
 
 
 def _mesh_tools(host: Host) -> Finding:
@@ -280,11 +290,12 @@ def _nearest_existing(path: Path) -> Path:
     return next(place for place in (path, *path.parents) if os.path.exists(place))
 
 
-def _memory(_: Host) -> Finding:
+def _memory(host: Host) -> Finding:
     lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
     available = int(lines["MemAvailable"].split()[0]) * KIB
     text = f"{format_size(available // MIB * MIB)} available"
-    if available >= MEMORY_RESERVE_MIB * MIB + MEMORY_FREE_WARN_BYTES:
+    reserve_bytes = 0 if host.settings.hypervisor == "none" else MEMORY_RESERVE_MIB * MIB
+    if available >= reserve_bytes + MEMORY_FREE_WARN_BYTES:
         return ok(text)
     fix = "stop unneeded processes, or lower node.memory_mib"
     return Finding(

@@ -7,7 +7,7 @@ A VM's reported `phase` can differ from its record. It is `unknown` while the le
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import msgspec
@@ -18,6 +18,7 @@ from formation.core.clock import NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account
 from formation.core.manifest import Manifest
+from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.core.units import format_duration
 from formation.net.config.external_peers import Devices
@@ -28,6 +29,7 @@ from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
 from formation.node.queries.ipv4 import hidden_networks
+from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
 from formation.state.service import Level, StateService
@@ -83,7 +85,9 @@ class NodeQueries:
                 "name": self.manifest.name,
                 "voters": len(state.voters),
                 "quorum_size": state.quorum_size,
-                "fault_count_max": (len(state.voters) - 1) // 3,
+                "fault_count_max": byzantine_count_max(len(state.voters)),
+                "offline_count_max": offline_count_max(len(state.voters)),
+                "tolerance": asdict(self.tolerance()),
                 "sight": self.sight(),
             },
             "state": {
@@ -139,6 +143,13 @@ class NodeQueries:
                     "hint": "the cluster still has a quorum; on each offline voter, run `formation node`",
                 }
             )
+        if relayed := self.relayed_voters():
+            warnings.append(
+                {
+                    "text": f"this voter reaches {', '.join(relayed)} only through a relay, whose failure also cuts that link",
+                    "hint": "open the peer port on one side; formation net check shows how",
+                }
+            )
         if (sight := self.sight())["partitioned_s"] is not None:
             lasts = format_duration(sight["partitioned_s"])
             warnings.append(
@@ -174,11 +185,30 @@ class NodeQueries:
         if hidden := hidden_networks(self.state.view, self.settings):
             warnings.append(hidden._asdict())
         host = self.vmm.host_report()
-        if not host["hypervisor"]:
+        if not host["hypervisor"] and self.settings.hypervisor != "none":
             warnings.append({"text": f"this node cannot run VMs: {host['why']}", "hint": host["hint"]})
-        elif warning := sandbox_warning():
+        elif host["hypervisor"] and (warning := sandbox_warning()):
             warnings.append(warning)
         return warnings
+
+    def tolerance(self) -> Tolerance:
+        """Return how many faults the committee tolerates, now and in general."""
+        voters, view = self.state.status().voters, self.state.view
+        banned = [voter.name for voter in voters if not view.may_write(voter.node_id)]
+        offline = [voter.name for voter in voters if not voter.is_online and voter.name not in banned]
+        names = Counter(node.name for node in view.nodes())
+        candidates = (
+            f"formation voter add {node.name if names[node.name] == 1 else node.node_id}"
+            for node in view.nodes()
+            if node.node_id not in view.voter_ids() and self.liveness.is_live(NodeId(node.node_id))
+            if view.may_write(node.node_id)
+        )
+        return tolerance_of(len(voters), offline=offline, banned=banned, candidate_command=next(candidates, ""))
+
+    def relayed_voters(self) -> list[str]:
+        """On a voter, return the names of the other voters that it reaches only through a relay."""
+        state, relayed = self.state.status(), dict(self.p2p.reachability().relayed)
+        return [voter.name for voter in state.voters if state.is_voter and voter.node_id in relayed]
 
     def sight(self) -> dict[str, Any]:
         """Return how many voters this node reaches, including itself, and for how long that has been too few."""

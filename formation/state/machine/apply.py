@@ -53,7 +53,8 @@ from formation.core.event import (
 )
 from formation.core.event.invitation import InvitationEvent
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
-from formation.core.ids import NetworkId, public_key_of_node
+from formation.core.event.voters import NodeLeft, VoterApproved
+from formation.core.ids import NetworkId, node_id_of, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS
@@ -70,6 +71,7 @@ from formation.state.log.block import (
 from formation.state.log.op import cell_name
 from formation.state.machine.accounts import OTHER_OBJECTS, Accounts, Actor, Intents
 from formation.state.machine.addresses import Addresses
+from formation.state.machine.approvals import Approvals
 from formation.state.machine.cell_directory import NetworkCells
 from formation.state.machine.claims import Claims
 from formation.state.machine.federation import apply_cell_event, import_account
@@ -168,6 +170,7 @@ class State:
         self.invitations = Invitations(
             self.objects, writers, committee, self.accounts, network_id=self._network_id, verify=verify
         )
+        self.approvals = Approvals(committee, writers)
         self._sections = (
             self.accounts,
             self.intents,
@@ -178,6 +181,7 @@ class State:
             self.root_link,
             self.addresses,
             self.invitations,
+            self.approvals,
         )
         self._vms = VmRules(
             self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, lambda: self.time_ms
@@ -446,11 +450,21 @@ class State:
                 new = [seat for seat in event.voters if seat.public_key not in self.committee.committee.index_of]
                 if any(self.is_banned(seat.public_key) for seat in new):
                     return BANNED_VOID
-                return self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height)
+                return (
+                    self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height) or self._follow_decision()
+                )
+            case VoterApproved():
+                return self.approvals.approve(
+                    op, event, height=self.height, now_ms=self.time_ms, is_upgraded=self._vms.is_upgraded
+                )
+            case NodeLeft():
+                if not self._vms.is_upgraded():
+                    return f"not all members run version {event.since}"
+                return self.writers.leave(op, self.height) or self._follow_dismissal(op.node_id)
             case NodeAdmitted():
                 return self._admit(op)
             case NodeDismissed():
-                return self.writers.dismiss(op, self.height) or self._follow_membership(op.object_id)
+                return self.writers.dismiss(op, self.height) or self._follow_dismissal(op.object_id)
             case InvitationEvent():
                 void = self.invitations.apply(op, event, self.time_ms, is_upgraded=self._vms.is_upgraded)
                 return void or self._follow_membership(op.object_id)
@@ -468,6 +482,18 @@ class State:
             if void:
                 return void
         return self.writers.admit(op) or self._follow_membership(op.object_id)
+
+    def _follow_decision(self) -> str:
+        """If the proposal just applied has decided the next committee, settle the approvals."""
+        if self.committee.decision is not None:
+            for key in self.approvals.settle(height=self.height, now_ms=self.time_ms):
+                if not self.writers.end_admission(key, self.height):
+                    self._follow_dismissal(node_id_of(key))
+        return ""
+
+    def _follow_dismissal(self, node_id: str) -> str:
+        self.approvals.withdraw_additions(public_key_of_node(node_id))
+        return self._follow_membership(node_id)
 
     def _follow_membership(self, node_id: str) -> str:
         """Free a dismissed node's address, or assign one to a readmitted node, which does not advertise itself again."""
@@ -558,6 +584,7 @@ class State:
         self._collect_tombstones()
         self.addresses.sweep()
         self.invitations.sweep(self.time_ms)
+        self.approvals.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms
         self._dirty.add((_SPINE, ""))
 

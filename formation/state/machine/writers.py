@@ -98,12 +98,23 @@ class Writers:
         if self.host_of(key) not in ("", op.node_id):
             # Otherwise one Byzantine voter could dismiss every node, and so stop their VMs.
             return "only the voter that admitted the node can dismiss it"
+        return self.end_admission(key, height)
+
+    def leave(self, op: ValidatedOp, height: int) -> str:
+        """Apply `node.left`; return the void reason, if any."""
+        key, decision = public_key_of_node(op.node_id), self._committee.decision
+        if any(seat.public_key == key for seat in (*self._committee.seats, *(decision.seats if decision else ()))):
+            return "a voter must give up its seat first"
+        return self.end_admission(key, height)
+
+    def end_admission(self, key: bytes, height: int) -> str:
+        """Dismiss an admitted node, on whatever authority; return the void reason, if any."""
         if self.admitted.pop(key, None) is None:
             return "the node is not admitted"
-        self._dirty.add((_ADMITTED, op.object_id))
+        self._dirty.add((_ADMITTED, node_id_of(key)))
         self._ended.append(key)
         self.dismissed[key] = height
-        self._dirty.add((_DISMISSED, op.object_id))
+        self._dirty.add((_DISMISSED, node_id_of(key)))
         if len(self.dismissed) > DISMISSED_COUNT_MAX:
             oldest = min(self.dismissed, key=lambda each: (self.dismissed[each], each))
             del self.dismissed[oldest]

@@ -8,6 +8,7 @@ import random
 import tarfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,12 @@ from formation.core.clock import NS_PER_MS
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import HostError
 from formation.core.event import Event, NodeAdvertised, VmRequested, event_body
-from formation.core.ids import NodeId
+from formation.core.ids import AccountId, NodeId
 from formation.core.intent import NONCE_SIZE_BYTES, Intent, SignedIntent, sign_intent
 from formation.core.manifest import Manifest, found_network
 from formation.core.spec import Resources
 from formation.node.api.app import ApiParts, Application, make_api
+from formation.node.cluster.proposer import Proposer
 from formation.node.dashboard.server import Dashboard
 from formation.node.proxy.attach import PERMIT_VERB
 from formation.node.settings import NodeSettings
@@ -87,6 +89,8 @@ class Nodes:
         self.worlds = [FakeHost() for _ in self.keys]
         self.ahead_s = dict.fromkeys(range(len(self.keys)), 0.0)
         """The offset of each node's clock."""
+        self.admins: dict[int, frozenset[AccountId]] = {}
+        """The `node.admins` of nodes that start from now on."""
         self.liars: set[NodeId] = set()
         """Nodes that a test makes misbehave."""
         self.running: dict[int, Node] = {}
@@ -132,6 +136,7 @@ class Nodes:
         key, clock, folder = self.keys[index], TrioClock(self.ahead_s[index]), self.folder / f"n{index}"
         folder.mkdir(exist_ok=True)
         settings = _settings(f"n{index}", folder, api_tcp="192.0.2.1:4701" if self._on_mesh else "")
+        settings = replace(settings, admins=self.admins.get(index, frozenset()))
         known = {k.node_id: (f"/memory/{k.node_id}",) for k in self.keys if k is not key}
         is_voter = index < len(self.manifest.voters)
         linked = frozenset(v.node_id for v in self.manifest.voters) if is_voter else frozenset()
@@ -173,6 +178,7 @@ class Nodes:
                 await services.start(node.networks_feed.run)
                 await services.start(node.mesh.run)
                 services.start_soon(node.dispatch.run)
+                services.start_soon(Proposer(node.reads).run)
                 if index < len(self.manifest.voters):
                     await node.state.append_event(self.advertisement(index, node), node.key.node_id)
                 self.running[index] = node

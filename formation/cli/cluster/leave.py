@@ -1,0 +1,253 @@
+"""`formation cluster leave`: drain this node, give up its vote and its membership, and set its data aside.
+
+Each step can be repeated, so the command continues where an earlier run stopped. The steps in the cluster are found in its
+state. Those on this machine start by writing a `Departure`, which stops the node and is removed last.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from formation.cli.cluster.voter import change_voters, show_proposal
+from formation.cli.framework.command import command, root_group
+from formation.cli.framework.confirm import is_confirmed
+from formation.cli.framework.context import Cli
+from formation.cli.node.cordon import drain
+from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
+from formation.core.files.departure import DEPARTURE_FILE_NAME
+from formation.core.units import parse_duration_s
+
+group = root_group("cluster")
+
+EXAMPLES = (
+    "formation cluster leave",
+    "formation cluster leave --yes --timeout 1h",
+    "formation cluster leave --force     the cluster is gone, or this is its only node",
+)
+# What belongs to one cluster and one node key. The data directory may also hold the user's own files, which stay.
+_NODE_ENTRIES = ("node.key", "state", "vms", "images", "contexts", "net", "peers.cbor", "api.pem")
+_ARCHIVES_NAME = "former"
+_CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")
+# A node notices a departure within a second, and then stops within eight.
+_STOP_WAIT_S = 60.0
+_POLL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Departure:
+    """What remains to be done on this machine."""
+
+    archive_name: str
+    manifest: str
+    network_key: str
+    inviter_account: str
+    """An account that `join --trust-inviter` may have made an admin."""
+
+
+@command(group, "leave", examples=EXAMPLES, output=False)
+def leave_cluster(
+    cli: Cli,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not drain the node or tell the cluster. Shuts down the VMs here.")
+    ] = False,
+    timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait for the drain.")] = "10m",
+    data_dir: Annotated[
+        Path | None,
+        typer.Option("--data-dir", metavar="DIR", help="The node's data directory, if it is not the configured one."),
+    ] = None,
+) -> int:
+    """Leave the cluster.
+
+    Moves this node's VMs away, gives up its vote and its membership, and stops it. Its key and data are moved to the
+    subdirectory former of its data directory; nothing is deleted. The machine can then join any cluster. The exit status is 8
+    while other voters must approve. Run the command again then, or after an interruption.
+    """
+    timeout_s = parse_duration_s(timeout, what="--timeout")
+    if cli.address.startswith("https://"):
+        raise UsageError("a node cannot be made to leave from another machine", hint="run the command on the node's machine")
+    configured = (data_dir or cli.path("node.data_dir")).absolute()
+    node = _describe(cli, configured, force=force)
+    if node is None:
+        cli.out.remark("This machine does not belong to a cluster.")
+        return 0
+    directory = Path(node["data_dir"])
+    is_configured = directory.resolve() == configured.resolve()
+    _check_writable(directory, *([cli.config_file.parent] if is_configured and cli.config_file.exists() else []))
+    if not (directory / DEPARTURE_FILE_NAME).exists():
+        if not yes and not _confirm(cli, node, force=force):
+            return 0
+        if not force and not _leave(cli, node, timeout_s=timeout_s):
+            return EXIT_PENDING
+    try:
+        archive = _set_aside(cli, directory, _begin_departure(directory, node), is_configured=is_configured)
+    except OSError as exc:
+        raise HostError(
+            f"cannot set {exc.filename or directory} aside: {exc.strerror}", hint="fix that, then run the command again"
+        ) from exc
+    cli.out.remark(f"This machine has left the cluster, and its node has stopped. Its old key and data are in {archive}.")
+    if force and node.get("node_id"):
+        cli.out.hint(f"If the cluster lives on, run this on its voters: formation voter remove {node['node_id']} --dismiss")
+    cli.out.hint("Next: formation join TOKEN, or formation init")
+    return 0
+
+
+def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None:
+    """Ask the node whether it can leave, and for its paths. For a stopped node, use the settings; None if there is none."""
+    try:
+        node: dict[str, Any] = cli.client.post_json("/v1/leave", {"dry_run": True, "force": force})
+    except UnavailableError as exc:
+        manifest = cli.path("node.manifest")
+        is_resumed = (data_dir / DEPARTURE_FILE_NAME).exists()
+        if not is_resumed and not manifest.exists() and not (data_dir / "state").exists():
+            return None
+        # A mistyped --host must not make the configured node leave.
+        if not is_resumed and (not force or cli.host or cli.context):
+            hint = "start the node, so that it can hand over its VMs and its vote; --force leaves without telling the cluster"
+            raise UnavailableError(exc.message, hint=hint) from exc
+        key = cli.setting("node.network_key") and str(cli.path("node.network_key").absolute())
+        return {"data_dir": str(data_dir), "manifest": str(manifest.absolute()), "network_key": key, "inviter_account": ""}
+    return node
+
+
+def _check_writable(*directories: Path) -> None:
+    for directory in directories:
+        if not os.access(directory, os.W_OK | os.X_OK):
+            raise DeniedError(f"cannot write to {directory}", hint="run the command as the node's user, or with sudo")
+
+
+def _confirm(cli: Cli, node: dict[str, Any], *, force: bool) -> bool:
+    cluster = f"cluster {node['cluster']}" if "cluster" in node else "its cluster"
+    question = (
+        f"Shut down this node's VMs and leave {cluster}, which will count the node as failed?"
+        if force
+        else f"Move all VMs off {node['name']}, {'give up its vote, ' if node['is_voter'] else ''}and leave {cluster}?"
+    )
+    return is_confirmed(cli, question, refusal=UsageError("leaving needs a confirmation", hint="add --yes"))
+
+
+def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
+    """Do the steps in the cluster. Return False while other voters must approve."""
+    removal = {"action": "propose", "add": [], "remove": [node["node_id"]], "force": False}
+    if node["is_voter"]:
+        # Fail before the drain if the remaining voters could not carry on.
+        cli.client.post_json("/v1/voters", removal | {"dry_run": True})
+    if node["may_write"]:
+        _, staying = drain(cli, timeout_s=timeout_s)
+        if staying:
+            raise ConflictError(
+                f"these VMs would be stranded on this node: {', '.join(sorted(staying))}",
+                hint="fix the cause, or have their owners save (formation disk export) and delete them; "
+                "to stay in the cluster: formation uncordon",
+            )
+    if node["is_voter"]:
+        voters, is_done = change_voters(cli, removal)
+        if not is_done:
+            for proposal in voters["proposals"]:
+                if any(seat["node_id"] == node["node_id"] for seat in proposal["remove"]):
+                    show_proposal(cli, proposal)
+            cli.out.remark("This node is drained, and votes until its removal is approved. Then run the command again.")
+            cli.out.hint(f"To stay: formation voter withdraw {node['node_id']}; formation uncordon")
+            return False
+        if len(voters["seats"]) == 2:
+            cli.out.warn("the two remaining voters survive no loss: writes need both")
+    # The next committee orders this write, which proves that it no longer depends on this node.
+    cli.client.post_json("/v1/leave", {})
+    return True
+
+
+def _begin_departure(data_dir: Path, node: dict[str, Any]) -> Departure:
+    from formation.core.files.atomic_write import replace_durably
+
+    path = data_dir / DEPARTURE_FILE_NAME
+    if path.exists():
+        try:
+            return Departure(**json.loads(path.read_bytes()))
+        except (ValueError, TypeError) as exc:
+            raise HostError(f"{path} is damaged", hint="remove it, then run formation cluster leave --force") from exc
+    name = stamp = time.strftime("%Y-%m-%d-%H%M%S")
+    while (data_dir / _ARCHIVES_NAME / name).exists():
+        name = f"{stamp}-{os.urandom(2).hex()}"
+    departure = Departure(
+        archive_name=name, manifest=node["manifest"], network_key=node["network_key"], inviter_account=node["inviter_account"]
+    )
+    replace_durably(path, json.dumps(asdict(departure)).encode(), mode=0o600)
+    return departure
+
+
+def _set_aside(cli: Cli, data_dir: Path, departure: Departure, *, is_configured: bool) -> Path:
+    """Stop the node and move its files to an archive, whose path is returned.
+
+    Args:
+      is_configured: the configuration file describes this node, so it and the files beside it may be changed.
+    """
+    from formation.cli.node.run import shut_down_guests
+    from formation.core.files.atomic_write import sync_directory
+
+    _wait_stopped(data_dir)
+    shut_down_guests({"node.data_dir": str(data_dir)}, config=cli.config, is_quiet=True)
+    archive = data_dir / _ARCHIVES_NAME / departure.archive_name
+    archive.parent.mkdir(exist_ok=True, mode=0o700)
+    archive.mkdir(exist_ok=True, mode=0o700)
+    for name in _NODE_ENTRIES:
+        if os.path.lexists(data_dir / name):
+            (data_dir / name).rename(archive / name)
+    own = [data_dir.resolve(), *([cli.config_file.parent.resolve()] if is_configured else [])]
+    unset = list(_CLUSTER_SETTINGS)
+    for text, name in ((departure.manifest, "network.toml"), (departure.network_key, "network.key")):
+        if text and (path := Path(text)).exists():
+            _copy_once(path, archive / name)
+            # Elsewhere, other nodes may use the same file.
+            if path.parent.resolve() in own:
+                path.unlink()
+            elif name == "network.toml":
+                unset.append("node.manifest")
+    if is_configured and cli.config_file.exists():
+        _copy_once(cli.config_file, archive / "config.toml")
+        _forget_cluster(cli.config_file, unset, departure.inviter_account)
+    sync_directory(data_dir)
+    (data_dir / DEPARTURE_FILE_NAME).unlink()
+    return archive
+
+
+def _wait_stopped(data_dir: Path) -> None:
+    deadline_s = time.monotonic() + _STOP_WAIT_S
+    with (data_dir / "lock").open("ab") as lock:
+        while True:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if time.monotonic() > deadline_s:
+                    raise ConflictError("the node is still running", hint="stop it, then run the command again") from None
+                time.sleep(_POLL_S)
+            else:
+                return
+
+
+def _copy_once(path: Path, copy: Path) -> None:
+    from formation.core.files.atomic_write import replace_durably
+
+    if not copy.exists():
+        replace_durably(copy, path.read_bytes(), mode=0o600)
+
+
+def _forget_cluster(config: Path, unset: list[str], inviter_account: str) -> None:
+    """Remove the settings that belong to the cluster, and the inviter's rights on this machine."""
+    from formation.core.config import load_file, with_settings
+    from formation.core.files.atomic_write import replace_durably
+
+    had = load_file(config)
+    changes: dict[str, Any] = dict.fromkeys(key for key in unset if key in had)
+    if inviter_account in had.get("node.admins", ()):
+        changes["node.admins"] = [account for account in had["node.admins"] if account != inviter_account] or None
+    if changes:
+        edited = with_settings(config.read_text(encoding="utf-8"), changes, where=config)
+        replace_durably(config, edited.encode(), mode=config.stat().st_mode & 0o777)

@@ -1,0 +1,1 @@
+"""Cluster membership: invitations, changes of the committee, and leaving."""

@@ -1,0 +1,108 @@
+"""`POST /v1/leave`: end this node's membership. `formation cluster leave` drains the node and gives up its vote before."""
+
+from __future__ import annotations
+
+import msgspec
+
+from formation.core.errors import ConflictError, UsageError
+from formation.core.event.voters import NodeLeft
+from formation.core.ids import public_key_of_node
+from formation.core.units import format_names
+from formation.node.cluster.proposer import write_final
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
+from formation.node.queries.node import NodeQueries
+from formation.state.machine.versions import check_known_to_all
+
+# VMs or disks named in one error.
+_NAMED_COUNT_MAX = 10
+
+
+class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to leave the cluster."""
+
+    dry_run: bool = False
+    """Only check what draining the node and removing its vote cannot fix."""
+    force: bool = False
+    """With `dry_run`: check nothing, and only describe the node."""
+
+
+class LeaveApi:
+    """Handler for the leave route."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (ApiRoute("POST", "/v1/leave", self.post_leave, body=LeaveRequest),)
+
+    async def post_leave(self, request: RouteRequest) -> RouteResponse:
+        """End this node's membership, and wait until that is final. Idempotent. Returns the node's role and paths.
+
+        Raises:
+          DeniedError: the caller is not an admin.
+          ConflictError: the node votes, or has VMs or retained disks; or some member is too old.
+          QuorumError: the request was stored but did not become final in time.
+        """
+        check_admin(request, "make this node leave the cluster")
+        try:
+            body = msgspec.convert(json_object(request.body), LeaveRequest)
+        except (msgspec.ValidationError, UnicodeError) as exc:
+            raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
+        reads, settings = self._reads, self._reads.settings
+        if not (body.dry_run and body.force):
+            await self._check_possible()
+        if not body.dry_run:
+            await self._leave()
+        inviter = reads.state.view.invitation_of(reads.node_id)
+        return {
+            "node_id": reads.node_id,
+            "name": settings.name,
+            "cluster": reads.manifest.name,
+            "is_voter": reads.state.status().is_voter,
+            "may_write": reads.state.status().may_write,
+            "inviter_account": "" if inviter is None else inviter.account,
+            "data_dir": str(settings.data_dir),
+            "manifest": str(settings.manifest),
+            "network_key": str(settings.network_key or ""),
+        }
+
+    async def _check_possible(self) -> None:
+        reads, view = self._reads, self._reads.state.view
+        status = reads.state.status()
+        if view.voter_ids() == (reads.node_id,):
+            raise ConflictError(
+                "the last voter cannot leave",
+                hint="first add another with formation voter add NAME; formation cluster leave --force abandons the cluster",
+            )
+        if status.may_write and not status.has_quorum:
+            raise ConflictError(
+                "the cluster has no quorum, so it cannot take over this node's VMs and vote",
+                hint="restart the offline voters (formation status); --force leaves without telling the cluster",
+            )
+        if status.may_write:
+            try:
+                check_known_to_all(NodeLeft, (node for node in view.nodes() if view.may_write(node.node_id)))
+            except ConflictError as exc:
+                hint = "upgrade them, or have a voter's operator replace or dismiss this node; then run the command again"
+                raise ConflictError(exc.message.replace(NodeLeft.verb, "leaving"), hint=hint) from exc
+        if sets := await reads.vmm.disks.list():
+            names = format_names((f"{one.id} ({one.name})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX)
+            raise ConflictError(
+                f"this node keeps retained disks, which the cluster could no longer reach: {names}",
+                hint="save each with formation disk export, then formation disk remove; --force keeps them on this machine",
+            )
+
+    async def _leave(self) -> None:
+        reads = self._reads
+        placed = [vm for vm in reads.state.view.vms() if vm.placement is not None and vm.placement.node_id == reads.node_id]
+        if placed:
+            names = format_names((vm.spec.name for vm in placed), count_max=_NAMED_COUNT_MAX)
+            raise ConflictError(
+                f"these VMs would be stranded on this node: {names}",
+                hint="move them with formation drain, or have their owners save them (formation disk export) and delete them",
+            )
+        if reads.state.status().is_voter:
+            raise ConflictError("this node still votes", hint=f"formation voter remove {reads.settings.name}")
+        if reads.state.replica.state.may_write(public_key_of_node(reads.node_id)):
+            await write_final(reads, NodeLeft(), reads.node_id)

@@ -1,0 +1,246 @@
+"""Records this voter's approvals, and proposes the approved changes of the committee one after another.
+
+Everything is derived from the final state, so a restart loses nothing. See `formation.node.cluster.approvals` for the rules.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import structlog
+import trio
+
+from formation.core.clock import NS_PER_MS
+from formation.core.codec import decode, encode, verify_ed25519
+from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
+from formation.core.event import CommitteeProposed, Event, Topic
+from formation.core.event.state import Seat
+from formation.core.event.voters import APPROVAL_OBJECT_ID, Motion, VoterApproved
+from formation.core.ids import NodeId, public_key_of_node
+from formation.node.cluster.approvals import PendingChange, admins_decisions, in_turn, open_invitations, pending_changes
+from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstacle, online_voters, serve_reports
+from formation.node.queries.node import NodeQueries
+from formation.state.change_feed import ChangeFilter, Level
+from formation.state.machine.approvals import seats_after
+from formation.state.machine.invitations import Invitation
+from formation.state.machine.versions import check_known_to_all
+
+log = structlog.get_logger(__name__)
+
+REVIEW_PROTOCOL = "/formation/review/1"
+"""A voter sends its height. The other reaches it, records what it approves, and returns its own height."""
+_HEIGHT_SIZE_MAX_BYTES = 9
+# A review is one or two writes. A voter that takes longer still approves, only after the command has returned.
+REVIEW_TIMEOUT_S = 8.0
+# Shorter than the client's timeout. A stored write still takes effect after it.
+FINAL_TIMEOUT_S = 20.0
+# While a change waits for a new voter or a handover, neither of which is an event.
+BUSY_POLL_S = 0.5
+# Covers changes that arrive with a snapshot, and expiry.
+IDLE_POLL_S = 10.0
+# Retry interval after a failed write, so that a permanent failure does not fill the log of operations.
+RETRY_S = 5.0
+_HEIGHT_POLL_S = 0.05
+_WANTED = ChangeFilter(topics=frozenset({Topic.COMMITTEE, Topic.NODE}), levels=frozenset({Level.FINAL}))
+
+
+async def write_final(reads: NodeQueries, event: Event, object_id: str) -> None:
+    """Write an event as this node, and wait until it is final.
+
+    Raises:
+      QuorumError: the event is stored, but is not final yet.
+      FormationError: the event is void, or this node may not write it.
+    """
+    with trio.move_on_after(FINAL_TIMEOUT_S):
+        await reads.state.append_event(event, object_id, level=Level.FINAL)
+        return
+    raise QuorumError(
+        f"the write is stored on this node, but did not become final within {FINAL_TIMEOUT_S:.0f} s",
+        hint="the write takes effect when a quorum is online: formation state status",
+    )
+
+
+def check_voter(reads: NodeQueries) -> None:
+    """Raise `DeniedError` unless this node votes."""
+    if not reads.state.status().is_voter:
+        raise DeniedError("this node is not a voter", hint="run the command on a voter; formation voter list shows them")
+
+
+def now_ms(reads: NodeQueries) -> int:
+    """Return the time by which approvals expire. Spine time alone stands still in an idle cluster."""
+    return max(reads.clock.now_ns() // NS_PER_MS, reads.state.replica.state.time_ms)
+
+
+def pending(reads: NodeQueries) -> list[PendingChange]:
+    """Return the pending changes, oldest first."""
+    return pending_changes(reads.state.replica.state, now_ms(reads))
+
+
+def invited_motion(reads: NodeQueries, invitation: Invitation) -> Motion:
+    """Return the motion that gives an invited node its seat."""
+    node_id = NodeId(invitation.node_id)
+    seat = Seat(invitation.name, public_key_of_node(node_id), addresses_of(reads, node_id))
+    height = reads.state.replica.state.height
+    return Motion(add=(seat,), remove=(), is_dismissal=False, is_forced=False, is_withdrawn=False, height=height)
+
+
+async def ask_for_reviews(reads: NodeQueries) -> None:
+    """Have the other online voters record their approvals now, so that a command can report what is really missing."""
+
+    async def ask(voter: NodeId) -> None:
+        request = encode(reads.state.replica.state.height)
+        with contextlib.suppress(FormationError):
+            response = await reads.p2p.request(voter, REVIEW_PROTOCOL, request, response_size_max_bytes=_HEIGHT_SIZE_MAX_BYTES)
+            await _reach(reads, decode(response, int))
+
+    with trio.move_on_after(REVIEW_TIMEOUT_S):
+        async with trio.open_nursery() as nursery:
+            for voter in online_voters(reads) - {reads.node_id}:
+                nursery.start_soon(ask, NodeId(voter))
+
+
+async def _reach(reads: NodeQueries, height: int) -> None:
+    while reads.state.replica.state.height < height:  # noqa: ASYNC110 - a height may come without any change
+        await trio.sleep(_HEIGHT_POLL_S)
+
+
+def check_approvals_usable(reads: NodeQueries) -> None:
+    """Raise `ConflictError` while some member is too old to record approvals."""
+    view = reads.state.view
+    check_known_to_all(VoterApproved, (node for node in view.nodes() if view.may_write(node.node_id)))
+
+
+async def obstacle_to(reads: NodeQueries, change: PendingChange) -> Obstacle | None:
+    """Return why this node would not propose an approved change now, if there is a reason."""
+    state = reads.state.replica.state
+    if void := state.size_gate.void_reason(public_key_of_node(reads.node_id), CommitteeProposed(voters=change.seats)):
+        return Obstacle(void, "upgrade those nodes; formation node list shows the versions")
+    own = state.approvals.held.get((reads.node_id, change.motion.change_id))
+    return None if own is not None and own.motion.is_forced else await find_obstacle(reads, change.seats)
+
+
+class Proposer:
+    """Acts on the approvals while this node is a voter."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads
+        self._changed = trio.Event()
+        self._recording = trio.Lock()
+        serve_reports(reads)
+        reads.p2p.serve_requests(REVIEW_PROTOCOL, self._serve_review, request_size_max_bytes=_HEIGHT_SIZE_MAX_BYTES)
+
+    async def run(self) -> None:
+        """Follow the state until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch)
+            while True:
+                self._changed = trio.Event()
+                try:
+                    is_busy = await self._step()
+                except FormationError as exc:
+                    log.info("voters.change_deferred", reason=exc.message)
+                    await trio.sleep(RETRY_S)
+                    continue
+                with trio.move_on_after(BUSY_POLL_S if is_busy else IDLE_POLL_S):
+                    await self._changed.wait()
+
+    async def _watch(self) -> None:
+        async for _ in self._reads.state.changes(wanted=_WANTED):
+            self._changed.set()
+
+    async def _step(self) -> bool:
+        """Do what the state asks of this voter. Return whether a change is under way."""
+        if self._reads.state.replica.state.committee.decision is not None:
+            return True
+        if not self._reads.state.replica.state.writers.may_vote(public_key_of_node(self._reads.node_id)):
+            return False
+        try:
+            check_approvals_usable(self._reads)
+        except ConflictError:
+            # Operators propose directly meanwhile, and their proposals must stand.
+            return False
+        try:
+            await self.record()
+        finally:
+            # One approval that cannot be written must not hold up the other changes.
+            is_busy = await self._propose()
+        return is_busy or self._reads.state.replica.state.committee.decision is not None
+
+    # ── approving ──
+
+    async def record(self) -> None:
+        """Write the approvals that follow from the admins' signed motions and from invitations."""
+        reads = self._reads
+        async with self._recording:
+            for event in admins_decisions(
+                reads.state.replica.state,
+                reads.node_id,
+                admins=reads.settings.admins,
+                verify=verify_ed25519,
+                network_id=reads.manifest.network_id,
+                now_ms=now_ms(reads),
+            ):
+                await write_final(reads, event, APPROVAL_OBJECT_ID)
+            for invitation in open_invitations(reads.state.replica.state, now_ms(reads)):
+                if (approval := self._approval_of(invitation)) is not None:
+                    await write_final(reads, approval, APPROVAL_OBJECT_ID)
+
+    def _approval_of(self, invitation: Invitation) -> VoterApproved | None:
+        reads, state = self._reads, self._reads.state.replica.state
+        if invitation.issuer != reads.node_id and invitation.account not in reads.settings.admins:
+            return None
+        # Until the node has started and advertised itself, nobody knows its addresses.
+        if reads.state.view.node(invitation.node_id) is None:
+            return None
+        motion = invited_motion(reads, invitation)
+        own = state.approvals.held.get((reads.node_id, motion.change_id))
+        if (own is not None and own.at_ms >= invitation.redeemed_ms) or state.approvals.check(motion):
+            return None
+        return VoterApproved(motion=motion, at_ms=invitation.redeemed_ms, intent=b"")
+
+    async def _serve_review(self, caller: NodeId, request: bytes) -> bytes:
+        if not {caller, self._reads.node_id}.issubset(self._reads.state.view.voter_ids()):
+            raise DeniedError("only voters review approvals", hint="formation voter list shows them")
+        with trio.move_on_after(REVIEW_TIMEOUT_S):
+            await _reach(self._reads, decode(request, int))
+            await self.record()
+        return encode(self._reads.state.replica.state.height)
+
+    # ── proposing ──
+
+    async def _propose(self) -> bool:
+        """Propose the first approved change that is safe now, or else withdraw. Return whether any is approved."""
+        reads, state = self._reads, self._reads.state.replica.state
+        epoch = state.committee.committee.epoch
+        changes = [each for each in in_turn(pending(reads), state, now_ms(reads)) if reads.node_id in each.approvers]
+        chosen = None
+        for change in changes:
+            if await obstacle_to(reads, change) is None:
+                chosen = change
+                break
+        committee = reads.state.replica.state.committee
+        if committee.committee.epoch != epoch or committee.decision is not None:
+            return True
+        proposed = committee.proposed().get(public_key_of_node(reads.node_id))
+        if chosen is None:
+            if proposed is not None and self._is_from_approval(proposed):
+                await self._write_proposal(committee.seats, epoch)
+        elif chosen.seats != proposed and chosen in pending(reads):
+            await self._write_proposal(chosen.seats, epoch)
+        return bool(changes)
+
+    def _is_from_approval(self, proposed: Sequence[Seat]) -> bool:
+        """Tell this module's proposals from those that an operator made directly, as version 0.1.0 does."""
+        state = self._reads.state.replica.state
+        seats = state.committee.seats
+        return any(seats_after(seats, held.motion) == tuple(proposed) for held in state.approvals.held.values())
+
+    async def _write_proposal(self, seats: tuple[Seat, ...], epoch: int) -> None:
+        try:
+            await write_final(self._reads, CommitteeProposed(voters=seats), f"epoch/{epoch + 1}")
+        except FormationError:
+            committee = self._reads.state.replica.state.committee
+            # The proposal of every voter beyond the quorum is void.
+            if committee.decision is None and committee.committee.epoch == epoch:
+                raise

@@ -1,0 +1,193 @@
+"""Checks that the next committee would have a working quorum, before a voter proposes it.
+
+A committee change cannot be undone without the new committee, so one that has no quorum stops the cluster for good. Each new
+voter therefore reports how far it has caught up, and which voters it is connected to. A new voter can lie about that, but it
+could also fail right after the change.
+
+A relayed connection does not count towards a quorum: it is limited in time and volume, and fails together with its relay,
+which is usually one of the voters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+import trio
+
+from formation import __version__
+from formation.core.codec import decode, encode
+from formation.core.errors import FormationError
+from formation.core.event.state import Seat
+from formation.core.ids import NodeId, node_id_of
+from formation.core.manifest import VOTER_COUNT_MAX
+from formation.core.quorum import quorum_size
+from formation.core.units import format_count
+from formation.node.queries.node import NodeQueries
+from formation.p2p.peers.table import best_first
+
+PROTOCOL = "/formation/readiness/1"
+# A report with the largest committee takes 2 KiB.
+REPORT_SIZE_MAX_BYTES = 4096
+# A connected node responds from memory.
+REPORT_TIMEOUT_S = 3.0
+# A follower of a busy cluster is always a few heights behind. This much is caught up within a moment.
+LAG_MS_MAX = 5_000
+# Other voters also learn addresses from their peers.
+ADDRESS_COUNT_MAX = 4
+
+Voters = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=VOTER_COUNT_MAX)]
+
+
+class Report(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A node's own account of its fitness to vote. The request is empty."""
+
+    name: Annotated[str, msgspec.Meta(max_length=63)]
+    epoch: int
+    time_ms: int
+    """Spine time of its last final height."""
+    direct: Voters
+    """The voters to which it has a direct connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a change of the committee should wait."""
+
+    text: str
+    hint: str
+
+
+def serve_reports(reads: NodeQueries) -> None:
+    """Answer the voters' requests for a report."""
+
+    async def serve(_caller: NodeId, _request: bytes) -> bytes:
+        state = reads.state.replica.state
+        committee, direct = state.committee.committee, direct_peers(reads)
+        report = Report(
+            name=reads.settings.name,
+            epoch=committee.epoch,
+            time_ms=state.time_ms,
+            direct=tuple(voter for voter in committee.node_ids if voter in direct),
+        )
+        return encode(report)
+
+    reads.p2p.serve_requests(PROTOCOL, serve, request_size_max_bytes=1)
+
+
+def direct_peers(reads: NodeQueries) -> set[str]:
+    """Return the peers that are connected without a relay."""
+    return {peer.node_id for peer in reads.p2p.peers() if peer.connected} - dict(reads.p2p.reachability().relayed).keys()
+
+
+async def fetch_report(reads: NodeQueries, node_id: NodeId) -> Report | None:
+    """Ask a node for its report; None if it is offline, responds badly, or runs version 0.1.0."""
+    if not any(peer.node_id == node_id and peer.connected for peer in reads.p2p.peers()):
+        # A node that runs connects to the voters by itself.
+        return None
+    with trio.move_on_after(REPORT_TIMEOUT_S):
+        try:
+            return decode(
+                await reads.p2p.request(node_id, PROTOCOL, b"", response_size_max_bytes=REPORT_SIZE_MAX_BYTES), Report
+            )
+        except FormationError:
+            return None
+    return None
+
+
+async def fetch_reports(reads: NodeQueries, seats: Sequence[Seat]) -> dict[str, Report | None]:
+    """Ask each of the seats that does not vote yet for its report."""
+    reports: dict[str, Report | None] = {}
+
+    async def fetch(node_id: NodeId) -> None:
+        reports[node_id] = await fetch_report(reads, node_id)
+
+    async with trio.open_nursery() as nursery:
+        for node_id in {node_id_of(seat.public_key) for seat in seats} - set(reads.state.view.voter_ids()):
+            nursery.start_soon(fetch, node_id)
+    return reports
+
+
+def online_voters(reads: NodeQueries) -> set[str]:
+    """Return the voters that are online and not banned."""
+    return {v.node_id for v in reads.state.status().voters if v.is_online and reads.state.view.may_write(v.node_id)}
+
+
+async def find_obstacle(reads: NodeQueries, seats: Sequence[Seat], *, may_be_older: bool = False) -> Obstacle | None:
+    """Return why these seats should not become the committee now, if there is a reason.
+
+    Args:
+      may_be_older: accept a connected node without a report, which version 0.1.0 cannot give.
+    """
+    state = reads.state.replica.state
+    epoch, time_ms = state.committee.committee.epoch, state.time_ms
+    reports = await fetch_reports(reads, seats)
+    connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
+    for node_id in reports if may_be_older else ():
+        if reports[node_id] is None and node_id in connected:
+            reports[node_id] = Report(name="", epoch=epoch, time_ms=time_ms, direct=reads.state.view.voter_ids())
+    return judge(seats, online=online_voters(reads), connected=connected, reports=reports, epoch=epoch, time_ms=time_ms)
+
+
+def judge(
+    seats: Sequence[Seat],
+    *,
+    online: set[str],
+    connected: Collection[str],
+    reports: Mapping[str, Report | None],
+    epoch: int,
+    time_ms: int,
+) -> Obstacle | None:
+    """The pure part of `find_obstacle`.
+
+    Args:
+      online: the current voters that work.
+      connected: the peers of this node.
+      reports: one for each new voter.
+      epoch, time_ms: of this node's last final height before it asked for the reports.
+    """
+    names: dict[str, str] = {node_id_of(seat.public_key): seat.name for seat in seats}
+    needed = quorum_size(len(seats))
+    staying = online & names.keys()
+    for node_id, report in sorted(reports.items()):
+        name = names[node_id]
+        if report is None and node_id in connected:
+            return Obstacle(f"{name} does not report its progress", f"upgrade {name} to version {__version__}")
+        if report is None:
+            return Obstacle(f"{name} is not connected to this node", f"start {name}; formation peer ping {node_id} tests it")
+        if report.epoch < epoch or report.time_ms < time_ms - LAG_MS_MAX:
+            return Obstacle(f"{name} has not caught up yet", f"formation state diff {name} shows its progress")
+        # New voters do not connect to each other before the change, so only the others can be checked.
+        reached, wanted = staying.intersection(report.direct), min(needed - 1, len(staying))
+        if len(reached) < wanted:
+            missing = ", ".join(sorted(names[voter] for voter in staying - reached))
+            return Obstacle(
+                f"{name} has direct connections to {format_count(len(reached), 'voter')}, and needs {wanted}; "
+                f"it has none to {missing}",
+                f"open the peer port of {name} or of those voters; formation net check on each shows how",
+            )
+    if len(staying) + len(reports) < needed:
+        offline = ", ".join(sorted(name for node_id, name in names.items() if node_id not in staying | reports.keys()))
+        return Obstacle(
+            f"only {len(staying) + len(reports)} of the {len(seats)} voters after the change are online, "
+            f"and {needed} would be needed",
+            f"first restart or remove {offline}",
+        )
+    return None
+
+
+def addresses_of(reads: NodeQueries, node_id: NodeId) -> tuple[str, ...]:
+    """Return the addresses for a node's seat: those known from its connection, then those in its record."""
+    known = [address for peer in reads.p2p.peers() if peer.node_id == node_id for address in peer.addresses]
+    record = reads.state.view.node(node_id)
+    found = (*known, *reads.p2p.remembered_addresses(node_id), *(record.addresses if record is not None else ()))
+    # A seat needs an address. Peers find a node without one by its id.
+    return best_first(filter(_is_usable, found), ADDRESS_COUNT_MAX) or (f"/p2p/{node_id}",)
+
+
+def _is_usable(address: str) -> bool:
+    is_wildcard = address.startswith(("/ip4/0.0.0.0/", "/ip6/::/"))
+    is_text = address.isascii() and address.isprintable() and " " not in address and len(address) <= 256
+    return address.startswith("/") and is_text and not is_wildcard

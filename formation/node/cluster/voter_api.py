@@ -1,0 +1,336 @@
+"""API routes for the committee and the admitted nodes. Changes require a voter's unix socket or one of its `node.admins`.
+
+While some member is older than 0.2.0, approvals cannot be recorded. A request then becomes this voter's one proposal for the
+next epoch, as in that version, and counts for no other voter.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from collections.abc import Collection, Sequence
+from typing import Annotated, Any
+
+import msgspec
+import trio
+
+from formation.core.clock import NS_PER_MS
+from formation.core.codec import encode, verify_ed25519
+from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
+from formation.core.event import CommitteeProposed, NodeAdmitted, NodeDismissed
+from formation.core.event.state import Seat
+from formation.core.event.voters import APPROVAL_OBJECT_ID, Motion, VoterApproved
+from formation.core.ids import node_id_of, public_key_of_node
+from formation.core.intent import check_intent
+from formation.node.cluster.approvals import PendingChange, read_signed_motion
+from formation.node.cluster.motions import Motions, find_node, motion_between
+from formation.node.cluster.proposer import (
+    ask_for_reviews,
+    check_approvals_usable,
+    check_voter,
+    now_ms,
+    obstacle_to,
+    pending,
+    write_final,
+)
+from formation.node.cluster.readiness import Obstacle, find_obstacle, online_voters
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
+from formation.node.queries.node import NodeQueries
+from formation.node.queries.state import StateQueries, command_of
+from formation.state.machine.approvals import APPROVAL_COUNT_MAX, seats_after
+
+# A node that has just started connects and catches up within seconds, so wait that long before refusing it.
+READY_WAIT_S = 8.0
+# The voters propose an approved change within a moment. The response says whether they have.
+DECISION_WAIT_S = 5.0
+_POLL_S = 0.2
+_FORCE_HINT = "--force skips this check, at the risk of a cluster without a quorum"
+
+Texts = Annotated[tuple[str, ...], msgspec.Meta(max_length=APPROVAL_COUNT_MAX)]
+
+
+class VoterRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A change of the committee or of the admitted nodes."""
+
+    action: str = ""
+    """propose, approve, withdraw, submit, admit or dismiss."""
+    add: Texts = ()
+    """For `propose`: node names, node ids, or NAME=NODE_ID@MULTIADDR."""
+    remove: Texts = ()
+    nodes: Texts = ()
+    """For `approve` and `withdraw`."""
+    node: str = ""
+    """For `admit` and `dismiss`."""
+    force: bool = False
+    dismiss: bool = False
+    """The removed voters also stop being members."""
+    dry_run: bool = False
+    """Write nothing, and return the `motions` for an account to sign."""
+    intents: Texts = ()
+    """For `submit`: the signed motions, in base64. They also count at the other voters that the account administers."""
+
+
+class VoterApi:
+    """Handlers for the voter routes."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads
+        self._queries = StateQueries(reads)
+        self._motions = Motions(reads)
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (
+            ApiRoute("GET", "/v1/voters", self.get_voters),
+            ApiRoute("POST", "/v1/voters", self.post_voters, body=VoterRequest),
+        )
+
+    @property
+    def _seats(self) -> tuple[Seat, ...]:
+        return self._reads.state.replica.state.committee.seats
+
+    # ── reading ──
+
+    async def get_voters(self, _: RouteRequest) -> RouteResponse:
+        """Get the committee, the pending changes with their approvals, and the admitted nodes."""
+        obstacles: dict[str, Obstacle | None] = {}
+
+        async def examine(change: PendingChange) -> None:
+            obstacles[change.motion.change_id] = await obstacle_to(self._reads, change)
+
+        async with trio.open_nursery() as nursery:
+            for change in pending(self._reads) if self._reads.state.status().is_voter else ():
+                if change.is_approved:
+                    nursery.start_soon(examine, change)
+        state = self._reads.state.replica.state
+        changes = pending(self._reads)
+        rows = [
+            self._row(each.motion, each.approvers, obstacles.get(each.motion.change_id), each.expires_ms) for each in changes
+        ]
+        direct: dict[tuple[Seat, ...], list[str]] = {}
+        for key, seats in state.committee.proposed().items():
+            if all(change.seats != seats for change in changes):
+                direct.setdefault(seats, []).append(node_id_of(key))
+        for seats, by in sorted(direct.items(), key=lambda item: -len(item[1])):
+            row = self._row(motion_between(self._seats, seats, height=0), by, None, None)
+            rows.append(row | {"command": command_of(self._seats, seats)})
+        return self._queries.voters() | {"height": state.height, "proposals": rows}
+
+    def _row(self, motion: Motion, by: Collection[str], obstacle: Obstacle | None, expires_ms: int | None) -> dict[str, Any]:
+        names = {node_id_of(seat.public_key): seat.name for seat in self._seats}
+        after = seats_after(self._seats, motion)
+        return self._described(motion) | {
+            "command": self._command(motion),
+            "seats": [{"name": seat.name, "node_id": node_id_of(seat.public_key)} for seat in after],
+            "by": sorted(name for node_id, name in names.items() if node_id in by),
+            "agreed_count": len(by),
+            "needed_count": self._reads.state.status().quorum_size,
+            "missing": [name for node_id, name in names.items() if node_id not in by],
+            "expires_ms": expires_ms,
+            "waiting": None if obstacle is None else {"text": obstacle.text, "hint": obstacle.hint},
+        }
+
+    def _described(self, motion: Motion) -> dict[str, Any]:
+        return {
+            "change_id": motion.change_id,
+            "add": [
+                {"name": seat.name, "node_id": node_id_of(seat.public_key), "addresses": list(seat.addresses)}
+                for seat in motion.add
+            ],
+            "remove": [
+                {"name": seat.name, "node_id": node_id_of(seat.public_key)}
+                for seat in self._seats
+                if seat.public_key in motion.remove
+            ],
+            "is_dismissal": motion.is_dismissal,
+        }
+
+    def _command(self, motion: Motion) -> str:
+        """Return the command with which the other operators approve."""
+        if len(motion.add) + len(motion.remove) > 1:
+            return command_of(self._seats, seats_after(self._seats, motion))
+        (key,) = motion.public_keys
+        name = next(seat.name for seat in (*motion.add, *self._seats) if seat.public_key == key)
+        with contextlib.suppress(FormationError):
+            if find_node(self._reads, name, also=[(node_id_of(key), name)]) == node_id_of(key):
+                return f"formation voter approve {name}"
+        return f"formation voter approve {node_id_of(key)}"
+
+    # ── writing ──
+
+    async def post_voters(self, request: RouteRequest) -> RouteResponse:
+        """Approve a committee change, withdraw an approval, or admit or dismiss a node, and wait until that is final.
+
+        Raises:
+          DeniedError: the caller is not an admin, or this node is not a voter.
+          UsageError: the body or the proposed committee is invalid.
+          NotFoundError: a name matches no node.
+          ConflictError: a name is ambiguous, the change is void, or the next committee would not work.
+          QuorumError: the change was stored but did not become final in time.
+        """
+        check_admin(request, "change the voters or admitted nodes")
+        body = _parse(request.body)
+        if body.action not in ("propose", "approve"):
+            check_voter(self._reads)
+        if body.dry_run and body.action in ("admit", "dismiss", "submit"):
+            raise UsageError(f"{body.action} has no dry run", hint="omit dry_run")
+        if body.action in ("admit", "dismiss"):
+            await self._admit_or_dismiss(body)
+        elif body.action == "submit":
+            await self._approve([self._read_intent(text) for text in body.intents])
+        else:
+            motions = await self._plan(body)
+            if body.dry_run:
+                rows = [self._described(each) | {"motion": base64.b64encode(encode(each)).decode()} for each in motions]
+                return {"motions": rows, "can_sign": not self._is_direct(motions)}
+            if self._is_direct(motions) or (body.action == "withdraw" and not body.nodes and not motions):
+                await self._propose_directly(motions, is_withdrawal=body.action == "withdraw")
+            else:
+                await self._approve([VoterApproved(motion=each, at_ms=now_ms(self._reads), intent=b"") for each in motions])
+        return await self.get_voters(request)
+
+    async def _plan(self, body: VoterRequest) -> list[Motion]:
+        await self._wait_handed_over()
+        match body.action:
+            case "propose":
+                motions = await self._motions.propose(body.add, body.remove, is_dismissal=body.dismiss)
+            case "approve":
+                motions = self._motions.approve(body.nodes)
+            case "withdraw":
+                motions = self._motions.withdraw(body.nodes)
+            case _:
+                hint = "use propose, approve, withdraw, submit, admit or dismiss"
+                raise UsageError(f"unknown action {body.action[:40]!r}", hint=hint)
+        if motions:
+            # A former voter may repeat the command that removed it.
+            check_voter(self._reads)
+        height = self._reads.state.replica.state.height
+        motions = [msgspec.structs.replace(each, height=height, is_forced=body.force) for each in motions]
+        for motion in () if body.action == "withdraw" else motions:
+            self._check_versions(motion)
+            # An approval may come early, because the voters check again before they propose.
+            if not body.force and (body.action == "propose" or self._is_direct(motions)):
+                await self._check_safe(motion)
+        return motions
+
+    async def _wait_handed_over(self) -> None:
+        """Let a decided change finish, so that the request is judged against the committee that it will apply to."""
+        with trio.move_on_after(DECISION_WAIT_S):
+            while self._reads.state.replica.state.committee.decision is not None:  # noqa: ASYNC110 - a handover is no event
+                await trio.sleep(_POLL_S)
+
+    def _check_versions(self, motion: Motion) -> None:
+        event = CommitteeProposed(voters=seats_after(self._seats, motion))
+        if void := self._reads.state.replica.state.size_gate.void_reason(public_key_of_node(self._reads.node_id), event):
+            raise ConflictError(
+                f"cannot change to committee size {len(event.voters)}: {void}",
+                hint="upgrade those nodes (formation node list shows versions), or replace or dismiss them",
+            )
+
+    async def _check_safe(self, motion: Motion) -> None:
+        reads, seats = self._reads, seats_after(self._seats, motion)
+        deadline_s = trio.current_time() + (READY_WAIT_S if motion.add else 0)
+        while (obstacle := await find_obstacle(reads, seats, may_be_older=self._is_direct([motion]))) is not None:
+            if trio.current_time() >= deadline_s:
+                raise ConflictError(obstacle.text, hint=f"{obstacle.hint}; {_FORCE_HINT}")
+            await trio.sleep(_POLL_S)
+        for node_id in map(node_id_of, motion.remove) if motion.is_dismissal else ():
+            if node_id in online_voters(reads) and self._has_vms(node_id):
+                raise ConflictError(
+                    f"{reads.node_name(node_id)} still has VMs, which a dismissal would stop",
+                    hint="run formation cluster leave on it, or use --force",
+                )
+
+    def _has_vms(self, node_id: str) -> bool:
+        return any(vm.placement is not None and vm.placement.node_id == node_id for vm in self._reads.state.view.vms())
+
+    def _is_direct(self, motions: Sequence[Motion]) -> bool:
+        """Whether to propose directly: approvals are unavailable, or other voters began this change before they were."""
+        try:
+            check_approvals_usable(self._reads)
+        except ConflictError:
+            return True
+        state = self._reads.state.replica.state
+        proposed = {motion_between(self._seats, seats, height=0).change_id for seats in state.committee.proposed().values()}
+        proposed -= {change_id for _, change_id in state.approvals.held}
+        return len(motions) == 1 and motions[0].change_id in proposed
+
+    async def _propose_directly(self, motions: Sequence[Motion], *, is_withdrawal: bool) -> None:
+        if len(motions) > 1 and not is_withdrawal:
+            check_approvals_usable(self._reads)
+        if motions or is_withdrawal:
+            seats = self._seats if is_withdrawal else seats_after(self._seats, motions[0])
+            await write_final(self._reads, CommitteeProposed(voters=seats), f"epoch/{self._reads.state.status().epoch + 1}")
+
+    def _read_intent(self, text: str) -> VoterApproved:
+        reads = self._reads
+        try:
+            raw = base64.b64decode(text, validate=True)
+            signed, motion = read_signed_motion(
+                raw, reads.state.replica.state, verify=verify_ed25519, network_id=reads.manifest.network_id
+            )
+        except (ValueError, DecodeError) as exc:
+            raise UsageError(f"invalid signed motion: {exc}", hint="formation account show lists the current key") from exc
+        check_intent(verify_ed25519, signed, network_id=reads.manifest.network_id, now_ms=reads.clock.now_ns() // NS_PER_MS)
+        return VoterApproved(motion=motion, at_ms=signed.intent.created_ms, intent=raw)
+
+    async def _approve(self, events: Sequence[VoterApproved]) -> None:
+        reads = self._reads
+        for event in events:
+            await self._keep_members(event.motion)
+            own = reads.state.replica.state.approvals.held.get((reads.node_id, event.motion.change_id))
+            # This decision must be the newest, whatever the clocks say.
+            at_ms = event.at_ms if own is None else max(event.at_ms, own.at_ms + 1)
+            try:
+                await write_final(reads, msgspec.structs.replace(event, at_ms=at_ms), APPROVAL_OBJECT_ID)
+            except ConflictError:
+                if event.motion.is_withdrawn or not self._is_made(event.motion):
+                    raise
+        if any(event.intent for event in events):
+            await ask_for_reviews(reads)
+        wanted = {event.motion.change_id for event in events}
+        with trio.move_on_after(DECISION_WAIT_S):
+            while reads.state.replica.state.committee.decision is None and any(  # noqa: ASYNC110 - a handover is no event
+                change.is_approved and change.motion.change_id in wanted for change in pending(reads)
+            ):
+                await trio.sleep(_POLL_S)
+
+    def _is_made(self, motion: Motion) -> bool:
+        """Whether other voters completed the change while this one approved it."""
+        decision = self._reads.state.replica.state.committee.decision
+        voters = {seat.public_key for seat in (self._seats if decision is None else decision.seats)}
+        added = {seat.public_key for seat in motion.add}
+        return all((key in voters) == (key in added) for key in motion.public_keys)
+
+    async def _keep_members(self, motion: Motion) -> None:
+        """Admit a voter that loses only its vote. A founder was never admitted, and would lose its VMs with its seat."""
+        reads = self._reads
+        for key in () if motion.add or motion.is_dismissal or motion.is_withdrawn else motion.remove:
+            node_id = node_id_of(key)
+            if key not in reads.state.replica.state.admitted and (node_id in online_voters(reads) or self._has_vms(node_id)):
+                # Void if another voter was faster, or the node is banned.
+                with contextlib.suppress(ConflictError):
+                    await write_final(reads, NodeAdmitted(), node_id)
+
+    async def _admit_or_dismiss(self, body: VoterRequest) -> None:
+        reads, state = self._reads, self._reads.state.replica.state
+        node_id = find_node(reads, body.node)
+        key, name = public_key_of_node(node_id), reads.node_name(node_id)
+        if key in state.committee.committee.index_of and body.action == "admit":
+            raise ConflictError(f"{name} is already a voter", hint="voters may write; formation voter list shows them")
+        if key in state.committee.committee.index_of and key not in state.admitted:
+            raise ConflictError(f"{name} is a voter", hint=f"formation voter remove {name} --dismiss")
+        if body.action == "dismiss" and (host := state.host_of(key)) not in ("", reads.node_id):
+            raise ConflictError(
+                f"{name} was admitted by {reads.node_name(host)}",
+                hint=f"run formation voter dismiss {node_id} on that voter, or on any voter once that one no longer votes",
+            )
+        await write_final(reads, NodeAdmitted() if body.action == "admit" else NodeDismissed(), node_id)
+
+
+def _parse(body: bytes) -> VoterRequest:
+    try:
+        return msgspec.convert(json_object(body), VoterRequest)
+    except (msgspec.ValidationError, UnicodeError) as exc:
+        reason = str(exc).replace("`array`", "a list")
+        raise UsageError(f"invalid request: {reason}", hint="GET /v1/openapi.json describes the API") from exc
