@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import structlog
 import trio
@@ -12,13 +13,19 @@ from formation.core.errors import (
     DecodeError,
     FormationError,
 )
+from formation.core.event import Topic
 from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import without_placeholders
 from formation.p2p.service import P2pService
 from formation.p2p.transport import Verdict
+from formation.state.log.block import LaneId, parse_block
+from formation.state.log.frames import FRAME_BLOCK
 from formation.state.replica import gossip
 from formation.state.replica.gossip import TOPICS, Outbox, topic_name
 from formation.state.replica.replica import Replica
+
+# Blocks remembered as having arrived by gossip, for `formation op show`: about 1 MiB.
+GOSSIPED_COUNT_MAX = 4096
 
 _logger = structlog.get_logger(__name__)
 
@@ -35,6 +42,7 @@ class Broadcaster:
         self._linked_epoch: int | None = None
         self._linked_admitted: set[bytes] = set()
         self._outbox = Outbox()
+        self._gossiped: dict[tuple[bytes, int], None] = {}
         self._gossip_wanted = trio.Event()
         self._takes_part = self._seeks_relay = False
 
@@ -42,6 +50,17 @@ class Broadcaster:
         """Queue a frame for the next gossip message of its topic."""
         self._outbox.put(kind, frame)
         self._gossip_wanted.set()
+
+    def recipients(self, kind: str, linked: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+        """Return the linked nodes that get a frame directly. Non-voters learn of VMs from the topic, if they subscribe."""
+        if kind != Topic.VM:
+            return linked
+        by_gossip = self._p2p.subscribers(self.topic(kind)) - frozenset(self.voters)
+        return tuple(node_id for node_id in linked if node_id not in by_gossip)
+
+    def gossip_topic_of(self, lane: bytes, seq: int) -> str:
+        """Return the topic that first brought a recent block about VMs; empty if it came another way."""
+        return self.topic(Topic.VM) if (lane, seq) in self._gossiped else ""
 
     def follow_committee(self) -> tuple[NodeId, ...]:
         """Link to the current voters and, on a voter, to the admitted nodes. Return the linked nodes."""
@@ -65,7 +84,6 @@ class Broadcaster:
         while True:
             await self._gossip_wanted.wait()
             self._gossip_wanted = trio.Event()
-            await trio.sleep(gossip.INTERVAL_S)
             for topic, message in self._outbox.take_messages():
                 name = self.topic(topic)
                 if self._node_id not in self.voters or not self._p2p.subscribers(name):
@@ -74,6 +92,8 @@ class Broadcaster:
                     await self._p2p.publish_event(name, message)
                 except FormationError as exc:
                     _logger.debug("state.gossip_failed", topic=topic, error=str(exc))
+            # The first frame after an idle period leaves at once, and later ones are batched.
+            await trio.sleep(gossip.INTERVAL_S)
 
     async def relay_loop(self) -> None:
         """Update the subscriptions periodically."""
@@ -98,7 +118,7 @@ class Broadcaster:
             self._takes_part = takes_part
             for topic in TOPICS:
                 if takes_part:
-                    self._p2p.subscribe_topic(self.topic(topic), self._validate_gossip, self._deliver_gossip)
+                    self._p2p.subscribe_topic(self.topic(topic), self._validate_gossip, partial(self._deliver_gossip, topic))
                 else:
                     self._p2p.unsubscribe_topic(self.topic(topic))
 
@@ -113,12 +133,31 @@ class Broadcaster:
             return Verdict.REJECT
         return Verdict.IGNORE if frames is None else Verdict.ACCEPT
 
-    def _deliver_gossip(self, author: NodeId, data: bytes) -> None:
+    def _deliver_gossip(self, topic: str, author: NodeId, data: bytes) -> None:
         if self._replica().voter is not None:
             # Voters get these frames over direct links and only relay the gossip.
             return
         for frame in gossip.take_message(author, data, voters=self.voters) or ():
+            block = self._new_block(frame) if topic == Topic.VM else None
             self._take_frame(author, frame)
+            if block is not None and self._holds(*block):
+                self._gossiped[block] = None
+                if len(self._gossiped) > GOSSIPED_COUNT_MAX:
+                    del self._gossiped[next(iter(self._gossiped))]
+
+    def _new_block(self, frame: bytes) -> tuple[bytes, int] | None:
+        if frame[:1] != FRAME_BLOCK:
+            return None
+        try:
+            block = parse_block(frame[1:], network_id=self._replica().network_id).block
+        except DecodeError:
+            # The replica reports the fault.
+            return None
+        return (block.lane, block.seq) if not self._holds(block.lane, block.seq) else None
+
+    def _holds(self, lane_id: bytes, seq: int) -> bool:
+        lane = self._replica().lanes.get(LaneId(lane_id))
+        return lane is not None and (seq <= lane.head_seq or seq in lane.waiting)
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
