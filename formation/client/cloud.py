@@ -120,12 +120,16 @@ class Images:
         return tuple(map(image_of, self._cloud.api.rows("/v1/images", "images")))
 
     def get(self, reference: str) -> Image:
-        """Find an image by name, digest or digest prefix.
+        """Find an image by digest, digest prefix or `[ACCOUNT/]NAME[:TAG]`. A bare name means this account's build first.
 
         Raises:
           NotFoundError, ConflictError: no image matches, or several do.
         """
-        return image_of(self._cloud.api.get(f"/v1/images/{segment(reference)}"))
+        try:
+            query = {"account": self._cloud.account_id}
+        except (NotFoundError, UsageError):
+            query = {}
+        return image_of(self._cloud.api.get(f"/v1/images/{'/'.join(map(segment, reference.split('/', 1)))}", query))
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +181,7 @@ class Vms:
         """Create a VM. Returns once the cluster has accepted it; `wait_ready` waits for the boot.
 
         Args:
-          image: name or digest.
+          image: a reference, as for `Images.get`. The builder of another account's image is logged as a warning.
           publish: ports to publish. By default, each TCP port that the image exposes gets a free port on the node.
           args: replace the image's default arguments (`CMD`).
           entrypoint: a program, or a program with arguments. It replaces the image's entrypoint and drops its `CMD`.
@@ -191,8 +195,11 @@ class Vms:
         Raises:
           FormationError: the image does not exist, the name is taken, or there is no quorum.
         """
+        import logging
+
         from formation.client.restriction import resolve_only_on
         from formation.client.vm_request import request_of
+        from formation.core.model.image_origin import is_own, origin_text
         from formation.core.model.process import ProcessSpec
 
         if isinstance(args, str):
@@ -219,7 +226,10 @@ class Vms:
             "env": None if env is None else dict(env),
         }
         wanted = {key: value for key, value in given.items() if value is not None} | more
-        request = request_of(self._cloud.images.get(image).record, **wanted)
+        found = self._cloud.images.get(image).record
+        if not is_own(found):
+            logging.getLogger("formation.client").warning("%s", ascii(origin_text(found))[1:-1])
+        request = request_of(found, **wanted)
         return self.get(self._cloud.submit(request))
 
     def _vm(self, record: Any) -> Vm:

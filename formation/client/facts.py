@@ -52,6 +52,8 @@ class Image:
     digest: str
     name: str
     size_bytes: int
+    builders: tuple[str, ...] = ()
+    """Ids of the accounts that built or imported it; empty if none has recorded that."""
     record: Mapping[str, Any]
 
 
@@ -114,9 +116,13 @@ def image_of(record: Any) -> Image:
     """
     try:
         return Image(
-            digest=str(record["digest"]), name=str(record["name"]), size_bytes=int(record["size_bytes"]), record=record
+            digest=str(record["digest"]),
+            name=str(record["name"]),
+            size_bytes=int(record["size_bytes"]),
+            builders=tuple(str(each["account"]) for each in record.get("builders", ())),
+            record=record,
         )
-    except (TypeError, KeyError, ValueError) as exc:
+    except (TypeError, KeyError, ValueError, AttributeError) as exc:
         raise UnavailableError(
             f"the node returned a malformed image record: {exc!r}",
             hint="check that the node runs the same version of Formation",

@@ -3,7 +3,7 @@
     scratch                                   an empty image
     busybox                                   a shell and basic tools
     debian:bookworm  debian:trixie            Debian, built from its packages
-    image:NAME[:TAG][@sha256:HEX]             an image in this cluster; a bare name means the newest build
+    image:[ACCOUNT/]NAME[:TAG][@sha256:HEX]   an image in this cluster; a bare name means your own newest build first
     oci:HOST[:PORT]/PATH[:TAG][@sha256:HEX]   an image in a registry, such as oci:docker.io/library/alpine:3.20
     oci:./PATH[:TAG]                          an OCI layout (directory or tar) in the build context
 
@@ -29,6 +29,7 @@ BaseKind = Literal["scratch", "busybox", "debian", "image", "registry", "layout"
 _TAG = re.compile(TAG_PATTERN)
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _IMAGE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_ACCOUNT = re.compile(rf"{_IMAGE.pattern}|did:key:z[1-9A-HJ-NP-Za-km-z]{{1,64}}")
 _HOST = re.compile(r"(?:[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)*|\[[0-9a-f:]+\])(?::[0-9]{1,5})?")
 _REPOSITORY = re.compile(r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*)*")
 _EXAMPLES = "busybox, debian:bookworm, image:NAME or oci:docker.io/library/alpine:3.20"
@@ -42,7 +43,7 @@ class BaseReference:
 
     kind: BaseKind
     name: str = ""
-    """The Debian suite, image name, registry repository (`library/alpine`), or path of the layout in the context."""
+    """The Debian suite, image (`web`, `ada/web`), registry repository (`library/alpine`), or path of the layout."""
     host: str = ""
     """The registry's host, with an optional port."""
     tag: str = ""
@@ -88,7 +89,8 @@ def _debian(suite: str, text: str) -> BaseReference:
 
 def _image(rest: str) -> BaseReference:
     name, tag, digest = _tail(rest)
-    if not _IMAGE.fullmatch(name):
+    account, slash, bare_name = name.rpartition("/")
+    if not _IMAGE.fullmatch(bare_name) or (slash and not _ACCOUNT.fullmatch(account)):
         raise UsageError(
             f"expected an image's name after image:, found {name[:80]!r}",
             hint="formation image list shows the available images",

@@ -50,11 +50,12 @@ def qemu_only() -> Iterator[None]:
 class Commands:
     """Runs `formation` commands against one cluster."""
 
-    def __init__(self, network: LocalCluster) -> None:
+    def __init__(self, network: LocalCluster, env: dict[str, str] | None = None) -> None:
         self.network = network
+        self._env = env or {}
 
     def start(self, *arguments: str, node: LocalNode | None = None) -> subprocess.Popen[str]:
-        env = dict(self.network.env)
+        env = dict(self.network.env) | self._env
         if node is not None:
             env["FORMATION_HOST"] = str(node.socket)
         command = [sys.executable, "-m", "formation", *arguments]

@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from formation.cli.framework.context import Cli
-from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.model.image_tag import is_tag
+from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
+from formation.core.model.image_origin import is_own, origin_of, origin_text
 
 if TYPE_CHECKING:
     from formation.cli.framework.context import Cli
 
 
 def find_image(cli: Cli, reference: str) -> dict[str, Any]:
-    """Look up an image by name, digest, digest prefix or `[ACCOUNT/]NAME:TAG`. Raises unless exactly one matches."""
+    """Look up an image like `look_up_image`, and show its builder if that is another account."""
+    return report_builder(cli, look_up_image(cli, reference))
+
+
+def report_builder(cli: Cli, image: dict[str, Any]) -> dict[str, Any]:
+    """Show the builder and digest of another account's image on stderr, even with -q. Returns the image."""
+    if image.get("newer"):
+        cli.out.remark(f"Using your own {image['name']}. Another builder's is newer: {str(image['newer'])[:19]}")
+    elif not is_own(image):
+        out = replace(cli, quiet=False).out
+        if image.get("is_explicit"):
+            out.remark(f"The {origin_text(image)}")
+        else:
+            out.warn(f"you have no image of this name; {origin_text(image)}")
+    return image
+
+
+def look_up_image(cli: Cli, reference: str) -> dict[str, Any]:
+    """Look up an image by digest, digest prefix or `[ACCOUNT/]NAME[:TAG]`. Raises unless exactly one matches."""
     from formation.client.node import segment
 
     owner, _, name = reference.rpartition("/")
     path = f"{segment(find_account(cli, owner))}/{segment(name)}" if owner else segment(name)
     try:
-        image = cli.client.get(f"/v1/images/{path}", own_account(cli) if is_tag(reference) else None)
+        image = cli.client.get(f"/v1/images/{path}", own_account(cli))
     except NotFoundError as exc:
         raise NotFoundError(
             f"no image matches {reference!r}", hint="see formation image list, or build one: formation image build DIRECTORY"
@@ -27,8 +46,17 @@ def find_image(cli: Cli, reference: str) -> dict[str, Any]:
     return image if isinstance(image, dict) else {}
 
 
+def with_image(cli: Cli, vm: dict[str, Any]) -> dict[str, Any]:
+    """Add the digest and builders of a VM's image under `image`. The record is unchanged if the node cannot tell them."""
+    try:
+        image = look_up_image(cli, str((vm.get("spec") or {}).get("image", "")))
+    except FormationError:
+        return vm
+    return vm | {"image": origin_of(image)} if "builders" in image else vm
+
+
 def own_account(cli: Cli) -> dict[str, str]:
-    """Return the query parameter that selects the caller's tags; empty without a usable key."""
+    """Return the query parameter that selects the caller's builds and tags; empty without a usable key."""
     try:
         return {"account": own_id(cli)}
     except (NotFoundError, UsageError):

@@ -11,6 +11,7 @@ from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.framework.output import PHASE_STYLES, Column, Row
 from formation.core.model.gpu import gpus_text
+from formation.core.model.image_origin import builders_text
 from formation.core.units import format_duration, format_size
 
 
@@ -153,6 +154,7 @@ VM_FIELDS = (
     Column("Names", lambda vm: "\n".join(vm.get("names") or ())),
     Column("Networks", lambda vm: ", ".join(_spec(vm).get("networks") or ())),
     Column("Image", lambda vm: f"{_image(vm)} ({_spec(vm).get('image', '')})"),
+    Column("Image builder", lambda vm: builders_text(vm.get("image") or {})),
     Column("Entrypoint", lambda vm: process_text(vm, "entrypoint")),
     Column("Arguments", lambda vm: process_text(vm, "args")),
     Column("User", lambda vm: process_text(vm, "user")),

@@ -10,7 +10,7 @@ import typer
 
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
-from formation.core.errors import UsageError
+from formation.core.errors import FormationError, UsageError
 
 EXAMPLES = (
     "formation completion bash > ~/.local/share/bash-completion/completions/formation",
@@ -44,8 +44,19 @@ def complete_vms(incomplete: str) -> list[str]:
 
 
 def complete_images(incomplete: str) -> list[str]:
-    """Return the image names with this prefix, or none if the node is unreachable."""
-    return _names("/v1/images", "images", lambda image: str(image.get("name", "")), incomplete)
+    """Return the image names with this prefix, or none if the node is unreachable. Another account's is `ACCOUNT/NAME`."""
+    try:
+        own_id = Cli(may_ask=False).keystore.account_id()
+    except FormationError:
+        own_id = ""
+
+    def reference_of(image: dict[str, Any]) -> str:
+        name, builders = str(image.get("name", "")), image.get("builders") or ()
+        if not builders or any(each["account"] == own_id for each in builders):
+            return name
+        return f"{builders[0]['handle'] or builders[0]['account']}/{name}"
+
+    return _names("/v1/images", "images", reference_of, incomplete)
 
 
 def complete_nodes(incomplete: str) -> list[str]:
@@ -56,7 +67,6 @@ def complete_nodes(incomplete: str) -> list[str]:
 def _names(path: str, key: str, name_of: Callable[[dict[str, Any]], str], incomplete: str) -> list[str]:
     from formation.cli.framework.output import printable
     from formation.client.node import Client
-    from formation.core.errors import FormationError
 
     try:
         cli = Cli(may_ask=False)

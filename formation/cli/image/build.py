@@ -51,6 +51,7 @@ def build_image(
         show_check,
         unused_name,
     )
+    from formation.cli.image.ownership import record_build
     from formation.cli.image.upload import send_context
     from formation.core.ids import check_label
 
@@ -88,7 +89,7 @@ def build_image(
                 "the node ended the build without a result", hint="see formation node logs, then build again"
             )
         progress.step(f"built {image.get('name', '')}", time.monotonic() - started_s)
-    print_image(cli, image)
+    print_image(cli, record_build(cli, image))
     cli.out.hint(f"\nStart it: formation create {image.get('name', '')}")
 
 

@@ -55,7 +55,11 @@ def export_image(
     if cli.out.is_for_people:
         cli.out.line(f"Exported {found['name']} to {target}: {format_size(size_bytes)}")
     else:
-        cli.out.record({"path": str(target), "digest": digest, "size_bytes": size_bytes}, (), name="path")
+        cli.out.record(
+            {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])},
+            (),
+            name="path",
+        )
 
 
 def _unpack(part: Path, folder: Path) -> None:

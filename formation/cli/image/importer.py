@@ -12,6 +12,7 @@ from formation.cli.actions.progress import Progress
 from formation.cli.framework.context import Cli
 from formation.cli.image.build_output import BuildLines
 from formation.cli.image.manage import stream_image_operation
+from formation.cli.image.ownership import record_build
 from formation.cli.image.upload import describe_files, send_context
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
 from formation.core.model.build_context import ContextItem
@@ -86,4 +87,4 @@ def _run(cli: Cli, verb: str, query: Mapping[str, str], progress: Progress) -> d
     lines.finish()
     if "image" not in last:
         raise UnavailableError(f"the node ended the {verb} without a result", hint="see formation node logs, then try again")
-    return last
+    return last | {"image": record_build(cli, last["image"])}

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.actions.lookup import find_image, own_account
+from formation.cli.actions.lookup import find_image
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_images
@@ -71,6 +71,10 @@ def run_image_operation(cli: Cli, verb: str, query: Mapping[str, str], *, what: 
     return result
 
 
+def _digest_of(cli: Cli, image: str) -> str:
+    return str(find_image(cli.at(""), image)["digest"])
+
+
 def _print_result(cli: Cli, result: Mapping[str, Any], text: str) -> None:
     if cli.out.is_for_people:
         cli.out.line(text)
@@ -97,6 +101,7 @@ def _pull(cli: Cli, image: str) -> None:
     found = find_image(cli.at(""), image)
     holders = ",".join(found.get("holders", ())[:_HOLDER_COUNT_MAX])
     result = run_image_operation(cli, "pull", {"image": str(found["digest"]), "holders": holders}, what=image)
+    result |= {"builders": found.get("builders", [])}
     if result["cached"]:
         _print_result(cli, result, f"{result['name']} is already on {result['node']}.")
     else:
@@ -146,14 +151,14 @@ def remove_images(
     from formation.core.model.image_tag import is_tag
 
     for image in images:
-        if is_tag(image):
+        if is_tag(image.rpartition("/")[2]):
             _untag(cli, image)
         else:
             _remove(cli, image, is_forced=force)
 
 
 def _remove(cli: Cli, image: str, *, is_forced: bool) -> None:
-    query = {"image": image, "force": str(int(is_forced))}
+    query = {"image": _digest_of(cli, image), "force": str(int(is_forced))}
     try:
         result = run_image_operation(cli, "remove", query)
     except ConflictError as exc:
@@ -248,7 +253,7 @@ def pin_image(cli: Cli, image: Image, remove: Annotated[bool, typer.Option("--re
 
     A pinned image is kept even when the disk is full.
     """
-    result = run_image_operation(cli, "pin", {"image": image, "unpin": str(int(remove))} | own_account(cli))
+    result = run_image_operation(cli, "pin", {"image": _digest_of(cli, image), "unpin": str(int(remove))})
     _print_result(cli, result, f"{result['name']} is {'pinned' if result['is_pinned'] else 'unpinned'} on {result['node']}.")
 
 
@@ -267,7 +272,7 @@ def verify_image(
 
     Checks one node's copy. Exits with status 1 if it is damaged.
     """
-    result = run_image_operation(cli, "verify", {"image": image, "repair": str(int(repair))} | own_account(cli), what=image)
+    result = run_image_operation(cli, "verify", {"image": _digest_of(cli, image), "repair": str(int(repair))}, what=image)
     name, node, damaged = result["name"], result["node"], len(result["damaged"])
     if not damaged:
         text = f"{name} on {node} is intact: {format_size(result['checked_bytes'])} read."

@@ -1,20 +1,23 @@
 """Resolves the IMAGE of `vm create` and `vm update` to a cluster image, importing one if none matches.
 
 A mistyped name must not run an untrusted image. So a reference without a registry goes to Docker Hub only if it is `NAME:TAG`,
-which names an official image there, and the cluster has no image with that name or a similar one.
+which names an official image there, and the cluster has no image with that name or a similar one. Nor can another account
+intercept a built-in base, a file or a registry image by choosing a name or a handle that looks like it.
 """
 
 from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from formation.cli.actions.lookup import find_image
-from formation.core.errors import FormationError, NotFoundError, UsageError
+from formation.cli.actions.lookup import label_of, look_up_image, own_account, report_builder
+from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
+from formation.core.model.image_origin import is_own, origin_text
 
 if TYPE_CHECKING:
     from formation.cli.framework.context import Cli
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 _BUILT_IN_BASES = ("busybox", "debian:bookworm", "debian:trixie")
 _REGISTRY_HOST = re.compile(r"(localhost|[^/]*[^/.][.:][^/]+)/.+")
 _OFFICIAL_IMAGE = re.compile(r"(?!sha256:)([a-z0-9][a-z0-9._-]*)(:[\w][\w.-]*|(:[\w][\w.-]*)?@sha256:[0-9a-f]{64})")
+_BARE_NAME = re.compile(r"(?:image:)?([a-z0-9-]+)(?::latest)?")
 _HUB_NAME = re.compile(r"[a-z0-9][a-z0-9._-]*(/[a-z0-9][a-z0-9._-]*)?(:[\w][\w.-]*)?")
 # One wrong letter in a name of four, or two swapped ones, gives 0.75.
 _SIMILARITY_MIN = 0.75
@@ -39,20 +43,80 @@ def resolve_image(cli: Cli, reference: str, *, may_import: bool = True) -> dict[
     Raises:
       FormationError: nothing matches, or the import failed.
     """
-    fetch = _unambiguous_source(cli, reference)
-    # These can never name an image of the cluster.
-    if fetch is None or not reference.startswith(("oci:./", ".", "/")):
+    return report_builder(cli, _resolve(cli, reference, may_import=may_import))
+
+
+def resolve_update_image(cli: Cli, reference: str, vm: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the image for an existing VM. A bare name means the caller's build, or for a manager also the owner's.
+
+    Raises:
+      ConflictError: the name would switch the VM to the image of an account that it does not name.
+      FormationError: nothing matches, or the import failed.
+    """
+    bare = _BARE_NAME.fullmatch(reference)
+    if bare is None:
+        return resolve_image(cli, reference)
+    name, account, owners = bare[1], own_account(cli).get("account"), None
+    if vm.get("owner", account) != account:
+        with suppress(NotFoundError):
+            owners = look_up_image(cli, f"{vm['owner']}/{name}:latest")
+    try:
+        image = _resolve(cli, reference, may_import=True)
+    except ConflictError:
+        if owners is None:
+            raise
+        image = owners
+    if image.get("is_explicit") or (owners is None and (is_own(image) or image["digest"] == vm["spec"]["image"])):
+        return report_builder(cli, image)
+    if owners is None:
+        builder = next((each["handle"] or each["account"] for each in image["builders"]), "")
+        raise ConflictError(
+            f"cannot update {label_of(dict(vm))}: you have no image named {name}, and {origin_text(image)}",
+            hint=f"build your own, or name that one: --image {f'{builder}/{name}' if builder else image['digest'][:19]}",
+        )
+    if not is_own(image) or image["digest"] == owners["digest"]:
+        return report_builder(cli, owners)
+    if _builders_of(cli, vm["spec"]["image"]) & {account, vm["owner"]} == {account}:
+        # The VM already runs this manager's builds.
+        return report_builder(cli, image)
+    raise ConflictError(
+        f"cannot update {label_of(dict(vm))}: both you and its owner have an image named {name}",
+        hint=f"name one: --image {account}/{name} or --image {vm['owner']}/{name}",
+    )
+
+
+def _builders_of(cli: Cli, digest: str) -> set[str]:
+    try:
+        return {each["account"] for each in look_up_image(cli, digest).get("builders", ())}
+    except NotFoundError:
+        return set()
+
+
+def _resolve(cli: Cli, reference: str, *, may_import: bool) -> dict[str, Any]:
+    fetch = None if reference.removeprefix("image:").startswith("did:key:") else _unambiguous_source(cli, reference)
+    if reference.startswith("image:") and "/" in reference:
+        return _look_up_base(cli, reference)
+    if fetch is None:
         try:
-            return find_image(cli, reference)
+            return look_up_image(cli, reference)
         except (NotFoundError, UsageError) as error:
             if reference.startswith("image:"):
-                name, _, digest = reference.removeprefix("image:").partition("@")
-                return find_image(cli, digest or name)
-            fetch = fetch or _official_image(cli, reference, error)
+                return _look_up_base(cli, reference)
+            fetch = _official_image(cli, reference, error)
+    elif "/" not in reference:
+        # The caller's own image or tag can stand for a built-in base or a file of the same name.
+        with suppress(NotFoundError, UsageError, ConflictError):
+            if is_own(found := look_up_image(cli, reference)) or found.get("is_explicit"):
+                return found
     if not may_import:
         raise UsageError(f"--dry-run imports nothing, and {reference} would be imported", hint="run it without --dry-run")
     image: dict[str, Any] = fetch()["image"]
     return image
+
+
+def _look_up_base(cli: Cli, reference: str) -> dict[str, Any]:
+    name, _, digest = reference.removeprefix("image:").partition("@")
+    return look_up_image(cli, digest or name)
 
 
 def _unambiguous_source(cli: Cli, reference: str) -> Callable[[], dict[str, Any]] | None:

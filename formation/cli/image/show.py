@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from formation.cli.actions.lookup import find_image, own_account
+from formation.cli.actions.lookup import look_up_image, own_account
 from formation.cli.actions.vm_columns import describe_size, since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.model.gpu import gpus_text
+from formation.core.model.image_origin import builders_text
 from formation.core.units import format_size
 
 group = root_group("image")
@@ -44,6 +46,12 @@ def _tags(own_id: str) -> Callable[[Any], str]:
     return text
 
 
+def _builders(own_id: str, image: Any) -> str:
+    return ", ".join(
+        "you" if each["account"] == own_id else str(each["handle"] or each["account"]) for each in image.get("builders") or ()
+    )
+
+
 def _nodes(image: Any) -> str:
     return ", ".join(image.get("nodes") or ()) or str(len(image.get("holders") or ()))
 
@@ -65,6 +73,7 @@ def image_columns(own_id: str) -> tuple[Column, ...]:
         Column("AGE", lambda image: since_text(image.get("built_ms"))),
         Column("DEFAULTS", _resources, wide=True),
         Column("FULL DIGEST", lambda image: str(image.get("digest", "")), wide=True),
+        Column("BUILDER", partial(_builders, own_id)),
     )
 
 
@@ -81,6 +90,7 @@ def print_image(cli: Cli, image: Mapping[str, Any]) -> None:
         Column("Defaults", _resources),
         Column("Exposes", _expose),
         Column("Stored on", lambda image: ", ".join(image.get("nodes") or image.get("holders") or ()), released="Held by"),
+        Column("Builder", builders_text),
         Column("Built by", lambda image: str(image.get("built_on") or image.get("built_by", ""))),
         Column("Age", lambda image: since_text(image.get("built_ms"))),
     )
@@ -107,4 +117,4 @@ def show_image(
     ],
 ) -> None:
     """Show an image."""
-    print_image(cli, find_image(cli, image))
+    print_image(cli, look_up_image(cli, image))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.actions.lookup import find_image
+from formation.cli.actions.lookup import find_image, look_up_image
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
@@ -48,4 +48,4 @@ def tag_image(
     if cli.out.is_for_people:
         cli.out.line(f"{name} is {found.get('name', '')} {str(found['digest'])[:19]}")
     else:
-        print_image(cli, find_image(cli, tag))
+        print_image(cli, look_up_image(cli, tag))

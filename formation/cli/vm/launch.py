@@ -8,6 +8,7 @@ from typing import Any
 
 from formation.cli.actions.aliases import put_aliases
 from formation.cli.actions.follow import follow_intent
+from formation.cli.actions.lookup import with_image
 from formation.cli.actions.progress import Progress
 from formation.cli.actions.signing import make_intent, node_names
 from formation.cli.actions.tracker import Goal, IntentTracker, Step
@@ -70,7 +71,7 @@ def launch_vm(
 
 
 def _print_result(cli: Cli, watch: IntentTracker, total_s: float) -> None:
-    vm = watch.vm or _show_or_bare(cli, watch)
+    vm = with_image(cli, dict(watch.vm or _show_or_bare(cli, watch)))
     shown = {**vm, "steps": [step_json(step) for step in watch.steps], "total_ms": round(total_s * 1000)}
     cli.out.record(shown, _columns(watch.steps, total_s), name="vm_id")
 

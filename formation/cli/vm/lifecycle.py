@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from formation.cli.actions.flags import Follow, Lines, Name, Names, NoWait, Since, Timeout, log_query
-from formation.cli.actions.lookup import find_guest, find_vm, label_of
+from formation.cli.actions.lookup import find_guest, find_vm, label_of, with_image
 from formation.cli.actions.vm_columns import VM_COLUMNS, VM_FIELDS
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
@@ -60,7 +60,7 @@ def show_vm(cli: Cli, vm: Name) -> None:
     if service is not None:
         cli.out.record(service, SERVICE_FIELDS, name="name")
         return
-    cli.out.record(find_vm(cli, vm), VM_FIELDS, name="vm_id")
+    cli.out.record(with_image(cli, find_vm(cli, vm)), VM_FIELDS, name="vm_id")
 
 
 @command(group, "why", examples=("formation vm why web",))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from formation.cli.actions.lookup import label_of
+from formation.cli.actions.lookup import label_of, with_image
 from formation.cli.actions.tracker import reason_of
 from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
@@ -252,4 +252,5 @@ def _wait_running(cli: Cli, scaling: Scaling, progress: Progress, *, started_s: 
 def _print_service(cli: Cli, service: str) -> None:
     replicas = find_replicas(cli, service)
     if replicas:
-        cli.out.record(service_record(replicas), SERVICE_FIELDS, name="name")
+        origin = {key: value for key, value in with_image(cli, replicas[0]).items() if key == "image"}
+        cli.out.record(origin | service_record(replicas), SERVICE_FIELDS, name="name")

@@ -15,13 +15,13 @@ import typer
 
 from formation.cli.actions.environment import parse_env
 from formation.cli.actions.flags import Name, NoWait, Timeout, parse_publish
-from formation.cli.actions.lookup import find_image, find_vm, label_of
+from formation.cli.actions.lookup import find_vm, label_of, look_up_image, with_image
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
 from formation.cli.actions.tracker import reason_of
 from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, only_on_text
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.image.resolve import resolve_image
+from formation.cli.image.resolve import resolve_update_image
 from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, changed_policy
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
@@ -48,7 +48,7 @@ _AT_REST = ("stopped", "failed")
     group,
     "update",
     examples=(
-        "formation vm update web --image web                 the newest build of that name",
+        "formation vm update web --image web                 your newest build of that name",
         "formation vm update web --env GREETING=hi --unset DEBUG",
         "formation vm update web --publish 8080:80           replaces all published ports",
         "formation vm update shop --image shop:1.3           a service: one replica at a time",
@@ -111,7 +111,7 @@ def update_vm(
     ports = tuple(parse_publish(text) for text in publish or ()) if publish or no_publish else None
     variables = parse_env(env or [], env_file or [], warn=cli.out.warn)
     vms = find_vms(cli, [vm])
-    found_image = resolve_image(cli, image) if image else None
+    found_image = resolve_update_image(cli, image, vms[0]) if image else None
 
     def update_one(one: dict[str, Any]) -> int:
         status = 0
@@ -207,7 +207,7 @@ def _health_of(cli: Cli, vm: Mapping[str, Any], image: Mapping[str, Any]) -> Hea
 
     spec = vm.get("spec") or {}
     try:
-        before = find_image(cli, str(spec.get("image", "")))
+        before = look_up_image(cli, str(spec.get("image", "")))
     except NotFoundError:
         before = {}
     check = image.get("health") if spec.get("health") == before.get("health") else spec.get("health")
@@ -228,7 +228,7 @@ def _update(cli: Cli, vm: dict[str, Any], event: VmUpdated, *, no_wait: bool, ti
         with Progress(cli.out) as progress:
             vm = _await_running(cli, vm_id, progress, started_s=started_s, timeout_s=timeout_s)
     if not cli.out.is_for_people:
-        cli.out.record(vm, VM_FIELDS, name="vm_id")
+        cli.out.record(with_image(cli, vm), VM_FIELDS, name="vm_id")
     elif is_to_run:
         cli.out.line(f"{name} {'accepted' if no_wait else 'is updated and running'}")
     else:

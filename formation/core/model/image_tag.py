@@ -1,8 +1,8 @@
 """Image tags such as `web:1.2` or `web:stable`.
 
 A tag is an entry in its account's key-value store (`ValuePut`): `image/NAME:TAG` maps to a manifest digest, and the last write
-wins. A bare name or the read-only tag `latest` means the newest build of that name. Another account's tags are used only when
-that account is named, so they cannot shadow the user's own.
+wins. A bare name or the read-only tag `latest` means the newest build (`image_builds`). Another account's tags are used only
+when that account is named, so they cannot shadow the user's own.
 """
 
 from __future__ import annotations

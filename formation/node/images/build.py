@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -13,18 +13,19 @@ import trio
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event import ImageBuilt, ImageHeld
-from formation.core.ids import Digest, check_label
+from formation.core.ids import Digest, NodeId, check_label
+from formation.core.model.image_origin import is_own, origin_of, origin_text
 from formation.core.units import format_duration, format_size
 from formation.node.http.route import JSON_LINES, ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine
 from formation.node.images.context_store import ContextStore, scratch_directory
-from formation.node.images.operations import ProgressCallback, with_progress
+from formation.node.images.operations import ProgressCallback, account_of, with_progress
 from formation.node.images.upload import inside, receive_context
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.node import NodeQueries
 from formation.node.submit import IntentSubmitter
 from formation.pack.builder.image import BuildProgress
 from formation.pack.manifest import ImageManifest
-from formation.pack.reference import parse_base
+from formation.pack.reference import BaseReference, parse_base
 from formation.pack.service import FORMFILE_NAME, PackService
 
 T = TypeVar("T")
@@ -100,7 +101,16 @@ class ImageBuildApi:
         """Build an image from an uploaded `context`, or from a tar archive in the body."""
         name = _name(request)
         formfile = request.query.get("formfile", "")
-        find_image = partial(self._images.find_base, account=request.query.get("account", ""))
+        account = account_of(request)
+        base: dict[str, Any] = {}
+
+        def find_base(on_progress: Callable[[BuildProgress], None], reference: BaseReference) -> tuple[str, Sequence[NodeId]]:
+            match = self._images.match_base(reference, account=account)
+            shown = self._images.shown_match(match, account=account)
+            base.update(origin_of(shown))
+            if not is_own(shown):
+                on_progress(BuildProgress(step="warning", text=f"the base {origin_text(shown)}"))
+            return match.record.digest, tuple(map(NodeId, match.record.holders))
 
         async def job(send: SendLine) -> None:
             async with self._context(request, formfile=formfile or FORMFILE_NAME) as context:
@@ -109,13 +119,17 @@ class ImageBuildApi:
                     built = await self._with_steps(
                         send,
                         lambda on_progress: self._pack.build_image(
-                            context, formfile_path=path, name=name or None, find_image=find_image, progress=on_progress
+                            context,
+                            formfile_path=path,
+                            name=name or None,
+                            find_image=partial(find_base, on_progress),
+                            progress=on_progress,
                         ),
                     )
                 image = await self._announce(built.digest, built.manifest)
             text = f"{image['name']} {built.digest[:19]} {format_size(built.size_bytes)}"
             await send({"step": "done", "text": text + (" (cached)" if built.cached else "")})
-            await send({"image": image, "cached": built.cached})
+            await send({"image": image | ({"base_image": base} if base else {}), "cached": built.cached})
 
         return Job(job)
 
@@ -145,7 +159,7 @@ class ImageBuildApi:
 
     async def export_image(self, request: RouteRequest) -> RouteResponse:
         """Export an image stored on this node as a tar archive of an OCI layout."""
-        record = self._images.find(request.path["ref"], account=request.query.get("account", ""))
+        record = self._images.find(request.path["ref"], account=account_of(request))
         bundle = await self._pack.export_image(record.digest, key=self._key, built_by=record.built_by)
         return Download("application/x-tar", bundle.tar())
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from itertools import islice
 from typing import Protocol
 
 from formation.core.ids import Digest, NodeId
+from formation.core.model.image_builds import BUILDS_KEY_PREFIX, read_builds
 from formation.core.model.image_tag import ImageTag
-from formation.core.spec import ImageRecord, VmRecord
+from formation.core.spec import ImageRecord, ValueRecord, VmRecord
 from formation.pack.store.gc_policy import ImageNeed, Protection
 
 # Includes this node's copy. A VM that fails over needs a copy outside the node that was lost.
@@ -30,13 +32,24 @@ class View(Protocol):
         """Return all accounts' image tags."""
         ...
 
+    def values_below(self, prefix: str) -> tuple[ValueRecord, ...]:
+        """Return all accounts' values with this key prefix."""
+        ...
+
 
 def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Mapping[Digest, Sequence[ImageNeed]]:
-    """Return the reasons to keep each of the node's local images. A name protects only the newest image built under it."""
+    """Return the reasons to keep each of the node's local images. A name protects each account's newest build."""
     records = {image.digest: image for image in view.images()}
-    newest = {image.name: image.digest for image in sorted(records.values(), key=lambda image: (image.built_ms, image.digest))}
+    builds = read_builds(view.values_below(BUILDS_KEY_PREFIX))
+    recorded = {digest for each in builds for digest in each.digests}
+    # Builds that no account has recorded count as those of one more account.
+    by_age = sorted(records.values(), key=lambda image: (image.built_ms, image.digest))
+    newest = set({image.name: image.digest for image in by_age if image.digest not in recorded}.items())
+    for each in builds:
+        stored = (digest for digest in each.digests if digest in records and records[digest].holders)
+        newest.update((each.name, digest) for digest in islice(stored, 1))
     names: defaultdict[str, list[str]] = defaultdict(list)
-    for name, digest in newest.items():
+    for name, digest in sorted(newest):
         names[digest].append(f"its name {name}")
     for tag in view.image_tags():
         names[tag.digest].append(f"its tag {tag.name}")

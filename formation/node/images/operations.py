@@ -107,9 +107,14 @@ class ImageApi:
         return self._images.images()
 
     async def get_image(self, request: RouteRequest) -> RouteResponse:
-        """Get an image by name, tag or digest. Includes the manifest if the image is stored on this node."""
-        record = self._images.find(request.path["ref"], account=request.query.get("account", ""))
-        return self._images.image(record) | (self._components(record) if self._pack.has_image(record.digest) else {})
+        """Get an image by name, tag or digest. A name means the account's own build first.
+
+        Includes the manifest if the image is stored on this node.
+        """
+        account = account_of(request)
+        match = self._images.match(request.path["ref"], account=account)
+        components = self._components(match.record) if self._pack.has_image(match.record.digest) else {}
+        return self._images.shown_match(match, account=account) | components
 
     async def describe(self, request: RouteRequest) -> RouteResponse:
         """Get the configuration, kernel and layers of an image stored on this node."""
@@ -228,7 +233,7 @@ class ImageApi:
         reference = request.query.get("image", "")
         if not reference:
             raise UsageError("the image parameter is required", hint="add image=NAME to the query")
-        return self._images.find(reference, account=request.query.get("account", ""))
+        return self._images.find(reference, account=account_of(request))
 
     def _about(self, record: ImageRecord) -> dict[str, Any]:
         return {
@@ -236,10 +241,16 @@ class ImageApi:
             "digest": record.digest,
             "name": record.name,
             "size_bytes": record.size_bytes,
+            "builders": self._images.image(record)["builders"],
         }
 
     def _removed(self, removed: RemovalResult) -> dict[str, Any]:
         return {"freed_bytes": removed.freed_bytes, "images": [_used(image) for image in removed.images]}
+
+
+def account_of(request: RouteRequest) -> str:
+    """Return the account whose builds and tags a request's references mean; empty if it is unknown."""
+    return request.query.get("account", "") or request.account_id
 
 
 def _holders(record: ImageRecord) -> tuple[NodeId, ...]:

@@ -1,19 +1,47 @@
-"""Looks up the cluster's images by name, tag or digest."""
+"""Looks up the cluster's images by name, tag or digest.
+
+A bare name is resolved in this order:
+
+1. The caller's newest build of that name (`core.model.image_builds`).
+2. Otherwise the newest image of that name, unless builds by different accounts compete. The match then says that it is not the
+   caller's own, so that clients show its builder, and `vm update` refuses it.
+
+An image that no account has recorded was built by version 0.1.0, without a key, or through the API alone. It counts as the
+caller's own only if this node built it and lets no other account build.
+"""
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import msgspec
 
-from formation.core.errors import NotFoundError, UsageError
-from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix
+from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.ids import AccountId, pick_by_name_or_prefix
+from formation.core.model.image_builds import BUILDS_KEY_PREFIX, ImageBuilds, read_builds
 from formation.core.model.image_tag import LATEST, ImageTag, TagName, is_tag, parse_tag
 from formation.core.spec import ImageRecord
 from formation.node.queries.node import NodeQueries
 from formation.pack.reference import BaseReference
+
+# A shorter prefix of a digest may be a word, such as `cafe`, and anyone can build an image whose digest starts with it.
+_DIGEST_PREFIX = re.compile(r"sha256:.*|[0-9a-f]{12,64}")
+# Competing builds that one error lists.
+_LISTED_COUNT_MAX = 4
+
+
+class ImageMatch(NamedTuple):
+    """The image that a reference names."""
+
+    record: ImageRecord
+    is_explicit: bool
+    """Whether the reference chose this image or its account, rather than only a name."""
+    newer: ImageRecord | None = None
+    """A newer image of the same name that is not the caller's."""
 
 
 class ImageQueries:
@@ -28,49 +56,150 @@ class ImageQueries:
         tags: defaultdict[str, list[ImageTag]] = defaultdict(list)
         for tag in self._view.image_tags():
             tags[tag.digest].append(tag)
+        builders = _builders_of(self._builds())
         return [
-            self._shown(record, tags[record.digest]) for record in self._view.images() if record.holders or tags[record.digest]
+            self._shown(record, tags[record.digest], builders[record.name, record.digest])
+            for record in self._view.images()
+            if record.holders or tags[record.digest]
         ]
 
     def image(self, record: ImageRecord) -> dict[str, Any]:
         """Return an image's API representation."""
-        return self._shown(record, [tag for tag in self._view.image_tags() if tag.digest == record.digest])
+        tags = [tag for tag in self._view.image_tags() if tag.digest == record.digest]
+        return self._shown(record, tags, _builders_of(self._builds())[record.name, record.digest])
 
-    def _shown(self, record: ImageRecord, tags: Sequence[ImageTag]) -> dict[str, Any]:
+    def shown_match(self, match: ImageMatch, *, account: str) -> dict[str, Any]:
+        """Return an image's API representation, with its relation to the account that looked it up."""
+        shown = self.image(match.record)
+        builders = [builder["account"] for builder in shown["builders"]]
+        is_own = account in builders if builders else self._is_private_build(match.record, account)
+        newer = "" if match.newer is None else match.newer.digest
+        return shown | {"is_own": is_own, "is_explicit": match.is_explicit, "newer": newer}
+
+    def _is_private_build(self, record: ImageRecord, account: str) -> bool:
+        settings = self._reads.settings
+        return record.built_by == self._reads.node_id and {*settings.users, *settings.operators} <= {account}
+
+    def _shown(self, record: ImageRecord, tags: Sequence[ImageTag], builders: Sequence[str]) -> dict[str, Any]:
         labels = {account.account_id: account.label for account in self._view.accounts()} if tags else {}
         shown: dict[str, Any] = msgspec.to_builtins(record)
         shown["nodes"] = [self._reads.node_name(holder) for holder in record.holders]
         shown["built_on"] = self._reads.node_name(record.built_by)
+        shown["builders"] = [{"account": account, "handle": self._handle(account)} for account in builders]
         shown["tags"] = [
             {"name": str(tag.name), "account": tag.account, "account_label": labels.get(tag.account, "")} for tag in tags
         ]
         return shown
 
+    def _builds(self) -> tuple[ImageBuilds, ...]:
+        return read_builds(self._view.values_below(BUILDS_KEY_PREFIX))
+
+    def _handle(self, account: str) -> str:
+        state = self._reads.state.replica.state
+        return next((handle for handle, _ in state.claims.of_owner("handle", account, state.time_ms)), "")
+
     def find(self, reference: str, *, account: str = "") -> ImageRecord:
+        """Return the image of `match`."""
+        return self.match(reference, account=account).record
+
+    def match(self, reference: str, *, account: str = "") -> ImageMatch:
         """Resolve an image reference.
 
         Args:
-          reference: a name (meaning its newest build), a digest or digest prefix, `NAME:TAG`, or `ACCOUNT/NAME:TAG`.
-          account: the account whose tags apply if the reference names none.
+          reference: a digest or digest prefix, or `[ACCOUNT/]NAME[:TAG]`.
+          account: the caller, whose builds and tags apply if the reference names no account.
 
         Raises:
           UsageError: the tag is invalid or has no account.
           NotFoundError, ConflictError: no image matches, or several do.
         """
-        owner, slash, name = reference.rpartition("/")
-        if slash or is_tag(name):
-            return self._tagged(parse_tag(name), self._reads.find_account(owner) if owner else account)
-        # Prefer images that some node still stores.
-        images = sorted(self._view.images(), key=lambda image: (bool(image.holders), image.built_ms, image.digest))
-        newest = {image.name: image for image in images}
-        if reference in newest:
-            return newest[reference]
-        by_digest = {image.digest: image for image in images}
-        return by_digest[pick_by_name_or_prefix(reference, candidates=((d, "") for d in by_digest), what="image")]
+        owner, _, name = reference.rpartition("/")
+        tag = parse_tag(name) if is_tag(name) else TagName(name, LATEST)
+        if tag.tag != LATEST:
+            return ImageMatch(self._tagged(tag, self._account(owner) if owner else account), is_explicit=True)
+        if owner:
+            return ImageMatch(self._built_by(tag.name, self._account(owner)), is_explicit=True)
+        if name.startswith("sha256:"):
+            # A member can register any text as a name, so a name must not shadow a digest.
+            return ImageMatch(self._by_digest(name), is_explicit=True)
+        return self._by_name(tag.name, account)
+
+    def _by_name(self, name: str, account: str) -> ImageMatch:
+        builds = [each for each in self._builds() if each.name == name]
+        named = [image for image in self._view.images() if image.name == name]
+        mine = next((each for each in builds if each.account == account), None)
+        if mine is not None and (own := self._newest(mine)) is not None:
+            newest = max(named, key=_age_order)
+            return ImageMatch(own, is_explicit=False, newer=None if newest.digest in mine.digests else newest)
+        is_digest_prefix = _DIGEST_PREFIX.fullmatch(name) is not None
+        if not named:
+            return ImageMatch(self._by_digest(name), is_explicit=is_digest_prefix)
+        with suppress(NotFoundError):
+            by_digest = self._by_digest(name)
+            if is_digest_prefix:
+                return ImageMatch(by_digest, is_explicit=True)
+            if by_digest.name != name:
+                raise ConflictError(
+                    f"{name!r} is ambiguous: it is an image's name, and the start of another image's digest",
+                    hint=f"write ACCOUNT/{name} for the name, or sha256:{name} for the digest",
+                )
+        return ImageMatch(self._foreign(name, named, builds, account), is_explicit=False)
+
+    def _foreign(self, name: str, named: Sequence[ImageRecord], builds: Sequence[ImageBuilds], account: str) -> ImageRecord:
+        """Choose among images that the caller has not recorded. Raises ConflictError if they may be of different accounts."""
+        recorded = {each.account: image for each in builds if (image := self._newest(each)) is not None}
+        listed = {digest for each in builds for digest in each.digests}
+        unrecorded = [image for image in named if image.digest not in listed]
+        chosen = max((*recorded.values(), *unrecorded), key=_age_order, default=max(named, key=_age_order))
+        is_contested = len({image.digest for image in recorded.values() if image.holders}) > 1
+        # Without a record, another node is the only sign of another account.
+        rivals = [
+            image
+            for image in (*recorded.values(), *unrecorded)
+            if account and image.holders and image.built_by != chosen.built_by
+            if listed & {image.digest, chosen.digest} or image.built_by == self._reads.node_id
+        ]
+        if not is_contested and not rivals:
+            return chosen
+        choices = [f"{self._handle(builder) or builder}/{name}" for builder in recorded]
+        choices += [
+            f"{image.digest[:19]} (built on {self._reads.node_name(image.built_by)})"
+            for image in sorted(unrecorded, key=_age_order, reverse=True)
+        ]
+        raise ConflictError(
+            f"{name!r} is ambiguous: you have no image of that name, and several builders have",
+            hint=f"build your own, or name one: {', '.join(choices[:_LISTED_COUNT_MAX])}",
+        )
+
+    def _newest(self, builds: ImageBuilds) -> ImageRecord | None:
+        """Return an account's newest build, preferring one that some node still stores."""
+        records = [record for record in map(self._view.image, builds.digests) if record and record.name == builds.name]
+        return next((record for record in records if record.holders), records[0] if records else None)
+
+    def _built_by(self, name: str, account: str) -> ImageRecord:
+        for builds in self._builds():
+            if (builds.account, builds.name) == (account, name) and (record := self._newest(builds)) is not None:
+                return record
+        raise NotFoundError(
+            f"account {self._handle(account) or account} has built no image named {name[:80]!r}",
+            hint="formation image list shows who built each image",
+        )
+
+    def _by_digest(self, prefix: str) -> ImageRecord:
+        by_digest = {image.digest: image for image in self._view.images()}
+        return by_digest[pick_by_name_or_prefix(prefix, candidates=((digest, "") for digest in by_digest), what="image")]
+
+    def _account(self, wanted: str) -> str:
+        """Resolve a handle, or an id or label as `NodeQueries.find_account` does. Anyone can register any label."""
+        lease = self._view.lease("handle", wanted)
+        if lease is None:
+            return self._reads.find_account(wanted)
+        labelled = {each.account_id for each in self._view.accounts() if each.label == wanted}
+        if labelled and lease.owner not in labelled:
+            raise ConflictError(f"{wanted!r} is one account's handle and another's label", hint="give the account's id")
+        return lease.owner
 
     def _tagged(self, name: TagName, account: AccountId | str) -> ImageRecord:
-        if name.tag == LATEST:
-            return self.find(name.name)
         if not account:
             raise UsageError(f"cannot resolve tag {name} without an account", hint=f"specify the account: ACCOUNT/{name}")
         found = next((tag for tag in self._view.image_tags() if (tag.account, tag.name) == (account, name)), None)
@@ -83,8 +212,21 @@ class ImageQueries:
             )
         return record
 
-    def find_base(self, reference: BaseReference, *, account: str = "") -> tuple[str, Sequence[NodeId]]:
-        """Resolve `FROM image:…` to a digest and its providers. Implements `FindImage`, and raises the errors of `find`."""
+    def match_base(self, reference: BaseReference, *, account: str = "") -> ImageMatch:
+        """Resolve `FROM image:…`. Raises the errors of `match`."""
         wanted = reference.digest or (f"{reference.name}:{reference.tag}" if reference.tag else reference.name)
-        record = self.find(wanted, account=account)
-        return record.digest, tuple(NodeId(holder) for holder in record.holders)
+        return self.match(wanted, account=account)
+
+
+def _builders_of(builds: Iterable[ImageBuilds]) -> defaultdict[tuple[str, str], list[str]]:
+    """Map (name, digest) to the accounts that have recorded that build."""
+    builders: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for each in builds:
+        for digest in set(each.digests):
+            builders[each.name, digest].append(each.account)
+    return builders
+
+
+def _age_order(image: ImageRecord) -> tuple[bool, int, str]:
+    """Sort older images first, after those that no node stores."""
+    return bool(image.holders), image.built_ms, image.digest

@@ -119,7 +119,7 @@ def test_build_names_and_tags_the_image(tag: str, tag_count: int, run: Run, node
     result = run("build", "-t", tag, "-f", "app/Other", "--json", "app")
     assert json.loads(result.out)["digest"], result.err
     query, _ = node.builds[0]
-    assert (query["name"], query["formfile"], len(node.accounts.events)) == ("hello", "Other", tag_count)
+    assert (query["name"], query["formfile"], len(node.accounts.events)) == ("hello", "Other", 1 + tag_count)
 
 
 def test_rm_force_does_not_cover_snapshots(run: Run, node: FakeNode) -> None:

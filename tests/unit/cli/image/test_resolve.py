@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -83,3 +84,33 @@ def test_a_failed_create_prints_the_end_of_the_log(run: Run, node: FakeNode, opt
     assert "no password\nHint:" in result.err
     assert "first" not in result.err
     assert "\x1b" not in result.err
+
+
+def foreign(name: str) -> dict[str, object]:
+    builders = [{"account": "did:key:z6MkMallory", "handle": "mallory"}]
+    return image_record(name, DIGEST) | {"builders": builders, "is_own": False, "is_explicit": False}
+
+
+def test_another_accounts_image_is_used_only_with_its_builder_shown(run: Run, node: FakeNode) -> None:
+    """That holds with -q too, and the JSON has the builder."""
+    node.images.append(foreign("shop"))
+    assert f"built by mallory (did:key:z6MkMallory); its digest is {DIGEST}" in run("create", "shop", "a", "-q").err
+    image = json.loads(run("create", "shop", "b", "-o", "json").out)["image"]
+    assert (image["digest"], image["builders"][0]["handle"], image["is_own"]) == (DIGEST, "mallory", False)
+
+
+@pytest.mark.parametrize("reference", ["shop", "image:shop"])
+def test_update_does_not_switch_to_another_accounts_image(run: Run, node: FakeNode, reference: str) -> None:
+    assert run("create", "hello", "web").status == 0
+    node.images.append(foreign("shop"))
+    result = run("vm", "update", "web", "--image", reference)
+    assert (result.status, "--image mallory/shop" in result.err) == (6, True), result.err
+    assert DIGEST not in [vm["spec"]["image"] for vm in node.vms.values()]
+
+
+@pytest.mark.parametrize("reference", ["busybox", "saved.tar"])
+def test_another_account_cannot_intercept_a_base_or_a_file(run: Run, node: FakeNode, home: Path, reference: str) -> None:
+    (home / "saved.tar").write_bytes(IMAGE_ARCHIVE)
+    node.images.append(foreign(reference))
+    assert run("create", reference, "web").status == 0
+    assert len(node.builds) + len(imports(node)) == 1

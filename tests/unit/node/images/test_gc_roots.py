@@ -4,7 +4,7 @@ import msgspec
 
 from formation.core.ids import Digest, NodeId, digest_of
 from formation.core.model.image_tag import ImageTag, parse_tag
-from formation.core.spec import ImageRecord, Placement, Resources, VmRecord
+from formation.core.spec import ImageRecord, Placement, Resources, ValueRecord, VmRecord
 from formation.node.images.gc_roots import image_needs
 from formation.pack.store.gc_policy import Protection
 from tests.unit.vmm.fakes import record
@@ -14,9 +14,16 @@ HERE = NodeId("here")
 
 class View:
     def __init__(
-        self, images: tuple[ImageRecord, ...], vms: tuple[VmRecord, ...] = (), tags: tuple[ImageTag, ...] = ()
+        self,
+        images: tuple[ImageRecord, ...],
+        vms: tuple[VmRecord, ...] = (),
+        tags: tuple[ImageTag, ...] = (),
+        values: tuple[ValueRecord, ...] = (),
     ) -> None:
-        self._images, self._vms, self._tags = images, vms, tags
+        self._images, self._vms, self._tags, self._values = images, vms, tags, values
+
+    def values_below(self, prefix: str) -> tuple[ValueRecord, ...]:
+        return tuple(value for value in self._values if value.key.startswith(prefix))
 
     def image_tags(self) -> tuple[ImageTag, ...]:
         return self._tags
@@ -55,6 +62,17 @@ def test_a_name_keeps_its_newest_image_only() -> None:
     """The hold is stronger when no other node has a copy."""
     old, new, shared = image("a", 1, HERE), image("a", 2, HERE), image("b", 1, HERE, "other")
     assert holds(View((new, old, shared)), old, new, shared) == [Protection.NONE, Protection.KEPT, Protection.NAMED]
+
+
+def test_a_name_keeps_the_newest_build_of_each_account() -> None:
+    """Otherwise another account could have a node delete the only copy, by building a newer image of that name."""
+    old, mine, unrecorded, yours = (image("a", built_ms, HERE) for built_ms in (1, 2, 3, 4))
+    values = tuple(
+        ValueRecord(account=account, key="image-builds/a", value="\n".join(digests).encode(), count=0, seen=())
+        for account, digests in (("me", (mine.digest, old.digest)), ("you", (yours.digest,)))
+    )
+    view = View((old, mine, unrecorded, yours), values=values)
+    assert holds(view, old, mine, unrecorded, yours) == [Protection.NONE, *[Protection.KEPT] * 3]
 
 
 def test_a_tag_keeps_its_image_like_a_name() -> None:
