@@ -47,6 +47,7 @@ from formation.state.consensus.messages import Kind, parse_proposal, parse_vote
 from formation.state.log.ack import parse_ack
 from formation.state.log.block import LaneId, ValidatedOp, lane_key, parse_block
 from formation.state.log.chain import CATCH_UP_COUNT_MAX, SIDE_COUNT_MAX, WINDOW_COUNT_MAX
+from formation.state.log.committee import Committee
 from formation.state.log.frames import FRAME_BLOCK, FRAME_FREEZE
 from formation.state.log.orphan_acks import ORPHAN_ACK_COUNT_MAX
 from formation.state.machine.apply import State
@@ -205,6 +206,7 @@ class Checkers:
                 if node.committee_index(freeze.epoch) == freeze.voter:
                     self._is_written(node, raw, "freeze")
                     self._frozen.add((node.name, freeze.epoch))
+                    self._cluster.on_freeze(freeze.epoch)
 
     def note_block(self, raw: bytes) -> None:
         """Record a block."""
@@ -310,7 +312,7 @@ class Checkers:
         if closed is not None and seq > closed[0] and not closed[1]:
             breach("I5", f"block {seq} was certified in a lane that the order had closed at {closed[0]}")
         holders = sum(hash_ in other.written_blocks for other in self._cluster.nodes if other.is_correct)
-        if holders <= self._cluster.fault_count_max:
+        if holders < min(each.quorum_size - each.fault_count_max for each in self._cluster.committees.values()):
             breach("I5", f"certified, and only {holders} correct disks have it")
         for dep in self.blocks.get(hash_, (b"", 0, b"", ()))[3]:
             if self.certified.get((dep.lane, dep.seq)) == dep.hash or dep.lane in self.closed:
@@ -357,6 +359,8 @@ class Checkers:
                     self._check_addresses(mirror)
                 case ("end", lane, seq, hash_, hlc):
                     mirror.end_lane(lane, seq=seq, hash_=hash_, hlc=hlc)
+                    if is_handover:
+                        self._check_covered(mirror.committee.committee, lane, seq, hash_)
                 case ("close", lane, seq):
                     self.closed[lane] = (seq, is_handover)
                     self._cluster.counts.add("closes")
@@ -417,6 +421,13 @@ class Checkers:
             ended = mirror.lanes.get(LaneId(lane))
             if seq > (0 if ended is None else ended.seq) and not mirror.is_closed(LaneId(lane)):
                 breach("I5", f"the handover does not cover block {seq}, which was certified")
+
+    def _check_covered(self, committee: Committee, lane: bytes, seq: int, hash_: bytes) -> None:
+        """Check that a block of a handover survives the loss of n - q voters, although a single freeze may have listed it."""
+        voters = [node for node in self._cluster.nodes if node.is_correct and node.key in committee.index_of]
+        holders = sum(node.is_block_safe(lane, seq, hash_) for node in voters)
+        if holders < committee.quorum_size - (len(committee.voters) - len(voters)):
+            breach("I5", f"the handover covers block {seq}, and only {holders} correct disks have it")
 
     def uncovered(self) -> str:
         """Describe a certified block that is neither final nor in a closed lane, or return "" if there is none."""

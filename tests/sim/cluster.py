@@ -26,6 +26,7 @@ from formation.state.consensus import votes as spine_book
 from formation.state.log.block import LaneId
 from formation.state.log.committee import Committee
 from formation.state.log.op import PlainOp
+from formation.state.machine.size_gate import SizeGate
 from formation.state.replica import gossip, lane_table, sync_wire
 from formation.state.replica import proposals as oracle_module
 from formation.state.replica.effects import (
@@ -56,7 +57,7 @@ from formation.state.replica.replica import Replica, ReplicaConfig
 from formation.state.replica.snapshot_join import Snapshot, join
 from formation.state.store.interface import Record
 from formation.state.sync.catchup import Outcome, Push, Round, gather, respond_from_memory, respond_from_store, sync_round
-from formation.state.sync.peer_selection import candidates
+from formation.state.sync.peer_selection import candidates, voters_to_ask
 from formation.testing.store import MemoryDisk, MemoryStore
 from tests.sim.byzantine import ByzantineVoter
 from tests.sim.checkers import Checkers, InvariantError, Tap, breach, claims_of, replica_root
@@ -70,6 +71,7 @@ SYNC_PAUSE_MS = 50.0
 LIMITS_INTERVAL_MS = 25
 GOSSIP_INTERVAL_MS = gossip.INTERVAL_S * 1000
 ANSWER_TIMEOUT_MS = 400.0
+PARTITION_MS_MAX = 4000.0
 # Sync rounds in which the peer lacked the missing data, after which the node requests a snapshot.
 STUCK_COUNT_MAX = 3
 # Buckets per staging step. Small, so that many other events interleave.
@@ -105,6 +107,8 @@ class Node:
     incarnation_bits: int | None = None
     skew_ns: int = 0
     is_up: bool = False
+    is_lost: bool = False
+    """Whether the host is gone for good."""
     is_paused: bool = False
     life: int = 0
     held: list[Callable[[], None]] = field(default_factory=list)
@@ -172,12 +176,13 @@ class Cluster:
         self.seats = tuple(Seat(f"n{i}", key, ("/ip4/127.0.0.1/tcp/1",)) for i, key in enumerate(keys[: plan.voter_count]))
         founders = Committee(0, tuple(keys[: plan.voter_count]))
         self.committees: dict[int, Committee] = {0: founders}
-        self.fault_count_max = min(founders.fault_count_max, 1 if "shrink" in plan.committee else 99)
+        self._disturbed_epochs: set[int] = set()
         self.workload = Workload(self)
         self.checkers = Checkers(self)
         self.nodes: list[Node] = []
         self._all_keys = keys
         liars = dict(zip(reversed(range(plan.voter_count)), plan.behaviours, strict=False))
+        liars[plan.voter_count] = plan.newcomer_behaviours
         for index, key in enumerate(keys):
             behaviours = liars.get(index, ())
             for side in ("a", "b") if "twins" in behaviours else ("",):
@@ -190,8 +195,8 @@ class Cluster:
                     node.liar = ByzantineVoter(self, node, behaviours)
                 self.nodes.append(node)
         self._sides = {node.name: self.rng.choice("ab") for node in self.nodes}
-        # At most f voters may be absent or Byzantine. Any number of followers may start late.
-        late_count = max(0, min(plan.late_node_count, founders.fault_count_max - len(plan.behaviours)))
+        # At most n - q voters may be absent or Byzantine. Any number of followers may start late.
+        late_count = max(0, min(plan.late_node_count, founders.offline_count_max - len(plan.behaviours)))
         late = {str(i) for i in self.rng.sample(range(plan.voter_count - len(plan.behaviours)), late_count)}
         if plan.late_node_count:
             late |= {str(plan.voter_count + i) for i in range(plan.observer_count)}
@@ -235,8 +240,8 @@ class Cluster:
         return self.nodes[: self.plan.voter_count]
 
     def correct(self) -> list[Node]:
-        """Return the nodes that are not Byzantine."""
-        return [node for node in self.nodes if node.is_correct]
+        """Return the nodes that are neither Byzantine nor lost."""
+        return [node for node in self.nodes if node.is_correct and not node.is_lost]
 
     def voters(self) -> list[Node]:
         """Return the nodes of the newest committee."""
@@ -335,7 +340,7 @@ class Cluster:
                 case Diverged(height):
                     self.counts.add("diverged")
                     if node.is_correct:
-                        breach("I3", f"{node.name} holds another state at height {height} than 2f+1 voters")
+                        breach("I3", f"{node.name} holds another state at height {height} than a quorum")
         if self._is_alive(node, life) and node.commit is None and node.replica.needs_commit:
             self.handle(node, CommitReady())
 
@@ -478,7 +483,7 @@ class Cluster:
         self.after(self.rng.uniform(5, 400) if down_ms is None else down_ms, partial(self._restart, node, node.life))
 
     def _restart(self, node: Node, life: int) -> None:
-        if node.life == life and not node.is_up:
+        if node.life == life and not node.is_up and not node.is_lost:
             self.boot(node)
 
     # ── network ──
@@ -642,7 +647,7 @@ class Cluster:
         founders = self.committees[0].index_of
         allowed = candidates(
             [other.node_id for other in self.nodes if other.is_up and not other.is_paused and not self.is_cut(node, other)],
-            voters=self._known_voters(node),
+            voters=voters_to_ask(node.replica.state.committee),
             followers=[other.node_id for other in self.nodes if other.key not in founders],
             own=node.node_id,
         )
@@ -781,6 +786,8 @@ class Cluster:
             self.at(rng.uniform(10, gst_ms * 0.8), self._part)
         for _ in range(plan.full_disk_count):
             self.at(rng.uniform(10, gst_ms * 0.8), partial(self._fill_disk, rng.choice(correct)))
+        for index in plan.lost:
+            self.at(rng.uniform(10, gst_ms), partial(self._lose, index))
         if plan.power_cut:
             self.at(rng.uniform(100, gst_ms), self._cut_power)
         if plan.jump_ms:
@@ -828,6 +835,13 @@ class Cluster:
     def _crash_one(self, nodes: list[Node]) -> None:
         self.crash(self.rng.choice(nodes))
 
+    def _lose(self, index: int) -> None:
+        for node in self.nodes:
+            if node.key == self._all_keys[index]:
+                node.is_lost = True
+                self.crash(node)
+                self.counts.add("lost")
+
     def _cut_power(self) -> None:
         for node in self.correct():
             self.crash(node)
@@ -850,9 +864,12 @@ class Cluster:
         shut = [(a.name, b.name) for a in self.nodes for b in self.nodes if a.name in one and b.name not in one]
         if not self.plan.is_asymmetric:
             shut += [(b, a) for a, b in shut]
+        self._block(shut)
+
+    def _block(self, shut: list[tuple[str, str]]) -> None:
         for way in shut:
             self.cuts[way] = self.cuts.get(way, 0) + 1
-        self.after(self.rng.uniform(50, self.plan.gst_ms / 2), partial(self._rejoin, shut))
+        self.after(self.rng.uniform(50, min(self.plan.gst_ms / 2, PARTITION_MS_MAX)), partial(self._rejoin, shut))
 
     def _rejoin(self, shut: list[tuple[str, str]]) -> None:
         for way in shut:
@@ -937,7 +954,43 @@ class Cluster:
                 if voter.is_correct:
                     self.submit(voter, self.workload.admit(node.node_id))
 
+    def on_freeze(self, epoch: int) -> None:
+        """Schedule the plan's fault for this committee change, which may then hit any of its steps."""
+        if self.plan.change_fault and epoch not in self._disturbed_epochs:
+            self._disturbed_epochs.add(epoch)
+            self.after(self.rng.choice((0.0, self.rng.uniform(0, 5 * self.plan.delay_ms_max))), self._disturb_change)
+
+    def _disturb_change(self) -> None:
+        if self.is_stable:
+            return
+        self.counts.add("disturbed changes")
+        victim = self.rng.choice([node for node in self.voters() if node in self.correct()])
+        match self.plan.change_fault:
+            case "crash":
+                self.crash(victim)
+            case "power-cut":
+                self._cut_power()
+            case "partition":
+                self._part()
+            case _:
+                self._block([(victim.name, other.name) for other in self.nodes])
+
+    def _lose_after_handover(self) -> None:
+        gone = {self._all_keys[index] for index in (*self.plan.lost, *self.plan.lost_after_handover)}
+        remaining = [node for node in self.voters() if node.is_correct and node.is_up and node.key not in gone]
+        if any(node.replica.links and node.replica.links[0] in node.written for node in remaining):
+            for index in self.plan.lost_after_handover:
+                self._lose(index)
+        else:
+            self.after(2.0, self._lose_after_handover)
+
     def on_handover(self) -> None:
+        """Start the plan's faults that follow a handover."""
+        if self.plan.lost_after_handover:
+            self._lose_after_handover()
+        self._miss_handover()
+
+    def _miss_handover(self) -> None:
         """Isolate a voter that has not applied the handover, until all other nodes have restarted."""
         if not self.plan.misses_handover or "missed handovers" in self.counts.by_name:
             return
@@ -981,6 +1034,8 @@ class Cluster:
         seats = self._seats_after(changes[0], newest)
         for node in self.voters():
             self.submit(node, self.workload.propose(seats, epoch + 1))
+        for _ in range(0 if self.is_stable else self.plan.change_op_count):
+            self.after(self.rng.uniform(0, 6 * self.plan.delay_ms_max), partial(self._submit_at, self.voters()))
         self.after(1500, partial(self._change_again, changes, epoch))
 
     def _change_again(self, changes: list[str], epoch: int) -> None:
@@ -996,6 +1051,10 @@ class Cluster:
             voters += spare[:3]
         elif change == "shrink":
             voters = voters[: len(voters) - 3]
+        elif change == "drop-first":
+            voters = voters[1:]
+        elif change.isdigit():
+            voters = (voters + spare)[: int(change)]
         else:
             # The epoch selects the voter to replace, so all voters propose the same change.
             voters[epoch_index(newest)] = spare[0]
@@ -1012,7 +1071,7 @@ class Cluster:
             if abs(node.skew_ns) > 5000 * NS_PER_MS:
                 node.skew_ns = 0
             self._resume(node)
-            if not node.is_up:
+            if not node.is_up and not node.is_lost:
                 self.boot(node)
         # Writes after GST must become final too.
         for node in self.correct():
@@ -1083,6 +1142,8 @@ class Cluster:
                 breach("I10", f"a restart of {node.name} would give another state")
             if position != node.position:
                 breach("I10", f"a restart of {node.name} would be at position {position}, not {node.position}")
+            if restarted.links != node.replica.links or len(restarted.links) != restarted.spine.epoch:
+                breach("I10", f"{node.name} has {len(restarted.links)} handovers on disk in epoch {restarted.spine.epoch}")
             if claims_of(restarted) != claims_of(node.replica):
                 breach("I10", f"a restart of {node.name} would give other claims")
             if restarted.lanes.index.root() != node.replica.lanes.index.root():
@@ -1102,9 +1163,11 @@ def _opened(disk: MemoryDisk) -> MemoryStore:
 
 @contextmanager
 def _small(plan: Plan) -> Iterator[None]:
-    """Lower product limits to the plan's values, which a short run can reach."""
+    """Lower product limits to the plan's values, which a short run can reach, and open the version gate if it says so."""
     before = checkpoint.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS
-    tail_before = lane_table.TAIL_COUNT_MAX
+    tail_before, gate_before = lane_table.TAIL_COUNT_MAX, SizeGate.void_until_upgraded
+    if plan.is_upgraded:
+        SizeGate.void_until_upgraded = lambda *_: ""  # type: ignore[method-assign]
     if plan.tail_count_max:
         lane_table.TAIL_COUNT_MAX = plan.tail_count_max
     if plan.close_quiet_ms:
@@ -1118,6 +1181,7 @@ def _small(plan: Plan) -> Iterator[None]:
     finally:
         checkpoint.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS = before
         lane_table.TAIL_COUNT_MAX = tail_before
+        SizeGate.void_until_upgraded = gate_before  # type: ignore[method-assign]
 
 
 def run(scenario: str, seed: int, *, plan: Plan | None = None) -> Cluster:

@@ -9,6 +9,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
+
+from formation.core.quorum import byzantine_count_max, offline_count_max
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +57,20 @@ class Plan:
     checkpoint_op_count: int = 0
     """Operations between checkpoints. 0 keeps the product's value, which no short run reaches."""
     committee: str = ""
-    """Committee changes, joined by '+': 'grow' (by 3), 'shrink' (by 3) or 'replace' (one voter)."""
+    """Committee changes, joined by '+': 'grow' (by 3), 'shrink' (by 3), 'replace' (one voter), 'drop-first' (one voter), or a
+    number: that many voters, added or removed at the end."""
+    is_upgraded: bool = False
+    """The version gate on committee sizes is open from the start, even if a Byzantine or lost voter never advertises itself."""
+    newcomer_behaviours: tuple[str, ...] = ()
+    """The behaviours of the first follower, which is the next node to become a voter."""
+    lost: tuple[int, ...] = ()
+    """Voters that crash before GST and never return."""
+    lost_after_handover: tuple[int, ...] = ()
+    """Nodes that crash for good as soon as one remaining voter has stored the first handover."""
+    change_fault: str = ""
+    """The fault that hits each committee change: 'crash', 'power-cut', 'partition' or 'mute' (a voter can only receive)."""
+    change_op_count: int = 0
+    """Additional writes around the moment at which a change is decided."""
     final_kept_count: int = 0
     """Final heights that a voter keeps for its peers. 0 keeps the product's value."""
     close_quiet_ms: int = 0
@@ -347,7 +363,7 @@ def followers(rng: random.Random) -> Plan:
 def eclipse_voter(rng: random.Random) -> Plan:
     """A voter is temporarily connected only to the f Byzantine voters."""
     count = _count(rng)
-    behaviours = tuple(("sync-forge", *rng.sample(ECLIPSERS, 2)) for _ in range((count - 1) // 3))
+    behaviours = tuple(("sync-forge", *rng.sample(ECLIPSERS, 2)) for _ in range(byzantine_count_max(count)))
     gst_ms = 2400
     return _rough(
         rng,
@@ -365,7 +381,7 @@ def eclipse_voter(rng: random.Random) -> Plan:
 def eclipse_follower(rng: random.Random) -> Plan:
     """A follower is connected only to the f Byzantine voters, even after GST, and later also to one honest voter."""
     count = _count(rng)
-    behaviours = tuple(("sync-forge", *rng.sample(ECLIPSERS, 2)) for _ in range((count - 1) // 3))
+    behaviours = tuple(("sync-forge", *rng.sample(ECLIPSERS, 2)) for _ in range(byzantine_count_max(count)))
     return _rough(
         rng,
         voter_count=count,
@@ -420,6 +436,93 @@ def too_many_liars(_: random.Random) -> Plan:
     """More than f Byzantine voters. The checkers must find a violation, so this is not in MUST_HOLD."""
     return Plan(behaviours=(("twins",), ("twins",)), mix="claims", delay_ms_max=40.0, gst_ms=2500, limit_ms=8000)
 
+
+# ── committees of every size ──
+
+SIZES = range(1, 8)
+STEPS = (*((count, count + 1) for count in SIZES[:-1]), *((count + 1, count) for count in SIZES[:-1]))
+CHANGE_FAULTS = ("crash", "power-cut", "partition", "mute")
+_CHANGE_LIES = ("fork", "freeze-lies", "ack-all", "ack-some", "lead-two", "sync-lies", "vote-all")
+
+
+def of_size(count: int, rng: random.Random) -> Plan:
+    """As many voters are Byzantine or lost for good as the size tolerates, and the others crash and are partitioned."""
+    liar_count = byzantine_count_max(count) if rng.random() < 0.6 else 0
+    lies = AUTHORS + VOTERS + LEADERS
+    return _rough(
+        rng,
+        voter_count=count,
+        behaviours=tuple(rng.choice((("twins",), tuple(rng.sample(lies, 3)))) for _ in range(liar_count)),
+        lost=tuple(rng.sample(range(count - liar_count), offline_count_max(count) - liar_count)),
+        crash_count=rng.randint(0, 2),
+        partition_count=rng.randint(0, 2),
+        is_asymmetric=rng.random() < 0.3,
+        checkpoint_op_count=rng.choice((0, 6)),
+        mix="claims",
+        op_count=16,
+    )
+
+
+def resize(before: int, after: int, rng: random.Random) -> Plan:
+    """A fault hits a committee change, while both committees have as many Byzantine or lost voters as they tolerate."""
+    drops_first = after == before - 1 and rng.random() < 0.5
+    old, new = set(range(before)), set(range(drops_first, after + drops_first))
+
+    def fill(faulty: set[int], order: list[int], limit: Callable[[int], int], *committees: set[int]) -> tuple[int, ...]:
+        added = []
+        for index in order:
+            if index not in faulty and all(len((faulty | {index}) & each) <= limit(len(each)) for each in committees):
+                faulty.add(index)
+                added.append(index)
+        return tuple(added)
+
+    faulty: set[int] = set()
+    liars: tuple[int, ...] = ()
+    if rng.random() < 0.5:
+        # The last founders are the Byzantine ones, and possibly the first newcomer.
+        newcomers = [before] if after > before and rng.random() < 0.5 else []
+        last = reversed(range(before)[before - byzantine_count_max(after if drops_first else before) :])
+        liars = fill(faulty, [*newcomers, *last], byzantine_count_max, old, new)
+    lost = fill(faulty, rng.sample(sorted(old), before), offline_count_max, old, new) if rng.random() < 0.4 else ()
+    order = rng.sample(sorted(old | new), len(old | new))
+    lost_later = fill(faulty, order, offline_count_max, new) if rng.random() < 0.6 else ()
+    lies = tuple(rng.sample(_CHANGE_LIES, 2))
+    return _rough(
+        rng,
+        loss=rng.choice((0.0, 0.05, 0.2)),
+        voter_count=before,
+        observer_count=max(0, after - before),
+        committee="drop-first" if drops_first else str(after),
+        is_upgraded=True,
+        behaviours=tuple(rng.choice((("twins",), lies, lies)) for index in liars if index < before),
+        newcomer_behaviours=lies if before in liars else (),
+        lost=lost,
+        lost_after_handover=lost_later,
+        change_fault=rng.choice(CHANGE_FAULTS),
+        change_op_count=12,
+        op_count=8,
+        mix="claims",
+        gst_ms=2000,
+    )
+
+
+SIZE_SCENARIOS: dict[str, Recipe] = {
+    **{f"size-{count}": partial(of_size, count) for count in SIZES},
+    **{f"resize-{before}-{after}": partial(resize, before, after) for before, after in STEPS},
+    "resize-any": lambda rng: resize(*rng.sample(SIZES, 2), rng),
+    "resize-up-and-down": lambda rng: _rough(
+        rng,
+        loss=rng.choice((0.0, 0.05)),
+        voter_count=1,
+        observer_count=6,
+        committee="2+3+4+5+6+7" + "+drop-first" * 6,
+        is_upgraded=True,
+        change_fault=rng.choice(CHANGE_FAULTS),
+        change_op_count=3,
+        gst_ms=20_000,
+    ),
+}
+SCENARIOS.update(SIZE_SCENARIOS)
 
 MUST_HOLD = tuple(name for name in SCENARIOS if name != "too-many-liars")
 

@@ -6,6 +6,7 @@ scenario's plan.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -14,12 +15,13 @@ from typing import Any
 import msgspec
 
 from formation.core.ids import NodeId
-from formation.state.consensus import equivocation, learner
+from formation.core.quorum import byzantine_count_max
+from formation.state.consensus import equivocation, learner, membership
 from formation.state.consensus.equivocation import Equivocations
 from formation.state.consensus.learner import Learner
-from formation.state.consensus.membership import Handover, plan_handover
+from formation.state.consensus.membership import CommitteeState, Handover, plan_handover
 from formation.state.consensus.messages import Kind
-from formation.state.consensus.simplex import Spine, Verdict
+from formation.state.consensus.simplex import Extras, Spine, Verdict
 from formation.state.log import chain
 from formation.state.log.block import NO_HASH, Entry, Head
 from formation.state.log.chain import Lane
@@ -31,7 +33,9 @@ from formation.state.machine.claims import Claims, Lease
 from formation.state.machine.vms import VmRules
 from formation.state.replica import acks as replica_acks
 from formation.state.replica import gossip, handover, lanes
+from formation.state.replica.acks import Acks
 from formation.state.replica.block_gate import BlockGate
+from formation.state.replica.journal import JournalKind
 from formation.state.replica.lane_table import LaneTable
 from formation.state.replica.lanes import Lanes
 from formation.state.replica.proposals import CutOracle
@@ -53,6 +57,8 @@ class Mutation:
     patches: tuple[tuple[Any, str, Any], ...]
     """(owner, attribute, replacement)."""
     change: Change = lambda plan: plan
+    first_seed: int = 0
+    """A seed that exposed the mutation. If a protocol change alters what it does, the search continues with the others."""
     seed_count_max: int = 60
     invariants: tuple[str, ...] = SAFETY
     """The run must violate one of these. A stall (I7) counts only for mutations of liveness rules."""
@@ -66,6 +72,7 @@ def _mutation(
     scenario: str,
     *patches: tuple[Any, str, Any],
     change: Change | None = None,
+    first_seed: int = 0,
     seeds: int = 60,
     invariants: tuple[str, ...] = SAFETY,
 ) -> None:
@@ -75,6 +82,7 @@ def _mutation(
             scenario=scenario,
             patches=patches,
             change=change or (lambda plan: plan),
+            first_seed=first_seed,
             seed_count_max=seeds,
             invariants=invariants,
         )
@@ -96,10 +104,9 @@ def applied(mutation: Mutation) -> Iterator[None]:
 
 def hunt(mutation: Mutation) -> str:
     """Return the failure that exposes the mutation, or "" if none of its seeds does."""
-    import random
-
+    seeds = range(mutation.seed_count_max)
     with applied(mutation):
-        for seed in range(mutation.seed_count_max):
+        for seed in (*seeds[mutation.first_seed :], *seeds[: mutation.first_seed]):
             plan = mutation.change(SCENARIOS[mutation.scenario](random.Random(f"{mutation.scenario}/{seed}")))
             try:
                 run(mutation.scenario, seed, plan=plan)
@@ -117,7 +124,41 @@ _mutation(
     "partition",
     (Committee, "quorum_size", property(lambda self: 2 * self.fault_count_max)),
     change=lambda plan: replace(plan, partition_count=3, voter_count=4, loss=0.0, is_asymmetric=False),
+    first_seed=30,
 )
+
+
+for _count in (2, 3, 5, 6):
+    _mutation(
+        f"a quorum of 2f+1 among {_count}",
+        f"size-{_count}",
+        (Committee, "quorum_size", property(lambda self: 2 * self.fault_count_max + 1)),
+        change=lambda plan: _split(plan, liar_count=int(plan.voter_count == 5)),
+        invariants=("I1", "I2"),
+    )
+for _count in (5, 7):
+    _mutation(
+        f"a quorum of a majority among {_count}",
+        f"size-{_count}",
+        (Committee, "quorum_size", property(lambda self: len(self.voters) // 2 + 1)),
+        change=lambda plan: _split(plan, liar_count=byzantine_count_max(plan.voter_count)),
+        invariants=("I1", "I2"),
+    )
+_mutation(
+    "a quorum of n - f",
+    "size-3",
+    (Committee, "quorum_size", property(lambda self: len(self.voters) - self.fault_count_max)),
+    change=lambda plan: replace(plan, limit_ms=8000),
+    invariants=("I7",),
+)
+
+
+def _split(plan: Plan, *, liar_count: int) -> Plan:
+    """Divide the voters into two sides: by partitions, or by Byzantine twins that vote on both."""
+    twins = (("twins",),) * liar_count
+    return replace(
+        plan, behaviours=twins, partition_count=0 if twins else 3, is_asymmetric=False, lost=(), loss=0.0, gst_ms=2500
+    )
 
 
 def _finalize_always(self: Spine) -> None:
@@ -184,6 +225,7 @@ _mutation(
     "twins",
     (Lanes, "finish_recovery", _forget_acks),
     change=lambda plan: replace(plan, crash_count=6, delay_ms_max=40.0, loss=0.05),
+    first_seed=53,
     seeds=200,
 )
 
@@ -337,6 +379,7 @@ _mutation(
         gst_ms=4000,
         op_count=150,
     ),
+    first_seed=65,
     seeds=100,
 )
 
@@ -354,17 +397,86 @@ def _handover_of_nothing(*arguments: Any, **more: Any) -> Handover | None:
     return None if planned is None else msgspec.structs.replace(planned, cut=(), closed=())
 
 
+def _busy_change(plan: Plan, **more: Any) -> Plan:
+    """Keep many blocks in flight during the change, so that only some voters know their certificates."""
+    return replace(plan, change_op_count=40, behaviours=(), lost=(), **more)
+
+
+_SUPPORT_MIN, _EXTRAS, _RECOVER = membership._support_min, CutOracle.extras, Replica.recover
+_mutation(
+    "the handover needs |S| - 2f freezes",
+    "resize-3-4",
+    (membership, "_support_min", lambda committee, named: len(named) - 2 * committee.fault_count_max),
+    change=_busy_change,
+    invariants=("I5",),
+)
+_mutation(
+    "the handover needs one more freeze",
+    "resize-3-2",
+    (membership, "_support_min", lambda committee, named: _SUPPORT_MIN(committee, named) + 1),
+    change=_busy_change,
+    invariants=("I5",),
+)
+
+
+def _extras_with_a_cut(self: CutOracle, parent_hash: bytes, height: int) -> Extras:
+    return replace(_EXTRAS(self, parent_hash, height), omits_cut=False)
+
+
+def _lose_and_restart(plan: Plan) -> Plan:
+    return replace(_busy_change(plan, change_fault="power-cut", loss=0.2, limit_ms=20_000), lost=(2,), lost_after_handover=())
+
+
+_mutation(
+    "frozen voters need certificates that nobody stored",
+    "resize-3-4",
+    (CutOracle, "extras", _extras_with_a_cut),
+    (Acks, "peers_certifying_acks", lambda self: ()),
+    change=_lose_and_restart,
+    first_seed=46,
+    invariants=("I7",),
+    seeds=200,
+)
+_mutation(
+    "a voter does not sync with the incoming voters",
+    "resize-2-3",
+    (CommitteeState, "current_and_next", lambda self: (self.committee,)),
+    change=lambda plan: replace(plan, lost_after_handover=(0,), loss=0.2, limit_ms=20_000),
+    first_seed=10,
+    invariants=("I7",),
+    seeds=200,
+)
+
+
+def _recover_without_keeping_links(self: Replica, record: Any, *, is_repeat: bool) -> Any:
+    rows = _RECOVER(self, record, is_repeat=is_repeat)
+    if record.kind == JournalKind.LINK and self.journal.capture is not None:
+        self.journal.capture.records.remove(record)
+    return rows
+
+
+_mutation(
+    "a checkpoint after a restart omits the last handover",
+    "resize-2-3",
+    (Replica, "recover", _recover_without_keeping_links),
+    change=lambda plan: replace(plan, crash_count=8),
+    first_seed=36,
+    seeds=200,
+    invariants=("I10",),
+)
 _mutation(
     "the handover asks no freezes",
-    "committee",
+    "resize-3-4",
     (handover, "plan_handover", _handover_of_nothing),
     (handover, "check_handover", lambda *_, **__: Verdict.ACCEPT),
+    change=_busy_change,
 )
 _mutation(
     "any root is a checkpoint's",
     "byzantine",
     (CutOracle, "_check_checkpoint", lambda self, ref: Verdict.ACCEPT),
     change=lambda plan: replace(plan, behaviours=(("lead-root",),), checkpoint_op_count=4, voter_count=4),
+    first_seed=24,
 )
 
 
@@ -373,12 +485,14 @@ _mutation(
     "equivocation",
     (Equivocations, "holds", lambda self, raws: True),
     change=lambda plan: replace(plan, behaviours=(("lead-ban",),), voter_count=4, committee="", observer_count=0),
+    first_seed=14,
 )
 _mutation(
     "any two words are a contradiction",
     "equivocation",
     (equivocation, "_is_contradiction", lambda one, other: True),
     change=lambda plan: replace(plan, behaviours=(("lead-ban", "ban-lies"),), voter_count=4, committee="", observer_count=0),
+    first_seed=8,
     seeds=120,
 )
 

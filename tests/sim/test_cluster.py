@@ -8,22 +8,28 @@ from formation.state.replica.journal import JournalKind
 from formation.state.replica.replica import Replica
 from formation.state.store.interface import Record
 from tests.sim.cluster import Cluster, SimulationError, run
-from tests.sim.faults import MUST_HOLD
+from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
-# More than a thousand runs in total, in about thirteen minutes of CPU time.
 SEED_COUNT = 42
 SEEDS_PER_TEST = 14
-assert SEED_COUNT * len(MUST_HOLD) >= 1_000
+# The scenarios of sizes resemble each other, so each gets fewer seeds. The longest changes the committee twelve times.
+SEED_COUNTS = {**dict.fromkeys(SIZE_SCENARIOS, SEEDS_PER_TEST), "resize-up-and-down": 4}
+BATCHES = [
+    pytest.param(scenario, seeds[first : first + SEEDS_PER_TEST], id=f"{scenario}-{first}")
+    for scenario in MUST_HOLD
+    for seeds in (range(SEED_COUNTS.get(scenario, SEED_COUNT)),)
+    for first in seeds[::SEEDS_PER_TEST]
+]
+assert sum(len(batch.values[1]) for batch in BATCHES) >= 1_000
 
 
 @pytest.mark.slow
 # Each test runs its clusters for about a second each. The timeout only has to catch a hang.
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first_seed", range(0, SEED_COUNT, SEEDS_PER_TEST))
-@pytest.mark.parametrize("scenario", MUST_HOLD)
-def test_scenario_satisfies_all_invariants(scenario: str, first_seed: int) -> None:
+@pytest.mark.parametrize(("scenario", "seeds"), BATCHES)
+def test_scenario_satisfies_all_invariants(scenario: str, seeds: range) -> None:
     happened: dict[str, int] = {}
-    for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+    for seed in seeds:
         for name, count in run(scenario, seed).counts.by_name.items():
             happened[name] = happened.get(name, 0) + count
     assert happened["heights"] >= SEEDS_PER_TEST
@@ -50,6 +56,9 @@ REQUIRED_EVENTS: dict[str, tuple[str, ...]] = {
     "eclipse-voter": ("eclipses", "forged answers", "heights missed"),
     "eclipse-follower": ("eclipses", "forged answers", "heights missed"),
     "back-pressure": ("refused",),
+    **{name: ("handovers", "disturbed changes") for name in SIZE_SCENARIOS if name.startswith("resize-")},
+    **dict.fromkeys(("size-3", "size-4", "size-5"), ("lost",)),
+    **dict.fromkeys(("size-6", "size-7"), ("lost", "faults")),
 }
 
 

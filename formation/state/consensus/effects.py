@@ -32,6 +32,8 @@ class Extras:
     closes: tuple[Head, ...] = ()
     checkpoint: CheckpointRef | None = None
     handover: bytes | None = None
+    omits_cut: bool = False
+    """Whether the proposal must list no certified heads."""
     equivocations: tuple[bytes, ...] = ()
 
 

@@ -28,7 +28,7 @@ def make_proposal(oracle: Oracle, parent: bytes, overlay: Overlay, *, epoch: int
     cut: tuple[Head, ...] = ()
     if not overlay.is_ending:
         extras = oracle.extras(parent, height)
-        cut = oracle.next_cut(overlay.seq)
+        cut = () if extras.omits_cut else oracle.next_cut(overlay.seq)
     # The oracle may suggest closing a lane at a block that is not certified yet. No voter may vote for that.
     certified = (head for head in extras.closes if head.seq == 0 or oracle.is_certified(head))
     closes = tuple(head for head in certified if overlay.may_close(head))[:CUT_LANE_COUNT_MAX]

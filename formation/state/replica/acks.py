@@ -244,10 +244,18 @@ class Acks:
         """Return the raw own acks that a journal must keep, so that this node cannot contradict them after a restart."""
         return tuple(dict.fromkeys(self._own_acks.values()))
 
-    def recover_own_ack(self, raw: bytes) -> None:
-        """Replay one of this node's acks from the journal."""
+    def peers_certifying_acks(self) -> tuple[bytes, ...]:
+        """Return the other voters' raw acks that certify the blocks that are not final yet."""
+        lanes = map(self._lanes.__getitem__, self._table.uncovered)
+        proofs = (lane.tally.proof(lane.final_seq + 1) for lane in lanes)
+        return tuple(dict.fromkeys(raw for proof in proofs for voter, raw in proof if voter != self._table.voter))
+
+    def recover_ack(self, raw: bytes) -> None:
+        """Replay an ack from the journal."""
         entry = parse_ack(raw)
-        if entry.ack.epoch == self._table.committee.epoch and entry.ack.voter == self._table.voter:
+        if entry.ack.epoch != self._table.committee.epoch:
+            return
+        if entry.ack.voter == self._table.voter:
             self._ack_n = max(self._ack_n, entry.ack.n)
             for head in entry.ack.heads:
                 lane = self._lanes.get(LaneId(head.lane))
@@ -258,7 +266,7 @@ class Acks:
                 elif head.seq > lane.final_seq:
                     lane.acked_seq = max(lane.acked_seq, head.seq)
                     self._own_acks[lane.id] = raw
-            self.count(entry)
+        self.count(entry)
 
     def schedule(self, lane: LaneId) -> None:
         """Consider the lane for the next ack."""

@@ -42,7 +42,7 @@ class JournalKind(IntEnum):
     BLOCK = 1
     """COSE_Sign1 of a block that joined its chain."""
     ACK = 2
-    """COSE_Sign1 of our own ack."""
+    """COSE_Sign1 of our own ack, or of another voter's that our freeze relies on."""
     EVIDENCE = 3
     PROPOSAL = 4
     NOTARIZE = 5

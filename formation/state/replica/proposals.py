@@ -147,11 +147,14 @@ class CutOracle:
         capture = self._replica.journal.capture
         if capture is not None and capture.is_open:
             ref = CheckpointRef(capture.height, capture.root)
-        if parent_hash == self._replica.state.hash:
+        if self._replica.state.committee.decision is not None:
+            # A frozen voter cannot complete a certificate that it lacks, so it might never be able to vote for our cut.
+            if parent_hash != self._replica.state.hash:
+                return Extras(omits_cut=True)
             handover = self._replica.handing.plan()
             if handover is not None:
-                # A handover covers everything that can be certified in this epoch, so it needs no closures.
-                return Extras(handover=handover)
+                # A handover covers everything that can be certified in this epoch, so it needs no cut or closures.
+                return Extras(handover=handover, omits_cut=True)
         # Other voters may know acks that make them reject a closure, so omit closures after a failed view.
         may_close = self._replica.spine.view <= self._replica.spine.final.view + 2
         return Extras(

@@ -349,8 +349,18 @@ class Replica:
     def _freeze(self) -> None:
         frozen = None if self._is_recovering else self.handing.freeze()
         if frozen is not None:
-            self.journal.record(Record(JournalKind.FREEZE, frozen.raw))
+            for record in self._freeze_records(frozen.raw):
+                self.journal.record(record)
             self.journal.freeze(frozen)
+
+    def _freeze_records(self, freeze: bytes) -> list[Record]:
+        """Return the records of our freeze.
+
+        Voters need the certificates of the dependencies of the blocks that it lists. Frozen voters cannot form them again, so
+        they must survive a restart while the voters that signed them may be down.
+        """
+        acks = self.lanes.acks.peers_certifying_acks()
+        return [*(Record(JournalKind.ACK, raw) for raw in acks), Record(JournalKind.FREEZE, freeze)]
 
     def _hand_over(self, final: FinalHeight | None) -> None:
         """Switch to the next committee after the epoch's last height was applied."""
@@ -393,7 +403,7 @@ class Replica:
         records = lane_records(self.lanes)
         records.extend(Record(JournalKind.EQUIVOCATION, raw) for raw in self.equivocations.pending())
         if self.handing.own is not None:
-            records.append(Record(JournalKind.FREEZE, self.handing.own.raw))
+            records.extend(self._freeze_records(self.handing.own.raw))
         records.extend(Record(JournalKind.PROPOSAL, final.entry.raw) for final in self._applier.queue)
         records.extend(Record(int(kind), raw) for kind, raw in self.spine.journal_rows())
         records.extend(Record(JournalKind.FORMER, former.dump()) for former in self._epochs.ended.values())
@@ -537,7 +547,7 @@ class Replica:
                 lane, seq = decode(record.body, tuple[bytes, int], what="risen")
                 self.lanes.recover_certified(LaneId(lane), seq)
             case JournalKind.ACK:
-                self.lanes.acks.recover_own_ack(record.body)
+                self.lanes.acks.recover_ack(record.body)
             case JournalKind.EVIDENCE:
                 self.lanes.recover_evidence(record.body)
                 self.lanes.forks.new_evidence = []
@@ -557,7 +567,9 @@ class Replica:
                 self._checkpoints.recover_proof(record.body)
             case kind:
                 self._recover_spine(Kind(kind), record.body)
-        if record.kind in KEPT_RECORDS and self.journal.capture is not None:
+        # A checkpoint that this replay captured at a handover precedes that handover's link, and its own proof.
+        is_kept = record.kind in KEPT_RECORDS or record.kind in (JournalKind.LINK, JournalKind.PROOF)
+        if is_kept and self.journal.capture is not None:
             self.journal.capture.records.append(record)
         self._levels.record(self.now_ns)
         rows = self.journal.forget_gathered()
