@@ -249,5 +249,5 @@ def _forget_cluster(config: Path, unset: list[str], inviter_account: str) -> Non
     if inviter_account in had.get("node.admins", ()):
         changes["node.admins"] = [account for account in had["node.admins"] if account != inviter_account] or None
     if changes:
-        edited = with_settings(config.read_text(encoding="utf-8"), changes, where=config)
+        edited = with_settings(config.read_text(encoding="utf-8"), changes, where=str(config))
         replace_durably(config, edited.encode(), mode=config.stat().st_mode & 0o777)

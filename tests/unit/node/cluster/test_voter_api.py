@@ -20,7 +20,7 @@ from formation.core.event import AccountKeyRotated, CommitteeProposed, Event, No
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, issue_statement, redeem_statement
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, Motion, NodeLeft, VoterApproved
-from formation.node.cluster.proposer import IDLE_POLL_S
+from formation.node.cluster.proposer import BUSY_POLL_S
 from formation.state.change_feed import Level
 from formation.state.machine.approvals import APPROVAL_COUNT_MAX, LIFETIME_MS
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
@@ -105,11 +105,11 @@ class Cluster(Nodes):
         await eventually(lambda: all(set(node.state.view.voter_ids()) == wanted for node in self.running.values()), 120)
 
     async def stay(self, indices: Iterable[int]) -> None:
-        await trio.sleep(IDLE_POLL_S + 2)
+        await trio.sleep(4 * BUSY_POLL_S)
         assert set(self[min(self.running)].state.view.voter_ids()) == set(map(self.id, indices))
 
-    def motion(self, add: int, **changes: Any) -> Motion:
-        seat = Seat(f"n{add}", self.keys[add].public_key, (f"/memory/{self.id(add)}",))
+    def motion(self, index: int, **changes: Any) -> Motion:
+        seat = Seat(f"n{index}", self.keys[index].public_key, (f"/memory/{self.id(index)}",))
         fields = {"add": (seat,), "remove": (), "is_dismissal": False, "is_forced": False, "is_withdrawn": False}
         return Motion(**fields | {"height": self[0].state.status().height} | changes)
 
@@ -191,7 +191,6 @@ async def test_an_account_counts_only_at_the_voters_that_it_administers(tmp_path
         await nodes.stay(range(4))
         assert (await nodes.pending())[0]["by"] == ["n0"]
         assert (await nodes.do(0, USER, action="approve", nodes=["n4"]))["proposals"][0]["by"] == ["n0", "n1"]
-        await trio.sleep(1)
         assert (await nodes.do(0, USER, action="withdraw"))["proposals"] == []
 
 
@@ -213,7 +212,7 @@ async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Pa
         )
         for intent in forged:
             await carry(nodes.motion(4), intent)
-            await trio.sleep(2)
+            await nodes.stay(range(3))
             assert (await nodes.pending())[0]["by"] == ["n0"]
         # The intent counts for the node that it names, not for the one in the event.
         await carry(nodes.motion(3), genuine)
@@ -233,10 +232,10 @@ async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Pa
 async def test_approvals_expire_and_are_bounded(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 2, 1) as nodes:
         await nodes.admit(2)
-        old = VoterApproved(motion=nodes.motion(2), at_ms=now_ms() - LIFETIME_MS + 10_000, intent=b"")
+        old = VoterApproved(motion=nodes.motion(2), at_ms=now_ms() - LIFETIME_MS + 5_000, intent=b"")
         await nodes.write(0, old, APPROVAL_OBJECT_ID)
         assert len(await nodes.pending()) == 1
-        await trio.sleep(10)
+        await trio.sleep(5)
         assert (await nodes.do(1, action="propose", add=["n2"]))["proposals"][0]["by"] == ["n1"]
 
         def ghost(number: int) -> VoterApproved:
