@@ -145,7 +145,7 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
         if staying:
             raise ConflictError(
                 f"these VMs would be stranded on this node: {', '.join(sorted(staying))}",
-                hint="fix the cause, or have their owners save (formation disk export) and delete them; "
+                hint="fix the cause (a stopped VM moves once it is started), or save (formation disk export) and delete them; "
                 "to stay in the cluster: formation uncordon",
             )
     if node["is_voter"]:

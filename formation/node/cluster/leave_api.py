@@ -50,11 +50,11 @@ class LeaveApi:
         except (msgspec.ValidationError, UnicodeError) as exc:
             raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
         reads, settings = self._reads, self._reads.settings
+        inviter = reads.state.view.invitation_of(reads.node_id)
         if not (body.dry_run and body.force):
             await self._check_possible()
         if not body.dry_run:
             await self._leave()
-        inviter = reads.state.view.invitation_of(reads.node_id)
         return {
             "node_id": reads.node_id,
             "name": settings.name,
@@ -95,7 +95,11 @@ class LeaveApi:
 
     async def _leave(self) -> None:
         reads = self._reads
-        placed = [vm for vm in reads.state.view.vms() if vm.placement is not None and vm.placement.node_id == reads.node_id]
+        placed = [
+            vm
+            for vm in reads.state.view.vms()
+            if (vm.placement is not None and vm.placement.node_id == reads.node_id) or reads.vmm.stay_reason(vm.vm_id)
+        ]
         if placed:
             names = format_names((vm.spec.name for vm in placed), count_max=_NAMED_COUNT_MAX)
             raise ConflictError(

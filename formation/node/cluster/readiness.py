@@ -22,7 +22,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.event.state import Seat
 from formation.core.ids import NodeId, node_id_of
-from formation.core.manifest import VOTER_COUNT_MAX
+from formation.core.manifest import VOTER_COUNT_MAX, unknown_address
 from formation.core.quorum import quorum_size
 from formation.core.units import format_count
 from formation.node.queries.node import NodeQueries
@@ -183,8 +183,7 @@ def addresses_of(reads: NodeQueries, node_id: NodeId) -> tuple[str, ...]:
     known = [address for peer in reads.p2p.peers() if peer.node_id == node_id for address in peer.addresses]
     record = reads.state.view.node(node_id)
     found = (*known, *reads.p2p.remembered_addresses(node_id), *(record.addresses if record is not None else ()))
-    # A seat needs an address. Peers find a node without one by its id.
-    return best_first(filter(_is_usable, found), ADDRESS_COUNT_MAX) or (f"/p2p/{node_id}",)
+    return best_first(filter(_is_usable, found), ADDRESS_COUNT_MAX) or (unknown_address(node_id),)
 
 
 def _is_usable(address: str) -> bool:

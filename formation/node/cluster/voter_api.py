@@ -22,6 +22,7 @@ from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, Motion, VoterApproved
 from formation.core.ids import node_id_of, public_key_of_node
 from formation.core.intent import check_intent
+from formation.core.manifest import without_placeholders
 from formation.node.cluster.approvals import PendingChange, read_signed_motion
 from formation.node.cluster.motions import Motions, find_node, motion_between
 from formation.node.cluster.proposer import (
@@ -134,7 +135,7 @@ class VoterApi:
         return {
             "change_id": motion.change_id,
             "add": [
-                {"name": seat.name, "node_id": node_id_of(seat.public_key), "addresses": list(seat.addresses)}
+                {"name": seat.name, "node_id": node_id_of(seat.public_key), "addresses": without_placeholders(seat.addresses)}
                 for seat in motion.add
             ],
             "remove": [
@@ -305,9 +306,10 @@ class VoterApi:
     async def _keep_members(self, motion: Motion) -> None:
         """Admit a voter that loses only its vote. A founder was never admitted, and would lose its VMs with its seat."""
         reads = self._reads
-        for key in () if motion.add or motion.is_dismissal or motion.is_withdrawn else motion.remove:
+        for key in () if motion.is_dismissal or motion.is_withdrawn else motion.remove:
             node_id = node_id_of(key)
-            if key not in reads.state.replica.state.admitted and (node_id in online_voters(reads) or self._has_vms(node_id)):
+            is_kept = self._has_vms(node_id) or (not motion.add and node_id in online_voters(reads))
+            if is_kept and key not in reads.state.replica.state.admitted:
                 # Void if another voter was faster, or the node is banned.
                 with contextlib.suppress(ConflictError):
                     await write_final(reads, NodeAdmitted(), node_id)

@@ -20,13 +20,13 @@ from formation.core.ids import (
     public_key_of_account,
     public_key_of_node,
 )
+from formation.core.manifest import without_placeholders
 from formation.core.spec import ValueRecord
 from formation.node.http.sse import json_fields
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import Level
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import parse_final_chain
-from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import lane_incarnation
 from formation.state.log.chain import Lane
 from formation.state.machine.claims import SPACES, Lease
@@ -139,7 +139,7 @@ class StateQueries:
             {
                 "name": voter.name,
                 "node_id": voter.node_id,
-                "addresses": list(seat.addresses),
+                "addresses": list(without_placeholders(seat.addresses)),
                 "online": voter.is_online,
                 "last_ack_age_s": voter.last_ack_age_s,
             }
@@ -147,7 +147,7 @@ class StateQueries:
         ]
 
     def voters(self) -> dict[str, Any]:
-        """Return the committee, proposed changes to it, and the admitted non-voters."""
+        """Return the committee, the change in progress, and the admitted non-voters."""
         state = self.reads.state.replica.state
         committee = state.committee
         decision = committee.decision
@@ -155,7 +155,6 @@ class StateQueries:
             "epoch": committee.committee.epoch,
             "quorum_size": committee.committee.quorum_size,
             "seats": self.seats(),
-            "proposals": self._proposals(committee),
             "decided": None
             if decision is None
             else {"height": decision.height, "command": command_of(committee.seats, decision.seats)},
@@ -163,25 +162,6 @@ class StateQueries:
                 self._node(node_id_of(key)) | {"by": self.reads.node_name(by)} for key, by in sorted(state.admitted.items())
             ],
         }
-
-    def _proposals(self, committee: CommitteeState) -> list[dict[str, Any]]:
-        """List the proposed committees with their supporters, most supported first."""
-        names = {seat.public_key: seat.name for seat in committee.seats}
-        by_seats: dict[tuple[Seat, ...], list[str]] = {}
-        for key, seats in committee.proposed().items():
-            by_seats.setdefault(seats, []).append(names[key])
-        proposals = [
-            {
-                "command": command_of(committee.seats, seats),
-                "seats": [{"name": seat.name, "node_id": node_id_of(seat.public_key)} for seat in seats],
-                "by": sorted(by),
-                "agreed_count": len(by),
-                "needed_count": committee.committee.quorum_size,
-                "missing": [name for name in names.values() if name not in by],
-            }
-            for seats, by in by_seats.items()
-        ]
-        return sorted(proposals, key=lambda proposal: -int(str(proposal["agreed_count"])))
 
     def find_node(self, wanted: str) -> NodeId:
         """Resolve the id, name or unique prefix of a voter or advertised node. A full id is accepted even if it is unknown.

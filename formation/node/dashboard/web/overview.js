@@ -133,6 +133,7 @@ export function gauge(used, all, shown) {
 function consensusPanel(model) {
   const now = committee(model);
   const { state } = model.status;
+  const { tolerance } = model.status.network;
   const perSecond = rates(model.history, "certified");
   return panel(
     "Consensus",
@@ -143,6 +144,8 @@ function consensusPanel(model) {
         .map((voter, index) => h("i", { class: `${voter.online ? "on" : "off"}${index + 1 === now.needed ? " needed" : ""}` })),
     ]),
     h("p", { class: now.hasQuorum ? "" : "bad" }, committeeText(now)),
+    tolerance && h("p", null, `Tolerates ${tolerance.text}.`),
+    tolerance?.advice ? h("p", null, `${tolerance.advice}: `, h("code", null, tolerance.command)) : null,
     h("table.voters", null, [
       heads("Voter", "State", "Last ack", "Not final"),
       h("tbody", null, now.voters.map(voterRow)),
