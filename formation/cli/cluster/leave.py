@@ -96,8 +96,18 @@ def leave_cluster(
     cli.out.remark(f"This machine has left the cluster, and its node has stopped. Its old key and data are in {archive}.")
     if force and node.get("node_id"):
         cli.out.hint(f"If the cluster lives on, run this on its voters: formation voter remove {node['node_id']} --dismiss")
+    if is_configured and (others := _remote_accounts(cli)):
+        cli.out.warn(f"{cli.config_file} still gives other accounts access to this machine's next node: see {others}")
     cli.out.hint("Next: formation join TOKEN, or formation init")
     return 0
+
+
+def _remote_accounts(cli: Cli) -> str:
+    """Name the settings that list accounts, as the file has them now."""
+    from formation.core.config import load_file
+
+    had = load_file(cli.config_file) if cli.config_file.exists() else {}
+    return ", ".join(key for key in ("node.admins", "node.operators", "node.users") if had.get(key))
 
 
 def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None:
