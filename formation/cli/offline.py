@@ -22,6 +22,7 @@ from formation.core.event.state import Seat
 from formation.core.files.user_file import MissingFileError, open_user_file
 from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import Manifest, read_manifest
+from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.net.host.cleanup import interface_of, list_ends, remove_end, unused_ends
 from formation.net.host.kernel_ports import remove_orphaned_rules
 from formation.net.host.resolver import HostFiles as HostFiles
@@ -85,8 +86,8 @@ def import_state(path: Path, *, data_dir: Path, manifest: Path, key: KeyPair) ->
       ConflictError: the store is already at or beyond the export's height.
       HostError: the store is in use, or a disk operation failed.
     """
-    found = _state(path, manifest)
-    _install(found, data_dir / "state", key)
+    found = _state(path, manifest_in_force(manifest, data_dir))
+    _install(found, state_folder(data_dir, found.manifest), key)
     return _shown_state(found) | {"data_dir": str(data_dir)}
 
 

@@ -49,6 +49,7 @@ from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
 from formation.node.cluster.proposer import Proposer
+from formation.node.cluster.restart import list_children, reap, stop_for_restart
 from formation.node.dashboard.server import Dashboard
 from formation.node.http.auth import RemoteAuth
 from formation.node.http.caller import Application, LocalAuth
@@ -93,8 +94,8 @@ _GC_THRESHOLD = 100_000
 _SWITCH_INTERVAL_S = 0.0005
 
 
-async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] | None = None) -> None:
-    """Run a node until it receives SIGTERM or SIGINT.
+async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] | None = None) -> bool:
+    """Run a node until it receives SIGTERM or SIGINT. Return True if it stopped by itself, to be started again.
 
     Raises:
       UsageError, HostError, ConflictError: the node cannot start.
@@ -102,7 +103,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     gc.set_threshold(_GC_THRESHOLD)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     os.umask(os.umask(_UMASK_MIN) | _UMASK_MIN)
-    supervisor = find_supervisor()
+    supervisor, inherited = find_supervisor(), list_children()
     prepare_data_dir(settings.data_dir)
     with _DirectoryLock(settings.data_dir):
         departure = settings.data_dir / DEPARTURE_FILE_NAME
@@ -111,6 +112,9 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
         node = await build_node(settings)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
+            nursery.start_soon(stop_for_restart, node.state.lineage.switched)
+            for pid in inherited:
+                nursery.start_soon(reap, pid)
             nursery.start_soon(_end_on_departure, departure)
             try:
                 async with trio.open_nursery() as services:
@@ -123,6 +127,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
                         on_ready(node)
             finally:
                 log.info("node.stopped", name=settings.name)
+    return node.state.lineage.switched.is_set()
 
 
 async def end_guests(settings: NodeSettings) -> Ends:

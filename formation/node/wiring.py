@@ -12,6 +12,7 @@ from formation.core.clock import NS_PER_MS, NS_PER_S, Clock, SystemClock
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.manifest import Manifest, read_manifest
+from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.core.spec import Resources
 from formation.core.units import GIB
 from formation.net.config.acl import Networks
@@ -104,7 +105,7 @@ async def build_node(settings: NodeSettings) -> Node:
     from formation.p2p.libp2p.host import make_libp2p_transport
     from formation.vmm.hypervisor.detect import choose_hypervisor
 
-    manifest = read_manifest(settings.manifest)
+    manifest = read_manifest(manifest_in_force(settings.manifest, settings.data_dir))
     for share in settings.shares:
         check_folder(share, private=(settings.data_dir, settings.cache_dir, settings.api_socket.parent))
     key = load_or_make_key(settings.data_dir)
@@ -126,6 +127,7 @@ async def build_node(settings: NodeSettings) -> Node:
         denied=settings.deny_peers,
         allowed=settings.allow_peers,
         network_id=manifest.network_id,
+        link_suffix=manifest.protocol_suffix,
         kad_mode=settings.kademlia,
         mdns=Mdns(network_id=manifest.network_id, node_id=key.node_id, rng=rng) if settings.mdns else None,
         routes=transport.routes,
@@ -151,7 +153,7 @@ async def build_node(settings: NodeSettings) -> Node:
         clock=clock,
         rng=rng,
         p2p=p2p,
-        store=DiskStore(settings.data_dir / "state"),
+        store=DiskStore(state_folder(settings.data_dir, manifest)),
         pack=PackService(
             data_dir=settings.data_dir / "images",
             cache_dir=settings.cache_dir,
@@ -162,7 +164,7 @@ async def build_node(settings: NodeSettings) -> Node:
         ),
         hypervisor=hypervisor,
         host_devices=host_devices,
-        make_fabric=choose_fabric(settings, hypervisor.capabilities, network_id=manifest.network_id, node_id=key.node_id),
+        make_fabric=choose_fabric(settings, hypervisor.capabilities, network_id=manifest.mesh_id, node_id=key.node_id),
     )
 
 
@@ -194,7 +196,7 @@ def assemble(
         public_address=settings.public_address,
         rng=rng,
         reach=settings.vm_reach,
-        mesh_ipv6=(vm_prefix(manifest.network_id), node_prefix(manifest.network_id)),
+        mesh_ipv6=(vm_prefix(manifest.mesh_id), node_prefix(manifest.mesh_id)),
         guest_ipv4=lambda vm_id: state.view.guest_ipv4_address(vm_id),
     )
     networks = Networks()
@@ -216,13 +218,13 @@ def assemble(
     # The serial keeps rising across restarts, because the zone changes far less than once per second.
     names = Names(
         founders={voter.name: voter.node_id for voter in manifest.voters},
-        mesh_address=partial(vm_address, manifest.network_id),
+        mesh_address=partial(vm_address, manifest.mesh_id),
         mesh_ipv4=lambda vm_id: state.view.guest_ipv4_address(vm_id),
         serial=clock.now_ns() // NS_PER_S,
     )
     mesh = MeshService(
         data_dir=settings.data_dir / "net",
-        network_id=manifest.network_id,
+        network_id=manifest.mesh_id,
         node_id=key.node_id,
         nodes=lambda: [node for node in state.view.nodes() if state.view.may_write(node.node_id)],
         vms=lambda: state.view.vms(),
@@ -265,11 +267,11 @@ def assemble(
         networks=networks,
         node_id=key.node_id,
         egress=settings.vm_reach,
-        ranges=lambda: (vm_prefix(manifest.network_id), state.view.ipv4_range()),
+        ranges=lambda: (vm_prefix(manifest.mesh_id), state.view.ipv4_range()),
     )
     dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=settings.public_address, scopes=scopes), settings.dns)
     host_dns = HostDns(
-        is_wanted=settings.dns_host, suffix=settings.dns.suffix, network_id=manifest.network_id, node_id=key.node_id
+        is_wanted=settings.dns_host, suffix=settings.dns.suffix, network_id=manifest.mesh_id, node_id=key.node_id
     )
     ingress = IngressService(
         settings=settings.ingress,

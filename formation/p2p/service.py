@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import structlog
 import trio
@@ -183,6 +183,8 @@ class P2pService:
         self._publisher = Publisher(transport)
         self._subscriber = Subscriber(transport, on_offence=self.report)
         self._peer_callbacks: list[ConnectionCallback] = []
+        self._connection_callbacks: list[ConnectionCallback] = []
+        self._foreign: set[NodeId] = set()
         self._nursery: trio.Nursery | None = None
         self._voters: frozenset[NodeId] = frozenset()
         transport.block_peers(self._is_refused)
@@ -385,7 +387,25 @@ class P2pService:
 
     def peers(self) -> tuple[PeerState, ...]:
         """Return the known peers and all other connected peers, sorted by id."""
-        return self._table.states(now_s=trio.current_time())
+        states = self._table.states(now_s=trio.current_time())
+        if not self._foreign:
+            return states
+        return tuple(replace(peer, connected=False, linked=False) if peer.node_id in self._foreign else peer for peer in states)
+
+    def set_foreign(self, node_id: NodeId) -> None:
+        """Make `peers` and `on_peer` treat a peer in another cluster as down until it reconnects. Requests still reach it."""
+        if self.is_connected(node_id) and node_id not in self._foreign:
+            self._foreign.add(node_id)
+            for callback in self._peer_callbacks:
+                callback(node_id, False)
+
+    def on_connection(self, callback: ConnectionCallback) -> None:
+        """Like `on_peer`, but regardless of `set_foreign`."""
+        self._connection_callbacks.append(callback)
+
+    def is_connected(self, node_id: NodeId) -> bool:
+        """Return whether there is a connection to a peer, regardless of `set_foreign`."""
+        return self._presence.is_up(node_id)
 
     def add_known_peer(self, node_id: NodeId, addresses: tuple[str, ...]) -> None:
         """Keep a peer connected. Calling this again replaces its addresses, except for those in `known_peers`."""
@@ -536,5 +556,7 @@ class P2pService:
         self._presence.note(node_id, is_up)
         self._discovery.note_connection(node_id, is_up)
         self._kad.note_connection(node_id, is_up)
-        for callback in self._peer_callbacks:
+        is_reported = node_id in self._foreign and not is_up
+        self._foreign.discard(node_id)
+        for callback in (*self._connection_callbacks, *(() if is_reported else self._peer_callbacks)):
             callback(node_id, is_up)

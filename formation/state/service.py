@@ -30,7 +30,7 @@ from formation.core.errors import (
     UnavailableError,
     UsageError,
 )
-from formation.core.event import EVENT_BY_VERB, Event, Topic
+from formation.core.event import EVENT_BY_VERB, CheckpointWanted, Event, Topic
 from formation.core.event.state import Seat
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent
@@ -43,6 +43,7 @@ from formation.state.driver.checks import WriteChecks
 from formation.state.driver.report import status_of
 from formation.state.driver.store_writer import StoreWriter
 from formation.state.driver.waiting import LevelWaiters, Timers, lane_of
+from formation.state.lineage import Lineage
 from formation.state.log.block import Entry, LaneId
 from formation.state.log.committee import Committee
 from formation.state.log.op import PlainOp, event_op, intent_op
@@ -79,6 +80,7 @@ from formation.state.replica.replica import Replica, ReplicaConfig
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.status import StateStatus, VoterStatus
 from formation.state.store.interface import Store
+from formation.state.succession import check_start
 from formation.state.sync.barrier import Freshness, ReadBarrier
 from formation.state.sync.peer_selection import voters_to_ask
 from formation.state.sync.service import Syncer
@@ -142,7 +144,10 @@ class StateService:
         self._timers = Timers(clock)
         self._waiters = LevelWaiters(lambda: self.replica)
         self._broadcaster = Broadcaster(key, p2p, lambda: self.replica, self._take_frame)
+        self.sync_protocol = sync_wire.PROTOCOL + manifest.protocol_suffix
+        self.lineage = Lineage(manifest=manifest, p2p=p2p, view=lambda: self.view, status=self.status)
         self._syncer = Syncer(
+            protocol=self.sync_protocol,
             owner=self,
             store=store,
             limiter=self._disk.limiter,
@@ -154,6 +159,7 @@ class StateService:
             rng=rng,
         )
         self._barrier = ReadBarrier(
+            protocol=self.sync_protocol,
             p2p=p2p,
             replica=lambda: self.replica,
             followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
@@ -169,7 +175,7 @@ class StateService:
         p2p.on_frame(self._on_frame)
         p2p.on_link(self._on_link)
         p2p.serve_requests(
-            sync_wire.PROTOCOL, self._serve_sync, request_size_max_bytes=sync_wire.REQUEST_SIZE_MAX_BYTES, is_bulk=True
+            self.sync_protocol, self._serve_sync, request_size_max_bytes=sync_wire.REQUEST_SIZE_MAX_BYTES, is_bulk=True
         )
         p2p.on_peer(self._on_peer)
         self._broadcaster.update_subscriptions()
@@ -193,6 +199,7 @@ class StateService:
         await trio.to_thread.run_sync(self._store.open, bytes(self._manifest.network_id), limiter=self._disk.limiter)
         try:
             self._recover()
+            check_start(self._manifest, self.replica)
             lane = self._open_lane()
             observed, certified = self.replica.counts
             height, lanes = self.replica.state.height, len(self.replica.lanes)
@@ -202,6 +209,14 @@ class StateService:
                 nursery.start_soon(self._commit_loop)
                 nursery.start_soon(self._timers.run, self._tick)
                 nursery.start_soon(self._syncer.run)
+                nursery.start_soon(self.lineage.run)
+                if (
+                    self._manifest.predecessor is not None
+                    and self.replica.voter is not None
+                    and not self.replica.checkpoint_proof
+                ):
+                    # Other nodes can join a successor only from a checkpoint, because it has no log from height 0.
+                    self.append_event_nowait(CheckpointWanted(), "checkpoint")
                 nursery.start_soon(self._barrier.run)
                 nursery.start_soon(self._broadcaster.gossip_loop)
                 nursery.start_soon(self._broadcaster.relay_loop)
@@ -527,6 +542,10 @@ class StateService:
 
     def _open_lane(self) -> LaneId | None:
         return self.replica.open_lane(self._clock.now_ns(), self._rng.getrandbits(16))
+
+    async def fetch_from(self, node_id: NodeId) -> None:
+        """Fetch all that one peer has, even if it is not a voter. Raises as `Syncer.catch_up`."""
+        await self._syncer.catch_up(node_id)
 
     async def install(self, snapshot: Snapshot) -> None:
         """Restart the replica from a snapshot, keeping this node's acks and votes."""

@@ -121,8 +121,9 @@ def show_network(
     Prints the cluster id, the founders and any missing signatures. If a node is reachable, also prints the current voters.
     """
     from formation.core.manifest import read_founding
+    from formation.core.model.recovered import manifest_in_force
 
-    path = file or cli.path("node.manifest")
+    path = file or manifest_in_force(cli.path("node.manifest"), cli.path("node.data_dir"))
     if file is None and (cli.address.startswith("https://") or not os.access(path, os.R_OK)):
         cli.out.record(_fetch_cluster(cli), _REMOTE_FIELDS, name="network_id")
         return

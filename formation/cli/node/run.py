@@ -5,6 +5,9 @@ This is the only CLI module that imports `formation.node`.
 
 from __future__ import annotations
 
+import os
+import signal
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +32,8 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     from formation.node.observability.logs import set_up_logs
     from formation.node.settings import node_settings
 
-    chosen = node_settings(settings)
+    # The node removes systemd's variables from its environment, and a restart needs them again.
+    chosen, environment = node_settings(settings), dict(os.environ)
     set_up_logs(level=chosen.log_level, form=chosen.log_format)
 
     import trio
@@ -37,9 +41,15 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     from formation.node.run import run_node
 
     try:
-        trio.run(run_node, chosen)
+        must_restart = trio.run(run_node, chosen)
     except BaseExceptionGroup as group:
         raise _reason(group) from group
+    if must_restart:
+        # The timer of the shutdown deadline would survive the exec.
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
 
 
 def shut_down_guests(flags: dict[str, Any], *, config: Path | None, is_quiet: bool = False) -> None:

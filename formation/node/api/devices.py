@@ -88,7 +88,7 @@ class DeviceApi:
         return {
             **self._shown(device),
             "address": self._mesh.vm_address(device_id(device)),
-            "reaches": [str(vm_prefix(self._reads.manifest.network_id)), f"{node_address}/128"],
+            "reaches": [str(vm_prefix(self._reads.manifest.mesh_id)), f"{node_address}/128"],
             "dns": node_address,
             "suffix": self._reads.settings.dns.suffix,
             "mtu": MTU,

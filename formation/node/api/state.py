@@ -120,7 +120,7 @@ class StateApi:
         try:
             with trio.fail_after(PEER_TIMEOUT_S):
                 data = await self._reads.p2p.request(
-                    peer, sync_wire.PROTOCOL, encode(request), response_size_max_bytes=sync_wire.ANSWER_SIZE_MAX_BYTES
+                    peer, self._state.sync_protocol, encode(request), response_size_max_bytes=sync_wire.ANSWER_SIZE_MAX_BYTES
                 )
             return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
         except (trio.TooSlowError, UnavailableError) as exc:

@@ -121,7 +121,9 @@ class ReadBarrier:
         replica: Callable[[], Replica],
         followers: Callable[[], Collection[NodeId]],
         want_sync: Callable[[NodeId], None],
+        protocol: str = sync_wire.PROTOCOL,
     ) -> None:
+        self._protocol = protocol
         self._p2p, self._node_id = p2p, p2p.node_id
         self._replica, self._followers, self._want_sync = replica, followers, want_sync
         self._running: _Round | None = None
@@ -251,7 +253,7 @@ class ReadBarrier:
 
     async def _ask(self, peer: NodeId, request: sync_wire.Request) -> sync_wire.Answer:
         size_max_bytes = sync_wire.ANSWER_SIZE_MAX_BYTES
-        data = await self._p2p.request(peer, sync_wire.PROTOCOL, encode(request), response_size_max_bytes=size_max_bytes)
+        data = await self._p2p.request(peer, self._protocol, encode(request), response_size_max_bytes=size_max_bytes)
         return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     def _own_report(self) -> Report:

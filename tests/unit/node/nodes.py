@@ -141,7 +141,11 @@ class Nodes:
         is_voter = index < len(self.manifest.voters)
         linked = frozenset(v.node_id for v in self.manifest.voters) if is_voter else frozenset()
         p2p = P2pService(
-            transport=self.network.transport(key.node_id), known_peers=known, linked=linked, rng=random.Random(index)
+            transport=self.network.transport(key.node_id),
+            known_peers=known,
+            linked=linked,
+            rng=random.Random(index),
+            link_suffix=self.manifest.protocol_suffix,
         )
         store = MemoryStore(self.disks[index])
         rng = random.Random(len(self._scopes) * 100 + index)

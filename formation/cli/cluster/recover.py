@@ -1,0 +1,149 @@
+"""`formation cluster recover`: found or follow a successor of a cluster that has lost its quorum for good."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Annotated, Any
+
+import typer
+
+from formation.cli.cluster.network import group
+from formation.cli.framework.command import command
+from formation.cli.framework.confirm import is_confirmed
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column, Row
+from formation.core.errors import UnavailableError, UsageError
+from formation.core.units import format_count, format_duration, parse_duration_s
+
+_PATH = "/v1/cluster/recover"
+# The node dials every member, and may fetch a whole state from each.
+_REQUEST_TIMEOUT_S = 900.0
+_POLL_S = 0.2
+_CHANGES = {
+    "deleted": "deleted by its owner; its disks will be deleted",
+    "unknown": "not in the successor; it will be shut down, and its disks retained",
+    "moved": "no longer placed on this node; it will be shut down, and its disks retained",
+    "owner": "has another owner in the successor",
+    "spec": "has other settings in the successor",
+}
+
+
+@command(
+    group,
+    "recover",
+    examples=(
+        "formation cluster recover                    on each surviving machine, one after the other",
+        "formation cluster recover --exclude node3    treat a reachable node as lost",
+    ),
+)
+def recover_cluster(
+    cli: Cli,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    exclude: Annotated[
+        list[str] | None, typer.Option("--exclude", metavar="NODE", help="Treat this node as lost. Can be repeated.")
+    ] = None,
+    follow: Annotated[
+        str, typer.Option("--follow", metavar="NODE", help="Follow this node's successor, even if a quorum is reachable.")
+    ] = "",
+    timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait for the restart.")] = "5m",
+) -> int:
+    """Recover from a permanent loss of quorum.
+
+    The first machine founds a successor cluster from the newest state of all reachable nodes, and the others follow it.
+    Accounts, names, VMs, secrets and disks are kept. The node restarts itself, and its VMs keep running.
+    """
+    timeout_s, request = parse_duration_s(timeout, what="--timeout"), {"exclude": exclude or [], "follow": follow}
+    cli.out.hint("Looking for the other nodes…")
+    plan = cli.client.post_json(_PATH, request, timeout_s=_REQUEST_TIMEOUT_S)
+    if cli.out.is_for_people or not (yes or plan["is_done"]):
+        cli.out.record(plan, PLAN_FIELDS, name="network_id")
+    if not plan["is_done"]:
+        refusal = UsageError("the recovery was not confirmed; nothing was changed", hint="confirm it: --yes")
+        if not yes and not is_confirmed(cli, _question(plan), refusal=refusal):
+            return 1
+        plan = cli.client.post_json(_PATH, request | {"confirm": plan["plan"]}, timeout_s=_REQUEST_TIMEOUT_S)
+        _wait_for_restart(cli, plan, timeout_s)
+    if not cli.out.is_for_people and (yes or plan["action"] == "none"):
+        cli.out.record(plan, PLAN_FIELDS, name="network_id")
+    _print_next_steps(cli, plan)
+    return 0
+
+
+def _question(plan: Row) -> str:
+    if plan["action"] == "found":
+        return "\nContinue only if the lost voters cannot be brought back. Found a successor cluster?"
+    return f"\nFollowing means trusting {_names(plan['voters'])} with the cluster's state. Follow this successor?"
+
+
+def _wait_for_restart(cli: Cli, plan: Row, timeout_s: float) -> None:
+    """Wait until the node runs in the successor."""
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        with suppress(UnavailableError):
+            status = cli.client.get("/v1/status")
+            if status["network"]["id"] == plan["network_id"]:
+                return
+        time.sleep(_POLL_S)
+    raise UnavailableError(
+        f"the node has moved to the successor, but did not come back within {format_duration(timeout_s)}",
+        hint="read its log, and start it if it is not running: formation node",
+    )
+
+
+def _print_next_steps(cli: Cli, plan: Row) -> None:
+    if plan["action"] != "none":
+        cli.out.hint(f"\nThis node now runs in cluster {plan['network_id'][:16]}…, whose manifest is {plan['manifest']}")
+        cli.out.hint(f"The old state is kept in {plan['old_state']}")
+    if not plan["is_member"]:
+        cli.out.warn(
+            f"this node is read-only until it is admitted. On {_names(plan['voters'][:1])}, run: "
+            f"formation voter admit {plan['node_id']}"
+        )
+    elif plan["action"] == "found":
+        if others := [node for node in plan["members"] if node not in plan["voters"]]:
+            cli.out.hint(f"Next, on {_names(others)}: formation cluster recover")
+        cli.out.hint("This node is the only voter. Add more: formation voter add NAME, or formation cluster invite --voter")
+
+
+def _names(nodes: Any) -> str:
+    return ", ".join(node["name"] for node in nodes)
+
+
+def _action(plan: Row) -> str:
+    if plan["action"] == "found":
+        return f"found a successor of cluster {plan['name']}"
+    verb = "follow the" if plan["action"] == "follow" else "none: this node is already in the"
+    return f"{verb} successor of cluster {plan['name']}\n{plan['network_id']}"
+
+
+def _state(plan: Row) -> str:
+    text = f"from height {plan['last_height']}"
+    if plan["pending_count"]:
+        text += f", and {format_count(plan['pending_count'], 'pending operation')}"
+    if plan["dropped_height_count"] and plan["action"] == "follow":
+        text += f"\nthis node has {format_count(plan['dropped_height_count'], 'later height')}, whose changes will be DROPPED"
+    return text
+
+
+def _kept(plan: Row) -> str:
+    nouns = {"vms": "VM", "images": "image", "accounts": "account", "values": "value"}
+    return ", ".join(format_count(plan["kept"][key], noun) for key, noun in nouns.items())
+
+
+def _lost_vm(vm: Row) -> str:
+    if not vm["failover_s"]:
+        return f"{vm['name']} on {vm['node']}: waits for that node, or for formation vm recover"
+    return f"{vm['name']} on {vm['node']}: starts elsewhere with EMPTY disks after {format_duration(vm['failover_s'])}"
+
+
+PLAN_FIELDS = (
+    Column("Action", _action),
+    Column("State", _state),
+    Column("Kept", _kept),
+    Column("Voters", lambda plan: _names(plan["voters"])),
+    Column("Members", lambda plan: _names(plan["members"])),
+    Column("Lost nodes", lambda plan: _names(plan["lost"])),
+    Column("Their VMs", lambda plan: "\n".join(map(_lost_vm, plan["lost_vms"]))),
+    Column("VMs here", lambda plan: "\n".join(f"{vm['name']}: {_CHANGES[vm['change']]}" for vm in plan["changed_vms"])),
+)
