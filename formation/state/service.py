@@ -505,6 +505,10 @@ class StateService:
         """Yield the feed's blocks with the levels that they reached, newest first. Consume the iterator before any await."""
         return self._feed.newest_blocks()
 
+    def gossip_topic_of(self, lane: bytes, seq: int) -> str:
+        """Return the gossip topic that first brought a recent block about VMs; empty if it came another way."""
+        return self._broadcaster.gossip_topic_of(lane, seq)
+
     async def read_blocks(self, lane: bytes, *, first_seq: int, last_seq: int, size_max_bytes: int) -> tuple[bytes, ...]:
         """Read a lane's consecutive COSE blocks from the journal, which starts at the checkpoint. Raises HostError
         on failure.
@@ -587,7 +591,7 @@ class StateService:
     def _carry_out(self, effect: Effect) -> None:
         match effect:
             case Send(frame, kind, awaited_by):
-                for node_id in self._others:
+                for node_id in self._broadcaster.recipients(kind, self._others):
                     self._p2p.send_frame(node_id, frame, is_lazy=awaited_by is not None and node_id not in awaited_by)
                 self._broadcaster.publish(kind, frame)
             case SendTo(node_id, frames):

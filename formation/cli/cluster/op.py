@@ -31,6 +31,7 @@ OP_FIELDS = (
     Column("Acked by", lambda op: _acked(op)),
     Column("Position", lambda op: _position(op)),
     Column("Effect", lambda op: _effect(op), style=lambda op: "red" if op["void"] else ""),
+    Column("Received", lambda op: f"by gossipsub, on the topic {topic}" if (topic := op.get("gossip_topic")) else ""),
 )
 EVIDENCE_FIELDS = (
     Column("Cluster", lambda op: f"{op['network']}\n{op['network_id']}", released="Network"),

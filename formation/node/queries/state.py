@@ -321,6 +321,7 @@ class StateQueries:
             "final_index": found.final_index,
             "final_signers": list(final_signers),
             "void": found.void,
+            "gossip_topic": self.reads.state.gossip_topic_of(found.ref.lane, found.ref.seq),
         }
 
 

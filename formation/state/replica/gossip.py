@@ -1,7 +1,8 @@
 """Which nodes use direct streams and which use gossip, and batching of frames per topic. No I/O.
 
 Voters exchange frames with each other, and with admitted nodes, over direct streams. Gossip carries voters' frames to
-followers. It is only an optimisation: if it is lost, late or disabled, sync still converges.
+followers, and their blocks about VMs to admitted nodes too. It is only an optimisation: if it is lost, late or disabled,
+sync still converges.
 
 Only voters publish, and only on topics to which a peer subscribes, so a cluster of voters alone sends no gossip. Followers
 forward what they receive. A follower connected to a quorum of voters receives complete certificates. One with fewer also
