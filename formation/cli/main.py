@@ -145,6 +145,10 @@ def _called(arguments: Sequence[str]) -> str:
 
 
 def _report(arguments: Sequence[str], code: str, message: str, *, hint: str, cause: str = "") -> None:
+    import re
+
+    # The argument parser quotes what it does not expect, which may be an invitation.
+    message, hint, cause = (re.sub(r"fmjoin[0-9]+_[a-z2-7][a-z2-7\s]*", "TOKEN", text) for text in (message, hint, cause))
     try:
         _print_error(arguments, code, message, hint=hint, cause=cause)
     except OSError:

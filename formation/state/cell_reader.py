@@ -334,7 +334,7 @@ class CellReader:
 
 def target_of_manifest(manifest: Manifest, *, name: str = "") -> Target:
     """Return a target that trusts the cluster's founders."""
-    servers = tuple(Seat(voter.name, voter.public_key, voter.addresses) for voter in manifest.voters)
+    servers = tuple(Seat(voter.name, voter.public_key, manifest.addresses_of(voter)) for voter in manifest.voters)
     return Target(name=name or manifest.name, network_id=manifest.network_id, trusted=founders_of(manifest), servers=servers)
 
 

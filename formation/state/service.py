@@ -157,6 +157,7 @@ class StateService:
             voters=lambda: voters_to_ask(self.replica.state.committee),
             followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
             rng=rng,
+            trusted=manifest.hints.trusted,
         )
         self._barrier = ReadBarrier(
             protocol=self.sync_protocol,
@@ -708,7 +709,7 @@ class StateService:
 
     def _take_frame(self, node_id: NodeId, frame: bytes) -> None:
         # Frames that cannot be stored would accumulate in memory without limit. Sync fetches them later.
-        if not self._is_ready or self._disk.is_full:
+        if not self._is_ready or self._disk.is_full or self._syncer.needs_trusted_snapshot:
             return
         now_ns = self._clock.now_ns()
         if self._limits.admits(node_id, size_bytes=len(frame), now_ns=now_ns):

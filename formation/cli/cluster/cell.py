@@ -94,8 +94,10 @@ def add_cell(
     from formation.core.manifest import read_manifest
 
     check_label(name, what="cell name")
-    found, servers = read_manifest(manifest), tuple(map(_seat, server or ()))
-    for links in _links(cli, found, server or [], name):
+    found = read_manifest(manifest)
+    server = server or _hinted_servers(found)
+    servers = tuple(map(_seat, server))
+    for links in _links(cli, found, server, name):
         event = CellRecorded(manifest=found.to_cbor(), servers=servers, links=links)
         submit_event(cli, event, f"cell/{name}")
     _show_cell(cli, _cell(cli, name))
@@ -168,7 +170,10 @@ def read_cell(
     if max_age is not None:
         request["max_age_ms"] = _age_ms(max_age)
     if root is not None:
-        request["root_base64"] = base64.b64encode(read_manifest(root).to_cbor()).decode()
+        root_manifest = read_manifest(root)
+        request["root_base64"] = base64.b64encode(root_manifest.to_cbor()).decode()
+        if servers := _hinted_servers(root_manifest):
+            request["root_servers"] = servers
     found = cli.client.post_json("/v1/cells/read", request)
     if not found["is_there"] and cli.out.is_for_people:
         proof = found["proof"]
@@ -204,8 +209,9 @@ def root_cell(
         cli.out.record(cli.client.get("/v1/root"), ROOT_FIELDS, name="network_id")
         return 0
     found = read_manifest(manifest)
-    body: dict[str, Any] = {"manifest_base64": base64.b64encode(found.to_cbor()).decode(), "servers": server or []}
-    for links in _links(cli, found, server or [], _ROOT):
+    server = server or _hinted_servers(found)
+    body: dict[str, Any] = {"manifest_base64": base64.b64encode(found.to_cbor()).decode(), "servers": server}
+    for links in _links(cli, found, server, _ROOT):
         encoded = [base64.b64encode(link).decode() for link in links]
         shown = cli.client.post_json("/v1/root", body | {"links_base64": encoded})
         if shown["agreed_count"]:
@@ -217,6 +223,23 @@ def root_cell(
         cli.out.hint(f"\nRun the same command on {left} more voters: formation cell root {manifest}")
         return EXIT_PENDING
     return 0
+
+
+def _hinted_servers(manifest: Manifest) -> list[str]:
+    """Return the founders at the addresses in the manifest's file, unless the signed part of the manifest has these.
+
+    Raises:
+      UsageError: the file has no address.
+    """
+    if all(manifest.addresses_of(voter) == voter.addresses for voter in manifest.voters):
+        return []
+    known = [(voter, addresses) for voter in manifest.voters if (addresses := manifest.addresses_of(voter))]
+    if not known:
+        raise UsageError(
+            f"the manifest of {manifest.name!r} has no addresses",
+            hint="add one to the file, or pass --server NAME=NODE_ID@MULTIADDR",
+        )
+    return [f"{voter.name}={voter.node_id}@{','.join(addresses)}" for voter, addresses in known]
 
 
 def _links(cli: Cli, manifest: Manifest, servers: list[str], name: str) -> list[tuple[bytes, ...]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import locale
 import os
+import select
 import sys
 import termios
 from functools import cache
@@ -14,6 +15,8 @@ from formation.core.errors import UsageError
 
 # The longest line that a Linux terminal accepts.
 _LINE_SIZE_MAX_BYTES = 4096
+# The lines of one paste arrive within this time.
+_PASTE_S = 0.2
 
 
 def has_terminal() -> bool:
@@ -43,7 +46,12 @@ def ask_new_passphrase() -> str:
     return passphrase
 
 
-def _prompt(text: str) -> str:
+def ask_secret(text: str) -> str:
+    """Prompt for a pasted secret, which may have been wrapped onto several lines."""
+    return _prompt(text, is_pasted=True)
+
+
+def _prompt(text: str, *, is_pasted: bool = False) -> str:
     """Read a line without echo. Unlike getpass, decode it in the terminal's encoding, even in Python's UTF-8 mode."""
     encoding = codecs.lookup(locale.getencoding()).name.replace("ascii", "utf-8")
     with open("/dev/tty", "r+b", buffering=0) as terminal:
@@ -52,9 +60,20 @@ def _prompt(text: str) -> str:
         try:
             terminal.write(text.encode(encoding, "replace"))
             line = terminal.readline(_LINE_SIZE_MAX_BYTES)
+            while is_pasted and line and len(line) < _LINE_SIZE_MAX_BYTES and _has_more(terminal.fileno()):
+                line += terminal.read(_LINE_SIZE_MAX_BYTES) or b"\n"
         finally:
             termios.tcsetattr(terminal, termios.TCSAFLUSH, before)
             terminal.write(b"\n")
-    if not line:
+    if not line and not is_pasted:
         raise UsageError("no passphrase was entered", hint="try again")
     return line.removesuffix(b"\n").decode(encoding, "surrogateescape")
+
+
+def _has_more(terminal_fd: int) -> bool:
+    """Whether more input follows at once. Leaves canonical mode, because the last pasted line may lack its line break."""
+    modes = termios.tcgetattr(terminal_fd)
+    modes[3] &= ~termios.ICANON
+    modes[6][termios.VMIN], modes[6][termios.VTIME] = 1, 0
+    termios.tcsetattr(terminal_fd, termios.TCSANOW, modes)
+    return bool(select.select([terminal_fd], [], [], _PASTE_S)[0])

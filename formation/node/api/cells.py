@@ -15,7 +15,7 @@ from formation.core.errors import DecodeError, DeniedError, NotFoundError, Usage
 from formation.core.event import RootNamed
 from formation.core.event.state import Seat
 from formation.core.ids import check_label, node_id_of, public_key_of_account
-from formation.core.manifest import Manifest, parse_manifest
+from formation.core.manifest import Hints, Manifest, parse_manifest
 from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
 from formation.node.http.sse import json_fields
 from formation.node.queries.node import NodeQueries
@@ -126,7 +126,8 @@ class CellApi:
         """Read an item of another cluster's state and verify its proof.
 
         Body: `{"cell": NAME, "kind": KIND or section, "id": ID}`. The name `@root` means the root cell. Optional fields are
-        `max_age_ms` (0 accepts any age) and `root_base64` (the root cell's CBOR manifest, if this cluster has no root cell).
+        `max_age_ms` (0 accepts any age) and `root_base64` (the root cell's CBOR manifest, if this cluster has no root cell),
+        with `root_servers` (its founders as `NAME=NODE_ID@MULTIADDR`, if the manifest has no signed addresses).
 
         Raises:
           UsageError: the body is invalid.
@@ -158,6 +159,9 @@ class CellApi:
 
     async def _target(self, body: Mapping[str, Any], age_ms_max: int | None) -> tuple[Target, FoundCell | None]:
         root = _manifest(body, "root_base64") if body.get("root_base64") else None
+        if root is not None:
+            addresses = {seat.public_key: seat.addresses for seat in _servers(body, "root_servers")}
+            root = Manifest(root.genesis, root.signatures, hints=Hints(addresses))
         name = _text(body, "cell")
         if name == ROOT:
             return self._cells.root_target(root), None
@@ -369,8 +373,8 @@ def _manifest(body: Mapping[str, Any], key: str) -> Manifest:
         raise UsageError(f"{key}: {exc.message}", hint="inspect the manifest with formation cluster show FILE") from exc
 
 
-def _servers(body: Mapping[str, Any]) -> tuple[Seat, ...]:
-    value = body.get("servers", [])
+def _servers(body: Mapping[str, Any], key: str = "servers") -> tuple[Seat, ...]:
+    value = body.get(key, [])
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise UsageError("servers must be a list of strings", hint="GET /v1/openapi.json describes the API")
+        raise UsageError(f"{key} must be a list of strings", hint="GET /v1/openapi.json describes the API")
     return tuple(map(parse_seat, value))

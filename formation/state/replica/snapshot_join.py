@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass
 
-from formation.core.codec import Verify
+from formation.core.codec import Verify, encode, sha256
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
+from formation.core.manifest import TrustedCommittee
 from formation.state.checkpoint import SnapshotAssembly, parse_snapshot_chunk, parse_snapshot_head
 from formation.state.consensus.finality_proof import final_chain_holds, parse_final_chain
-from formation.state.consensus.membership import parse_link, verify_links
+from formation.state.consensus.membership import following_committee, parse_link, verify_links
 from formation.state.consensus.messages import CheckpointRef
 from formation.state.log.committee import Committee
 from formation.state.replica import sync_wire
@@ -51,6 +52,19 @@ def verify_offer(
     if ref is None:
         raise DecodeError("offer: the first proposal carries no checkpoint")
     return ref
+
+
+def includes_committee(offer: sync_wire.SnapshotOffer, trusted: TrustedCommittee) -> bool:
+    """Whether a verified offer's history reaches the trusted committee.
+
+    Raises:
+      DecodeError: the history has another committee in that epoch, so former voters' keys have forged it.
+    """
+    if len(offer.links) < trusted.epoch:
+        return False
+    if sha256(encode(following_committee(parse_link(offer.links[trusted.epoch - 1])))) != trusted.hash:
+        raise DecodeError(f"offer: the committee of epoch {trusted.epoch} is not the trusted one in the manifest file")
+    return True
 
 
 def join(

@@ -18,13 +18,14 @@ import trio
 from formation.core.codec import encode, verify_ed25519
 from formation.core.errors import DecodeError, FormationError
 from formation.core.ids import NetworkId, NodeId
+from formation.core.manifest import TrustedCommittee
 from formation.p2p.service import P2pService
 from formation.state.checkpoint import BUCKET_COUNT
 from formation.state.log.committee import Committee
 from formation.state.replica import sync_wire
 from formation.state.replica.effects import RangeReceived, SpineReceived
 from formation.state.replica.replica import Replica
-from formation.state.replica.snapshot_join import Snapshot, join, verify_offer
+from formation.state.replica.snapshot_join import Snapshot, includes_committee, join, verify_offer
 from formation.state.store.interface import Store
 from formation.state.sync.catchup import FromMemory, Outcome, Push, gather, respond_from_memory, respond_from_store, sync_round
 from formation.state.sync.peer_selection import SyncPeers, candidates
@@ -96,6 +97,7 @@ class Syncer:
         voters: Callable[[], Collection[NodeId]],
         followers: Callable[[], Collection[NodeId]],
         rng: random.Random,
+        trusted: TrustedCommittee | None = None,
         protocol: str = sync_wire.PROTOCOL,
     ) -> None:
         self.protocol = protocol
@@ -106,6 +108,7 @@ class Syncer:
         self._limiter = limiter
         self._p2p = p2p
         self._founders = founders
+        self._trusted = trusted
         self._network_id = network_id
         self._voters = voters
         self._followers = followers
@@ -122,6 +125,11 @@ class Syncer:
         """(final height, trio time) since which blocks of the next height have been missing."""
         self.is_level = False
         """The last round found nothing missing."""
+
+    @property
+    def needs_trusted_snapshot(self) -> bool:
+        """Whether the state predates the trusted committee. Then only a snapshot may change it: old keys may have leaked."""
+        return self._trusted is not None and self._owner.replica.state.committee.committee.epoch < self._trusted.epoch
 
     def want_nowait(self, node_id: NodeId | None = None) -> None:
         """Request a round soon, with `node_id` if given."""
@@ -239,6 +247,8 @@ class Syncer:
         return candidates(connected, voters=self._voters(), followers=self._followers(), own=self._p2p.node_id)
 
     async def _round(self, peer: NodeId) -> Outcome:
+        if self.needs_trusted_snapshot:
+            return Outcome.SNAPSHOT
         self._round_index += 1
         with_closed = self._round_index % CLOSED_ROUND_COUNT == 1
         steps = sync_round(self._owner.replica, peer, with_closed=with_closed)
@@ -269,6 +279,8 @@ class Syncer:
             ref = None
             if offer.proof:
                 ref = verify_offer(offer, founders=self._founders, verify=verify_ed25519, network_id=self._network_id)
+                if self._trusted is not None and not includes_committee(offer, self._trusted):
+                    ref = None
         except DecodeError as exc:
             _logger.warning("state.snapshot_refused", peer=peer, reason=exc.message)
             raise

@@ -1,0 +1,221 @@
+"""`formation cluster invite`, `invitations` and `revoke`: manage the tokens with which machines join."""
+
+from __future__ import annotations
+
+import base64
+import re
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from formation.cli.cluster.network import group
+from formation.cli.framework.command import command
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column, Row
+from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
+from formation.core.units import format_duration, parse_duration_s
+
+if TYPE_CHECKING:
+    from formation.client.keystore import Signer
+    from formation.core.model.join_token import Member
+
+_MS_PER_S = 1000
+_S_PER_DAY = 24 * 3600
+_PATH = "/v1/invitations"
+
+COLUMNS = (
+    Column("ID", lambda row: str(row["id"]), whole=True),
+    Column("STATUS", lambda row: str(row["status"])),
+    Column("ROLE", lambda row: "voter" if row["is_voter"] else "member"),
+    Column("EXPIRES", lambda row: _expiry(row)),
+    Column("ISSUER", lambda row: str(row["issuer_name"])),
+    Column("USED BY", lambda row: str(row["node_name"])),
+    Column("ACCOUNT", lambda row: str(row["account"]), wide=True, whole=True),
+)
+
+
+@command(
+    group,
+    "invite",
+    examples=(
+        "formation cluster invite                       then, on the new machine: formation join TOKEN",
+        "formation cluster invite --voter --expires 10m",
+        "formation cluster invite | ssh attic formation join -",
+    ),
+)
+def invite(
+    cli: Cli,
+    voter: Annotated[bool, typer.Option("--voter", help="Invite the machine to become a voter.")] = False,
+    expires: Annotated[str, typer.Option("--expires", metavar="DURATION", help="Lifetime, at most 30d.")] = "24h",
+    address: Annotated[
+        list[str] | None,
+        typer.Option("--address", metavar="MULTIADDR", help="Another address of this node, such as a forwarded port."),
+    ] = None,
+) -> None:
+    """Print a token that adds one machine.
+
+    The token works once, until it expires or is revoked. Keep it secret. Run this on a voter, or on any member if your account
+    is an admin of a voter.
+    """
+    from formation.client.intents import network_id_of
+    from formation.core.crypto.keys import KeyPair
+    from formation.core.event.invitation import issue_statement
+    from formation.core.manifest import TrustedCommittee
+    from formation.core.model.join_token import JoinToken, format_token
+
+    lifetime_s, extra = _lifetime_s(expires), _checked_addresses(address or [])
+    key, signer, network_id = KeyPair.generate(), _signer(cli), network_id_of(cli.client)
+    expires_ms = int((time.time() + lifetime_s) * _MS_PER_S)
+    node_id, issued = _post(
+        cli,
+        {"key": _base64(key.public_key), "expires_ms": expires_ms, "is_voter": voter},
+        signer,
+        lambda issuer: issue_statement(
+            network_id, invitation=key.public_key, issuer=issuer, expires_ms=expires_ms, is_voter=voter
+        ),
+    )
+    token = JoinToken(
+        seed=key.seed,
+        network_id=network_id,
+        expires_ms=expires_ms,
+        is_voter=voter,
+        account=None if signer is None else signer.account_key,
+        network_key=bytes.fromhex(issued["network_key"]) or None,
+        is_tls=issued["security"] == "tls",
+        trusted=TrustedCommittee(issued["epoch"], bytes.fromhex(issued["committee_hash"])) if issued["epoch"] else None,
+        members=_members(issued["members"], node_id, extra),
+    )
+    shown = {"token": format_token(token), "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter}
+    if not cli.out.is_for_people:
+        cli.out.record(shown, (Column("TOKEN", lambda row: str(row["token"]), whole=True),), name="token")
+        return
+    cli.out.line(str(shown["token"]))
+    if all(each.startswith(("/ip4/127.", "/ip6/::1/")) for member in token.members for each in member.addresses):
+        cli.out.warn("the token has only loopback addresses, so it works only on this machine; see node.listen")
+    cli.out.hint(
+        f"\nOn the new machine, run: formation join TOKEN\nThe token is secret, works once, and expires in {expires}. "
+        f"To revoke it: formation cluster revoke {issued['id']}"
+    )
+
+
+@command(group, "invitations", examples=("formation cluster invitations", "formation cluster invitations -o json"))
+def list_invitations(cli: Cli) -> None:
+    """List invitations.
+
+    An invitation stays listed for at least a day after it expires. Tokens are not stored, and cannot be shown again.
+    """
+    rows = cli.client.rows(_PATH, "invitations")
+    cli.out.rows(rows, COLUMNS, name="id", empty="No invitations. Create one with: formation cluster invite")
+
+
+@command(group, "revoke", examples=("formation cluster revoke 3f9a0c41d2e7",))
+def revoke(
+    cli: Cli, wanted: Annotated[str, typer.Argument(metavar="ID", help="An invitation's id, id prefix or token.")]
+) -> None:
+    """Revoke an unused invitation.
+
+    Any voter can revoke any invitation.
+    """
+    from formation.client.intents import network_id_of
+    from formation.core.event.invitation import revoke_statement
+
+    row = _find(cli, wanted)
+    key = bytes.fromhex(row["key"])
+    statement = revoke_statement(network_id_of(cli.client), invitation=key)
+    _post(cli, {"key": _base64(key), "is_revocation": True}, _signer(cli), lambda _: statement)
+    cli.out.rows([{**row, "status": "revoked"}], COLUMNS, name="id")
+
+
+def _find(cli: Cli, wanted: str) -> Row:
+    from formation.core.crypto.keys import KeyPair
+    from formation.core.model.join_token import parse_token
+
+    prefix = KeyPair(parse_token(wanted).seed).public_key.hex() if "fmjoin" in wanted else wanted
+    found = [row for row in cli.client.rows(_PATH, "invitations") if prefix and str(row["key"]).startswith(prefix)]
+    if not found:
+        raise NotFoundError(f"no invitation matches {prefix[:12]!r}", hint="formation cluster invitations lists them")
+    if len(found) > 1:
+        raise ConflictError(f"{len(found)} invitations match {prefix!r}", hint="give more of the id")
+    return found[0]
+
+
+def _post(cli: Cli, body: dict[str, Any], signer: Signer | None, statement_for: Callable[[str], bytes]) -> tuple[str, Any]:
+    """Send a request to this node if it votes, or else to each online voter. Return this node's id and the response."""
+    node_id, seats = cli.client.get("/v1/status")["node"]["id"], cli.client.get("/v1/voters")["seats"]
+
+    def post(voter: str) -> Any:
+        signed = {"account": signer.account_id, "signature": _base64(signer.key.sign(statement_for(voter)))} if signer else {}
+        return cli.client.post_json(_PATH, body | signed | {"voter": voter})
+
+    if any(seat["node_id"] == node_id for seat in seats):
+        return node_id, post(node_id)
+    failure: FormationError | None = None
+    for seat in seats:
+        if signer is not None and seat["online"]:
+            try:
+                return node_id, post(seat["node_id"])
+            except (DeniedError, UnavailableError) as error:
+                failure = error
+    names = ", ".join(seat["name"] for seat in seats)
+    raise DeniedError(
+        "this node is not a voter, and no voter accepted the request from it" + (f": {failure.message}" if failure else ""),
+        hint=f"run the command on a voter ({names}), or add your account to its node.admins",
+    )
+
+
+def _signer(cli: Cli) -> Signer | None:
+    """Return the user's account. Operators without one, such as members of the group `formation`, invite anonymously."""
+    try:
+        return cli.signer()
+    except NotFoundError:
+        return None
+    except UsageError as error:
+        cli.out.warn(f"continuing without your account: {error.message}")
+        return None
+
+
+def _lifetime_s(text: str) -> float:
+    from formation.core.event.invitation import LIFETIME_MAX_MS
+
+    days = re.fullmatch(r"([0-9]{1,4})d", text.strip())
+    lifetime_s = int(days[1]) * _S_PER_DAY if days else parse_duration_s(text, what="--expires")
+    if not 0 < lifetime_s * _MS_PER_S <= LIFETIME_MAX_MS:
+        raise UsageError(f"--expires: {text} is out of range", hint="give a duration of up to 30d, such as 10m or 24h")
+    return lifetime_s
+
+
+def _checked_addresses(addresses: list[str]) -> list[str]:
+    from formation.core.model.peer_address import DIALABLE_PATTERN
+
+    for address in addresses:
+        if not re.fullmatch(DIALABLE_PATTERN, address):
+            raise UsageError(f"--address: {address[:120]!r} is not a TCP multiaddr", hint="write /ip4/192.0.2.1/tcp/4700")
+    return addresses
+
+
+def _members(rows: list[Row], node_id: str, extra: list[str]) -> tuple[Member, ...]:
+    from formation.core.ids import public_key_of_node
+    from formation.core.model.join_token import ADDRESS_COUNT_MAX, MEMBER_COUNT_MAX, Member
+
+    known = {node_id: extra}
+    for row in rows:
+        known[row["node_id"]] = [*known.get(row["node_id"], ()), *row["addresses"]]
+    members = [
+        Member(public_key_of_node(each), tuple(dict.fromkeys(addresses))[:ADDRESS_COUNT_MAX])
+        for each, addresses in known.items()
+        if addresses
+    ]
+    if not members:
+        raise UnavailableError("no address of this node is known", hint="pass one with --address /ip4/192.0.2.1/tcp/4700")
+    return tuple(members[:MEMBER_COUNT_MAX])
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _expiry(row: Row) -> str:
+    left_s = row["expires_ms"] / _MS_PER_S - time.time()
+    return f"in {format_duration(left_s)}" if row["status"] == "open" and left_s > 0 else ""

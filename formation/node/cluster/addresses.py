@@ -1,0 +1,56 @@
+"""The addresses at which another machine can probably reach a member now."""
+
+from __future__ import annotations
+
+import re
+
+from formation.core.ids import NodeId, public_key_of_node
+from formation.core.model.join_token import ADDRESS_COUNT_MAX, Member
+from formation.core.model.peer_address import DIALABLE_PATTERN, host_multiaddr
+from formation.node.queries.node import NodeQueries
+from formation.p2p.peers.address_book import is_dialable
+from formation.p2p.peers.table import best_first
+from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
+
+
+def dialable_addresses(reads: NodeQueries, node_id: str) -> tuple[str, ...]:
+    """Return a node's best few addresses, the most widely reachable first. Loopback addresses count only without others."""
+    p2p, record = reads.p2p, reads.state.view.node(node_id)
+    if node_id == reads.node_id:
+        confirmed = (each.address for family in p2p.reachability().families for each in family.addresses if each.is_reachable)
+        known = [*confirmed, *p2p.own_addresses()]
+        public, listen = reads.settings.public_address, (*reads.settings.listen, *(record.addresses if record else ()))
+    else:
+        known = list(p2p.remembered_addresses(NodeId(node_id)))
+        known += [address for peer in p2p.peers() if peer.node_id == node_id for address in peer.addresses]
+        public, listen = (record.public_address, record.addresses) if record else ("", ())
+    # Without a forwarded port the public address fails, which costs a joining machine nothing: it tries all at once.
+    forwarded = [f"{host_multiaddr(public)}/tcp/{address.rpartition('/')[2]}" for address in listen]
+    candidates = (*(address for address in forwarded if _scope(address) != Scope.HOST), *known, *listen)
+    usable = sorted(filter(_is_usable, candidates), key=_scope, reverse=True)
+    return best_first([address for address in usable if _scope(address) != Scope.HOST] or usable, ADDRESS_COUNT_MAX)
+
+
+def reachable_members(reads: NodeQueries, *, count_max: int) -> tuple[Member, ...]:
+    """Return this node, the connected voters and the other connected members, as far as their addresses are known."""
+    view = reads.state.view
+    connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
+    members: list[Member] = []
+    for node_id in dict.fromkeys((reads.node_id, *(each for each in view.member_ids() if each in connected))):
+        if len(members) < count_max and view.may_write(node_id) and (addresses := dialable_addresses(reads, node_id)):
+            members.append(Member(public_key_of_node(node_id), addresses))
+    return tuple(members)
+
+
+def _is_usable(address: str) -> bool:
+    if not re.fullmatch(DIALABLE_PATTERN, address) or not is_dialable(address):
+        return False
+    endpoint = endpoint_of(address)
+    return endpoint is None or not ip_of(endpoint[0]).is_link_local
+
+
+def _scope(address: str) -> int:
+    endpoint = endpoint_of(address)
+    if endpoint is None:
+        return Scope.HOST if "/localhost/" in address else Scope.WORLD
+    return scope_of(endpoint[0])

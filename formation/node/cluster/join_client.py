@@ -1,0 +1,200 @@
+"""The network side of `formation join`: reaches a member that the token names, without running a node.
+
+The handshake proves the member's id, and the token fixes the cluster's id, so a member can refuse or stall but not mislead.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import trio
+
+from formation.core.codec import decode, encode
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DecodeError, FormationError, NotFoundError, RemoteFault, UnavailableError
+from formation.core.event import InvitationRedeemed
+from formation.core.event.invitation import redeem_statement
+from formation.core.ids import NetworkId, NodeId
+from formation.core.manifest import Manifest, parse_manifest
+from formation.core.model.join_token import JoinToken, Member
+from formation.node.cluster import join_wire
+from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.p2p.router.rpc import Requests
+from formation.p2p.transport import Transport
+from formation.p2p.wire.multiaddrs import is_circuit
+
+# Delay between the dials of one member's addresses (RFC 8305).
+DIAL_STAGGER_S = 0.25
+# Longer than a member waits for a redemption to become final.
+REQUEST_TIMEOUT_S = 30.0
+PROBE_TIMEOUT_S = 2.0
+# A member may not have a new invitation yet, and a busy one may miss a handshake's deadline.
+ROUND_COUNT, ROUND_PAUSE_S = 2, 1.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Welcome:
+    """A member's verified response."""
+
+    manifest: Manifest
+    bootstrap: dict[NodeId, tuple[str, ...]]
+    """Members' addresses, beginning with the one that worked."""
+    is_unneeded: bool
+
+
+@dataclass(slots=True)
+class _Failures:
+    unreached: dict[str, str] = field(default_factory=dict)
+    """Address → why the dial failed."""
+    errors: list[FormationError] = field(default_factory=list)
+    """Of members that were reached."""
+
+
+async def request_join(token: JoinToken, *, node_key: KeyPair, name: str, is_dry_run: bool, shows_key: bool) -> Welcome:
+    """Ask the token's members in turn to admit the node, until one decides.
+
+    Args:
+      shows_key: if a temporary identity gets no response, connect with the node's own, which `node.allow_peers` may list. It
+        is not tried first, because members would take this short connection for the running node.
+
+    Raises:
+      DeniedError, ConflictError, NotFoundError: the cluster refuses.
+      UnavailableError, QuorumError: no member decided. Unless this was a dry run, the node may still be admitted.
+    """
+    invitation = KeyPair(token.seed)
+    signature = invitation.sign(redeem_statement(NetworkId(token.network_id), node_id=node_key.node_id, name=name))
+    redemption = InvitationRedeemed(invitation=invitation.public_key, name=name, signature=signature)
+    request = JoinRequest(
+        network_id=token.network_id, node_key=node_key.public_key, redemption=redemption, is_dry_run=is_dry_run
+    )
+    failures = _Failures()
+    for index in range(ROUND_COUNT):
+        await trio.sleep(ROUND_PAUSE_S if index else 0)
+        result = await _round(token, node_key if index and shows_key else KeyPair.generate(), request, failures)
+        if isinstance(result, FormationError):
+            raise result
+        if result is not None:
+            return result
+    if failures.errors:
+        raise next((error for error in failures.errors if isinstance(error, NotFoundError)), failures.errors[-1])
+    raise await _diagnose(token, failures.unreached)
+
+
+def check_listen(addresses: tuple[str, ...]) -> None:
+    """Raise UsageError if a node could not listen on such addresses."""
+    from formation.p2p.libp2p.setup import listen_address
+
+    for address in addresses:
+        listen_address(address)
+
+
+async def _round(token: JoinToken, key: KeyPair, request: JoinRequest, failures: _Failures) -> Welcome | FormationError | None:
+    """Return the first decision. A refusal is not raised, because the transport's nursery would wrap it in a group."""
+    # libp2p takes a second to import, and must be imported after logging is configured.
+    from formation.p2p.libp2p.host import make_libp2p_transport
+
+    transport = make_libp2p_transport(key, (), security="both", network_key=token.network_key)
+    result: Welcome | FormationError | None = None
+    reached, ready = trio.open_memory_channel[tuple[Member, str]](len(token.members))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(transport.run)
+        with reached:
+            for index, member in enumerate(token.members):
+                nursery.start_soon(_reach, transport, member, index * DIAL_STAGGER_S, reached.clone(), failures)
+        async for member, address in ready:
+            try:
+                result = await _ask(transport, token, member, address, request)
+            except (UnavailableError, NotFoundError) as error:
+                failures.errors.append(error)
+            except FormationError as error:
+                result = error
+            if result is not None:
+                break
+        nursery.cancel_scope.cancel()
+    return result
+
+
+async def _reach(
+    transport: Transport,
+    member: Member,
+    delay_s: float,
+    reached: trio.MemorySendChannel[tuple[Member, str]],
+    failures: _Failures,
+) -> None:
+    """Dial all of a member's addresses, and report the first that works."""
+
+    async def dial(address: str, after_s: float) -> None:
+        await trio.sleep(after_s)
+        try:
+            worked = await transport.dial(member.node_id, (address,))
+        except UnavailableError as error:
+            failures.unreached[address] = error.message.rpartition(f"{address} (")[2].removesuffix(")")
+            return
+        if worked and not nursery.cancel_scope.cancel_called:
+            reached.send_nowait((member, address))
+            nursery.cancel_scope.cancel()
+
+    with reached:
+        async with trio.open_nursery() as nursery:
+            for index, address in enumerate(member.addresses):
+                nursery.start_soon(dial, address, delay_s + index * DIAL_STAGGER_S)
+
+
+async def _ask(transport: Transport, token: JoinToken, member: Member, address: str, request: JoinRequest) -> Welcome:
+    try:
+        with trio.fail_after(REQUEST_TIMEOUT_S):
+            raw = await Requests(transport).request(
+                member.node_id, join_wire.PROTOCOL, encode(request), response_size_max_bytes=join_wire.RESPONSE_SIZE_MAX_BYTES
+            )
+        response = decode(raw, JoinResponse)
+        manifest = parse_manifest(response.manifest)
+        if manifest.network_id != token.network_id:
+            raise DecodeError("the manifest is not that of the token's cluster")
+    except (trio.TooSlowError, RemoteFault, UnavailableError) as exc:
+        raise UnavailableError(
+            f"the member at {address} did not handle the request: {str(exc) or 'timed out'}",
+            hint="try again in a minute; if the cluster sets node.allow_peers, add the id from formation cluster node-id first",
+        ) from exc
+    bootstrap = {member.node_id: (address,)}
+    for each in (*token.members, *response.members):
+        if each.public_key != request.node_key:
+            bootstrap[each.node_id] = tuple(dict.fromkeys((*bootstrap.get(each.node_id, ()), *each.addresses)))
+    return Welcome(manifest=manifest, bootstrap=bootstrap, is_unneeded=response.is_unneeded)
+
+
+async def _diagnose(token: JoinToken, unreached: dict[str, str]) -> FormationError:
+    """Explain why no handshake succeeded. A wrong pre-shared key looks like an open port that stays silent."""
+    if replaced := [address for address, reason in unreached.items() if "mismatch" in reason.lower()]:
+        return UnavailableError(
+            f"the token is for another cluster, or is out of date: the node at {replaced[0]} is not the one that it names",
+            hint="check that this is the token of the right cluster, or create a new one with formation cluster invite",
+        )
+    listening: list[str] = []
+    async with trio.open_nursery() as nursery:
+        for address in unreached:
+            nursery.start_soon(_probe, address, listening)
+    if listening:
+        cause = "its private network key differs from the token's" if token.network_key else "it requires a private network key"
+        return UnavailableError(
+            f"{listening[0]} accepts connections, but the handshake failed, probably because {cause}",
+            hint="if node.network_key has changed there, create a new token with formation cluster invite; else try again",
+        )
+    tried = "".join(f"\n{address}: {reason}" for address, reason in unreached.items())
+    return UnavailableError(
+        f"cannot reach the cluster at any address in the token, which is still unused:{tried}",
+        hint="check that the inviting node runs and that its firewall allows that TCP port; behind NAT, forward the port and "
+        "pass --address to formation cluster invite",
+    )
+
+
+async def _probe(address: str, listening: list[str]) -> None:
+    if is_circuit(address):
+        return
+    _, _, host, _, port = address.split("/")
+    with trio.move_on_after(PROBE_TIMEOUT_S):
+        try:
+            stream = await trio.open_tcp_stream(host, int(port))
+        except (OSError, OverflowError, UnicodeError):
+            return
+        listening.append(address)
+        await stream.aclose()
