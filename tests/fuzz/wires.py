@@ -16,6 +16,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
 from formation.core.errors import DeniedError, UsageError
 from formation.core.ids import public_key_of_account, public_key_of_node
+from formation.core.manifest import Founding, Manifest, Predecessor, SuccessorGenesis, Voter, parse_manifest
 from formation.core.model.dns_alias import alias_in
 from formation.core.model.ingress import publication_in, why_not_published
 from formation.core.model.vm_networks import Network, invite_device, read_statement
@@ -30,10 +31,20 @@ from formation.p2p.libp2p.gossipsub import take_rpcs
 from formation.p2p.libp2p.gossipsub_control import bounded_control
 from formation.p2p.libp2p.setup import parse_address
 from formation.p2p.wire.multiaddrs import parse_circuit
+from formation.state.lineage import Question, Report
 from tests.fuzz.documents import Take, refusing, struct_of
 
 KEY = KeyPair(b"f" * 32)
 _NOW_S = 1_800_000_000
+_PREDECESSOR = Predecessor(ancestors=(b"a" * 32, b"b" * 32), last_height=7, height=9, root=b"r" * 32)
+_SUCCESSOR = SuccessorGenesis(1, "home", 5, (Voter("a", KEY.public_key, (f"/p2p/{KEY.node_id}",)),), _PREDECESSOR)
+_REPORT = Report(
+    manifest=Manifest(_SUCCESSOR, Founding(_SUCCESSOR).sign(KEY).signatures).to_cbor(),
+    height=9,
+    has_quorum=False,
+    is_founding=True,
+    announced=(KEY.node_id,),
+)
 
 
 def _text(data: bytes) -> str:
@@ -125,6 +136,9 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "relay's pair": (struct_of(PairRequest), (encode(PairRequest("a")),)),
     "relay's grant": (struct_of(PairGrant), (encode(PairGrant(1, bytes(32), bytes(32))),)),
     "relay's stream": (struct_of(StreamRequest), (encode(StreamRequest(1)),)),
+    "lineage question": (struct_of(Question), (encode(Question(is_founding=True)),)),
+    "lineage report": (struct_of(Report), (encode(_REPORT),)),
+    "successor's manifest": (lambda data: parse_manifest(data, verify=lambda *_: True).to_cbor(), (_REPORT.manifest,)),
     "http signature": (
         refusing(_take_signature, DeniedError, UsageError),
         ("\n".join(f"{name.lower()}: {value}" for name, value in _SIGNED.items()).encode(),),

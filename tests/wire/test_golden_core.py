@@ -22,7 +22,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.event import VmRequested, event_body, parse_event
 from formation.core.ids import NetworkId, trace_id_of, vm_id_of
 from formation.core.intent import Intent, is_intent_signature_valid, parse_intent, sign_intent
-from formation.core.manifest import Genesis, Voter, found_network
+from formation.core.manifest import Genesis, Predecessor, SuccessorGenesis, Voter, found_network
 from formation.core.spec import Desired, PortMap
 
 KEY = KeyPair(bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60"))
@@ -151,6 +151,13 @@ def test_genesis() -> None:
     assert manifest.network_id.hex() == NETWORK_ID_HEX
     assert manifest.signatures[0].signature.hex() == FOUNDER_SIGNATURE_HEX
     assert manifest.voters[0].node_id == "12D3KooWQK1wnefoLrcVHbbnf5tLzbopUd3K3bFAoJpA7YJgL5pV"
+
+
+def test_successor_genesis() -> None:
+    """The predecessor is a fifth element."""
+    before = Predecessor(ancestors=(b"a" * 32,), last_height=7, height=9, root=b"r" * 32)
+    genesis = SuccessorGenesis(GENESIS.format, GENESIS.name, GENESIS.founded_ms, GENESIS.voters, before)
+    assert encode(genesis).hex() == "85" + GENESIS_HEX[2:] + "84" + "815820" + "61" * 32 + "07" + "09" + "5820" + "72" * 32
 
 
 @pytest.mark.parametrize(("context", "epoch", "golden"), [(Context.INTENT, None, COSE_HEX), (Context.ACK, 5, COSE_EPOCH_HEX)])

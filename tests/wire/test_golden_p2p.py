@@ -29,6 +29,7 @@ from formation.node.proxy.images import WorkRequest
 from formation.node.proxy.migrate import MigratePermit
 from formation.node.submit import Accepted
 from formation.p2p.wire.rpc import encode_error, encode_response
+from formation.state.lineage import Question, Report
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, TransferDone
 
@@ -120,6 +121,11 @@ GOLDEN = {
     "pair_ask": (encode(PairRequest("b")), "81" + "61" + b"b".hex()),
     "pair_grant": (encode(PairGrant(52000, b"k" * 32, b"p" * 32)), "83" + "19cb20" + "5820" + "6b" * 32 + "5820" + "70" * 32),
     "relay_stream_ask": (encode(StreamRequest(52000)), "81" + "19cb20"),
+    "lineage_question": (encode(Question(is_founding=True)), "81" + "f5"),
+    "lineage_report": (
+        encode(Report(manifest=b"m", height=7, has_quorum=False, is_founding=True, announced=("b",))),
+        "85" + "416d" + "07" + "f4" + "f5" + "81" + "6162",
+    ),
     "failure": (
         FAILURE,
         "83" + "68" + b"conflict".hex() + "69" + b"it exists".hex() + "73" + b"choose another name".hex(),

@@ -33,7 +33,7 @@ EXAMPLES = (
     "formation cluster leave --force     the cluster is gone, or this is its only node",
 )
 # What belongs to one cluster and one node key. The data directory may also hold the user's own files, which stay.
-_NODE_ENTRIES = ("node.key", "state", "vms", "images", "contexts", "net", "peers.cbor", "api.pem")
+_NODE_ENTRIES = ("node.key", "state", "recovered", "vms", "images", "contexts", "net", "peers.cbor", "api.pem")
 _ARCHIVES_NAME = "former"
 _CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")
 # A node notices a departure within a second, and then stops within eight.

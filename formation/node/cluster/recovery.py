@@ -6,6 +6,7 @@ affected VMs. A request with that digest plans again, and proceeds only if it co
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -47,6 +48,7 @@ from formation.node.cluster.recovery_summary import summarise
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.node import NodeQueries
 from formation.state.lineage import Answer
+from formation.state.log.block import LaneId
 from formation.state.proofs.bundles import founders_of
 from formation.state.replica import sync_wire
 from formation.state.replica.replica import Replica, ReplicaConfig
@@ -191,30 +193,58 @@ class RecoveryApi:
     async def _catch_up(self, excluded: frozenset[NodeId], follow: NodeId | None) -> Survey:
         """Fetch the state of every reachable node of this cluster, and return a survey made afterwards."""
         survey, fetched = await self._survey(excluded, follow), set[NodeId]()
+        followers_end_s = trio.current_time() + FETCH_TIMEOUT_S
         for _ in range(SURVEY_COUNT_MAX):
             if survey.has_quorum or follow is not None:
                 break
             before = self._state.replica.state.height
-            for node_id in sorted(survey.peers.keys() - fetched):
-                fetched.add(node_id)
-                await self._catch_up_with(node_id, is_member=node_id in survey.members)
+            for node_id in sorted(survey.survivors.keys() - fetched):
+                await self._catch_up_with_member(node_id)
+            # Any stranger can connect as a follower, so one that fails or stalls must not stop the recovery.
+            for node_id in sorted(survey.peers.keys() - survey.members - fetched):
+                with trio.move_on_at(followers_end_s), suppress(FormationError, trio.TooSlowError):
+                    await self._state.fetch_from(node_id)
+            fetched |= survey.peers.keys()
             if self._state.replica.state.height == before == survey.height:
                 break
             survey = await self._survey(excluded, follow)
         return survey
 
-    async def _catch_up_with(self, node_id: NodeId, *, is_member: bool) -> None:
+    async def _catch_up_with_member(self, node_id: NodeId) -> None:
+        name, reason = self._reads.node_name(node_id), "it has certified blocks that it can no longer prove"
         try:
             with trio.fail_after(FETCH_TIMEOUT_S):
                 await self._state.fetch_from(node_id)
+                if await self._has_certified_blocks_of(node_id):
+                    return
         except (FormationError, trio.TooSlowError) as exc:
-            # Any stranger can connect as a follower, so one that fails must not stop the recovery.
-            if is_member:
-                name = self._reads.node_name(node_id)
-                raise UnavailableError(
-                    f"could not fetch the state of {name}: {str(exc) or 'timed out'}",
-                    hint=f"try again; to go on without that node, add --exclude {name}",
-                ) from exc
+            reason = str(exc) or "timed out"
+        raise UnavailableError(
+            f"could not fetch the newer state of {name}: {reason}",
+            hint=f"try again, or run the command first on {name}; to go on without that node's state, add --exclude {name}",
+        )
+
+    async def _has_certified_blocks_of(self, node_id: NodeId) -> bool:
+        """Whether this node holds all that a peer has certified. A restarted peer has forgotten the acks that prove it."""
+        protocol = self._state.sync_protocol
+        hello = await self._sync_request(node_id, protocol, sync_wire.Hello(self._state.replica.lanes.index.root()))
+        assert isinstance(hello, sync_wire.Buckets)
+        buckets = sync_wire.differing_buckets(self._state.replica.lanes.index.fingerprints(), hello.fingerprints)
+        if not buckets:
+            return True
+        frontier = await self._sync_request(node_id, protocol, sync_wire.FrontierRequest(buckets))
+        assert isinstance(frontier, sync_wire.Frontier)
+        replica = self._state.replica
+        lanes = ((row, replica.lanes.get(LaneId(row.lane))) for row in frontier.rows if not row.is_frozen)
+        return all(
+            row.certified_seq <= (0 if lane is None else lane.head_seq) or replica.is_lane_closed(LaneId(row.lane))
+            for row, lane in lanes
+        )
+
+    async def _sync_request(self, node_id: NodeId, protocol: str, request: sync_wire.Request) -> sync_wire.Answer:
+        size_max_bytes = max(sync_wire.OFFER_SIZE_MAX_BYTES, sync_wire.ANSWER_SIZE_MAX_BYTES)
+        data = await self._reads.p2p.request(node_id, protocol, encode(request), response_size_max_bytes=size_max_bytes)
+        return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     async def _found(self, survey: Survey) -> tuple[Successor, int]:
         """Return a new successor, and the number of operations in it that were not final."""
@@ -283,11 +313,10 @@ class RecoveryApi:
             held={},
         )
         protocol, request = sync_wire.PROTOCOL + manifest.protocol_suffix, next(steps)
-        size_max_bytes = max(sync_wire.OFFER_SIZE_MAX_BYTES, sync_wire.ANSWER_SIZE_MAX_BYTES)
         while True:
-            data = await self._reads.p2p.request(source, protocol, encode(request), response_size_max_bytes=size_max_bytes)
+            answer = await self._sync_request(source, protocol, request)
             try:
-                request = steps.send(sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)]))
+                request = steps.send(answer)
             except StopIteration as end:
                 snapshot: Snapshot | None = end.value
                 return snapshot
