@@ -46,6 +46,7 @@ from formation.node.proxy.images import ImageRelay
 from formation.node.proxy.migrate import MigrateApi
 from formation.node.queries.node import NodeQueries
 from formation.node.settings import NodeSettings, offered_capacity
+from formation.node.sharing.sealed_secrets import SealedSecretsApi
 from formation.node.submit import IntentSubmitter
 from formation.p2p.discovery.mdns import Mdns
 from formation.p2p.kad.wire import role_key
@@ -316,6 +317,7 @@ def assemble(
     )
     MigrateApi(reads).serve()
     DiskApi(reads).serve()
+    SealedSecretsApi(reads, key).serve()
     return Node(
         settings=settings,
         key=key,
