@@ -35,6 +35,8 @@ from formation.net.rotation.watcher import Watcher
 from formation.net.rotation.wire import PROTOCOL as ROTATION_PROTOCOL
 from formation.net.service import NetService
 from formation.node.api.disks import DiskApi
+from formation.node.cluster.invitation_api import InvitationApi
+from formation.node.cluster.join_server import JoinServer
 from formation.node.dispatch import Dispatch
 from formation.node.identity import load_or_make_key, read_network_key
 from formation.node.images.gc_roots import image_needs
@@ -317,6 +319,8 @@ def assemble(
     )
     MigrateApi(reads).serve()
     DiskApi(reads).serve()
+    InvitationApi(reads).serve()
+    JoinServer(reads).serve()
     SealedSecretsApi(reads, key).serve()
     return Node(
         settings=settings,
