@@ -20,6 +20,7 @@ from formation.core.errors import (
 )
 from formation.core.event import CheckpointWanted
 from formation.core.ids import NodeId, node_id_of
+from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_final
 from formation.node.http.route import ROWS, ApiRoute, Download, RouteRequest, RouteResponse, check_admin
 from formation.node.queries.node import NodeQueries
@@ -57,6 +58,7 @@ class StateApi:
             ApiRoute("GET", "/v1/state/diff", self.get_diff, query=("peer",)),
             ApiRoute("GET", "/v1/state/export", self.get_export, answer="application/cbor-seq"),
             ApiRoute("POST", "/v1/state/checkpoint", self.post_checkpoint),
+            *InvitationApi(self._reads).routes(),
             ApiRoute("GET", "/v1/ops/{ref}", self.get_op),
             ApiRoute("GET", "/v1/ops/{ref}/bundle", self.get_op_bundle, answer="application/cbor-seq"),
             ApiRoute("GET", "/v1/accounts/{id}", self.get_account),
