@@ -51,6 +51,10 @@ class Cloud:
         """Return the status of the node and its view of the cluster."""
         return dict(self.api.get("/v1/status"))
 
+    def usage(self) -> tuple[dict[str, Any], ...]:
+        """Return what each account uses on each node, and its limits there, as `formation account usage -o json` does."""
+        return tuple(self.api.rows("/v1/usage", "usage"))
+
     def events(self, *, since: str = "", follow: bool = True, **filters: str | list[str]) -> Iterator[Event]:
         """Yield events as the node learns of them. Without `follow`, stop after the stored ones.
 

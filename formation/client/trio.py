@@ -60,6 +60,7 @@ class Cloud:
         """Do nothing: no connection stays open between calls."""
 
     status = _awaited(cloud.Cloud.status)
+    usage = _awaited(cloud.Cloud.usage)
     submit = wish = _awaited(cloud.Cloud.submit)
 
     def events(self, *, since: str = "", follow: bool = True, **filters: str | list[str]) -> AsyncIterator[Event]:

@@ -27,11 +27,13 @@ UNKNOWN_MEMBER_WAIT_S = 30.0
 
 
 async def advertise_capacity(reads: NodeQueries) -> None:
-    """Keep the advertised capacity current as retained disks come and go, until cancelled."""
+    """Keep the advertised capacity and cordon state current, until cancelled. Retained disks change the capacity."""
     while True:
         await trio.sleep(CAPACITY_POLL_S)
         try:
-            await publish_change(reads, what="this node's capacity changed", capacity=reads.vmm.capacity)
+            await publish_change(
+                reads, what="this node's capacity changed", capacity=reads.vmm.capacity, cordon=reads.vmm.advertised_cordon
+            )
         except FormationError as exc:
             log.info("node.untold", reason=exc.message)
 

@@ -39,6 +39,7 @@ from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.node.queries.node import NodeQueries
+from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
 from formation.p2p.service import P2pService
@@ -174,6 +175,8 @@ class IntentSubmitter:
                 # If two of an account's VMs had the same name, the name would resolve to the older one.
                 hint = f"rename your own VM first: formation vm rename {vm.spec.name} NAME"
                 self._check_name(vm.spec.name, vm.vm_id, signed.account_id, hint=hint)
+                if view.heir(vm.vm_id) == event.to:
+                    check_transfer(self._reads, vm, event.to)
             # Only an account registration may omit the object id, which is then the account itself.
             trace_id = TraceId(vm.trace_id) if vm else trace_id_of(signed.digest)
             return signed.intent.object_id or signed.account_id, trace_id, level_of(event)
@@ -200,6 +203,8 @@ class IntentSubmitter:
         # A VM whose desired state is not running may be started in any phase, even if it was never placed.
         if verb is not Verb.START or vm.spec.desired is Desired.RUNNING:
             check_verb(verb, VmPhase(self._reads.vm(vm)["phase"]), name=vm.spec.name)
+        if event.desired is Desired.RUNNING:
+            check_start(self._reads, vm)
         if verb is Verb.PAUSE and vm.status.generation < vm.spec.generation:
             # The VM may be about to stop for a restart, which would leave no memory to keep.
             raise ConflictError(

@@ -16,9 +16,11 @@ import msgspec
 
 from formation.core.clock import hlc_ms
 from formation.core.event import RecordKind
+from formation.core.event.sharing import SHARING_WRITER
 from formation.core.grants import Role
 from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
 from formation.core.model.image_tag import KEY_PREFIX, ImageTag, read_tag
+from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.spec import (
     AccountRecord,
     ImageRecord,
@@ -66,6 +68,8 @@ class View:
         self._state = state
         self._observed = observed
         self._cache: dict[tuple[RecordKind, str], tuple[int, int, object]] = {}
+        self._sharing: dict[str, tuple[int, Sharing]] = {}
+        """Node id → (version of its record, its sharing policy)."""
         self._vms: dict[str, VmRecord] = {}
         """All certified VMs, by id."""
         self._listed_vms: tuple[VmRecord, ...] | None = None
@@ -135,6 +139,16 @@ class View:
     def node(self, node_id: str, level: Level = Level.CERTIFIED) -> NodeRecord | None:
         """Return a node's record."""
         return self._one(RecordKind.NODE, node_id, level, _node)
+
+    def sharing(self, node_id: str, level: Level = Level.CERTIFIED) -> Sharing:
+        """Return the sharing policy that a node has published; by default, everything is allowed."""
+        cell = self._cell(RecordKind.NODE, node_id, level)
+        fields = None if cell is None else cell.fields.get(SHARING_WRITER)
+        if cell is None or fields is None:
+            return NO_SHARING
+        if self._sharing.get(node_id, (None,))[0] != cell.version:
+            self._sharing[node_id] = cell.version, msgspec.convert(fields.read()["sharing"], Sharing)
+        return self._sharing[node_id][1]
 
     def images(self, level: Level = Level.CERTIFIED) -> tuple[ImageRecord, ...]:
         """Return all images, sorted by digest."""

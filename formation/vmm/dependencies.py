@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from formation.core.event import Event
 from formation.core.ids import Digest, NodeId
+from formation.core.model.sharing import Sharing
 from formation.core.spec import ImageRecord, NodeRecord, Placement, VmRecord
 from formation.p2p.router.rpc import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
@@ -62,6 +63,10 @@ class StateView(Protocol):
 
     def node(self, node_id: str, level: Level = Level.CERTIFIED) -> NodeRecord | None:
         """Return a node, if it is known."""
+        ...
+
+    def sharing(self, node_id: str, level: Level = Level.CERTIFIED) -> Sharing:
+        """Return the sharing policy that a node has published; by default, everything is allowed."""
         ...
 
     def image(self, digest: str, level: Level = Level.CERTIFIED) -> ImageRecord | None:

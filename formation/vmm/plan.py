@@ -46,6 +46,8 @@ class Goal(StrEnum):
     """This node has just started, and may not have learned yet that the VM was recovered, stopped or deleted."""
     NEW_POLICY = "new_policy"
     """This node holds the VM, and its owner has requested another failover policy."""
+    BARRED = "barred"
+    """This node holds the VM and keeps its disks, but its operator does not let it run here."""
 
 
 class Step(StrEnum):
@@ -54,6 +56,8 @@ class Step(StrEnum):
     ADOPT = "adopt"
     """Adopt the process from before a node restart, or make sure that there is none."""
     CLAIM = "claim"
+    ADMIT = "admit"
+    """Reserve vCPUs and memory for a VM that holds none, or report that it cannot start."""
     HOLD = "hold"
     """Add the VM to the ledger, and report it as scheduled."""
     FETCH = "fetch"
@@ -88,6 +92,8 @@ class Step(StrEnum):
     REPORT_LAPSED = "say_lapsed"
     """Report that the VM is down because its lease expired."""
     REPORT_STOPPED = "say_stopped"
+    REPORT_BARRED = "report_barred"
+    """Report that the VM is down, and why it may not run here."""
     REMOVE = "remove"
     RETAIN = "retain"
     """As REMOVE, but keep the disks and snapshots as a retained set."""
@@ -114,6 +120,8 @@ class Observed:
     """The VM may have resources here: a ledger entry, a directory or reserved ports."""
     is_recorded: bool = False
     """The ledger has the VM under its current placement."""
+    is_admitted: bool = True
+    """The VM holds vCPUs and memory on this node."""
     has_image: bool = False
     has_nic: bool = False
     has_files: bool = False
@@ -140,6 +148,7 @@ class Observed:
     said: ReportedStatus = ReportedStatus.NOTHING
     is_gone_reported: bool = False
     is_lapse_reported: bool = False
+    is_bar_reported: bool = False
 
 
 # The outcome of these steps depends on others, so a plan ends with them.
@@ -147,7 +156,7 @@ _OPEN_STEPS = frozenset(
     {Step.WAIT, Step.CLAIM, Step.RELEASE, Step.PARK, Step.MOVE, Step.SETTLE, Step.TAKE, Step.CONFIRM_POLICY}
 )
 # For these goals a migrated VM is resumed first, whatever happens to it next.
-_HOLDING_GOALS = frozenset({Goal.RUNNING, Goal.PAUSED, Goal.STOPPED, Goal.LEAVING, Goal.SPARE, Goal.NEW_POLICY})
+_HOLDING_GOALS = frozenset({Goal.RUNNING, Goal.PAUSED, Goal.STOPPED, Goal.LEAVING, Goal.SPARE, Goal.NEW_POLICY, Goal.BARRED})
 
 
 def plan(goal: Goal, observed: Observed) -> tuple[Step, ...]:
@@ -194,6 +203,8 @@ def next_step(goal: Goal, seen: Observed) -> Step | None:
             return _bury(seen)
         case Goal.STOPPED:
             return _settle(seen)
+        case Goal.BARRED:
+            return _bar(seen)
         case Goal.PAUSED:
             return _halt(seen)
         case Goal.RUNNING:
@@ -206,6 +217,9 @@ def _raise(seen: Observed) -> Step | None:
         return Step.KILL if seen.has_process else _fit(seen)
     if seen.failure:
         return Step.KILL if seen.has_process else Step.FAIL
+    if not seen.is_admitted and not seen.has_process:
+        # Before any report, because every other phase counts as holding memory.
+        return Step.ADMIT
     if not seen.is_recorded:
         return Step.HOLD
     if seen.has_process:
@@ -246,6 +260,12 @@ def _settle(seen: Observed) -> Step | None:
     if seen.has_process:
         return Step.STOP
     return _fit(seen) if seen.said is ReportedStatus.STOPPED else Step.REPORT_STOPPED
+
+
+def _bar(seen: Observed) -> Step | None:
+    if seen.has_process:
+        return Step.STOP
+    return _fit(seen) if seen.is_bar_reported else Step.REPORT_BARRED
 
 
 def _halt(seen: Observed) -> Step | None:
@@ -292,6 +312,10 @@ def apply_step(observed: Observed, step: Step) -> Observed:
     match step:
         case Step.ADOPT:
             return replace(observed, must_adopt=False)
+        case Step.ADMIT:
+            return replace(observed, is_admitted=True)
+        case Step.REPORT_BARRED:
+            return replace(observed, said=ReportedStatus.STOPPED, is_bar_reported=True)
         case Step.HOLD:
             return replace(observed, is_held=True, is_recorded=True, said=ReportedStatus.UNDER_WAY)
         case Step.FETCH:

@@ -60,6 +60,12 @@ class RuntimeState:
     """Restarts after unexpected exits since the last long run."""
     claim_needs: Resources | None = None
     """Resources reserved for a claim whose outcome the state does not show yet."""
+    granted: Resources | None = None
+    """What this node has reserved for a placed VM, which its certified status may not show yet."""
+    snapshot_mib: int = 0
+    """The space of its snapshots, including any that are being taken, which its status may not show yet."""
+    owner_violation: str = ""
+    """Why the VM does not fit the limits of the account to which it was transferred."""
     attempt_count: int = 0
     """Consecutive failures of `attempted`."""
     attempted: tuple[Step, Goal, int] | None = None
@@ -122,3 +128,5 @@ class RuntimeState:
     def note_reported(self, reported: ReportedStatus, *, generation: int) -> None:
         """Record the last reported status."""
         self.reported, self.reported_generation = reported, generation
+        if reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED):
+            self.granted = None

@@ -19,7 +19,9 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError
+from formation.core.event import VmFitted
 from formation.core.ids import NodeId
+from formation.core.model.sharing import GROWTH_REJECTED, Sharing, SharingPolicy
 from formation.core.spec import Cordon, Desired, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, format_duration
 from formation.net.dns.index import Names
@@ -28,13 +30,19 @@ from formation.net.service import NetService
 from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
+from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.placement import OTHER_HYPERVISOR_LABEL, Placer
 from formation.vmm.allocator.replicas import ScalingDecision
+from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import (
     NOTHING,
     Decision,
     Verdict,
+    describe_shortfall,
+    disk_only,
+    fits,
     free_of,
+    larger,
 )
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.passthrough import HostDevices
@@ -47,11 +55,12 @@ from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Capabilities, Hypervisor, need_feature
 from formation.vmm.leases import LAPSED_REASON, Leases, shutdown_grace_s
 from formation.vmm.ledger import Ledger
+from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.image_prefetch import ImagePrefetcher
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reconciler import SPARE_REASON, Reconciler
-from formation.vmm.lifecycle.reporter import StatusReporter
+from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.workers import Workers
@@ -130,12 +139,34 @@ class VmmService:
         self._turn = 0
         """The position among the unplaced VMs at which the next sweep continues."""
         self._scaler = Scaler(is_lost=self._may_move, state=state, clock=clock, runtimes=self._runtimes)
+        self._is_in_the_way = False
+        self._charged_vms: tuple[VmRecord, ...] | None = None
+        """The records for which the unused disks were last counted."""
+        self.sharing = LocalSharing(node_id=node_id, state=state, data_dir=data_dir)
+        """This node's sharing policy. Change it with `update_policy`."""
+        self.reservations = Reservations(
+            node_id=node_id,
+            state=state,
+            runtimes=self._runtimes,
+            incoming=lambda: self._arrivals.promised(),
+            own_sharing=self._current_sharing,
+        )
+        """What VMs hold, by node and by account."""
+        self._admission = Admission(
+            node_id=node_id,
+            reservations=self.reservations,
+            ledger=self._ledger,
+            runtimes=self._runtimes,
+            catalog=lambda: self._observer.retention.catalog,
+            measure=lambda vm_id: self.disks.used_bytes(vm_id),
+        )
         self._places = Placer(
             node_id=node_id,
             state=state,
             data_dir=data_dir,
             hypervisor=hypervisor,
             runtimes=self._runtimes,
+            reservations=self.reservations,
             arrivals=lambda: self._arrivals,
             is_live=is_live,
             is_needed=self._scaler.is_needed,
@@ -185,6 +216,7 @@ class VmmService:
             arrivals=self._arrivals,
             runtimes=self._runtimes,
             placer=self._places,
+            admission=self._admission,
             is_spare=self._scaler.is_surplus,
         )
         self.disks = DiskSets(
@@ -192,7 +224,9 @@ class VmmService:
             hypervisor=hypervisor,
             retention=self._observer.retention,
             data_dir=data_dir,
-            is_running=self._uses_disks,
+            is_running=self.uses_disks,
+            evicted=lambda: self.sharing.current.policy.evicted,
+            on_discarded=self._report_discarded,
         )
         """The disks on this node that no VM uses."""
         reporter = StatusReporter(
@@ -232,7 +266,7 @@ class VmmService:
             ledger=self._ledger,
             leases=self._leases,
             host_devices=host_devices,
-            placer=self._places,
+            admission=self._admission,
             observer=self._observer,
             reporter=reporter,
             find_secrets=self.secrets.find,
@@ -249,6 +283,7 @@ class VmmService:
             arrivals=self._arrivals,
             host_devices=host_devices,
             placer=self._places,
+            admission=self._admission,
             observer=self._observer,
             reporter=reporter,
             provisioner=provisioner,
@@ -256,12 +291,14 @@ class VmmService:
             on_booted=self._on_booted,
             wake_at=self._workers.schedule_at,
             adopt=self._processes.adopt,
+            on_retained=self._count_unused_disks,
         )
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt the running VMs, then reconcile all VMs until cancelled. Guests keep running afterwards."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._run_hypervisor)
+            await self._count_unused_disks()
             with self._workers.open(nursery):
                 self._leases.refresh()
                 await self._processes.adopt_all()
@@ -318,6 +355,21 @@ class VmmService:
         log.info("node.cordon", cordon=cordon)
         await self._sweep()
 
+    @property
+    def advertised_cordon(self) -> Cordon:
+        """The cordon state to publish.
+
+        Nodes that do not know this node's policy would wait forever for it to claim a VM that it rejects. While such a VM
+        waits, this node appears cordoned, which every version understands.
+        """
+        return Cordon.CORDONED if self._is_in_the_way and self.cordon is Cordon.OPEN else self.cordon
+
+    async def update_policy(self, change: Callable[[SharingPolicy], SharingPolicy]) -> None:
+        """Change the sharing policy durably, apply it, and publish it if possible. On `HostError` nothing has changed."""
+        await self.sharing.update(change)
+        log.info("node.sharing_changed")
+        await self._sweep()
+
     async def move_vm(self, vm_id: str, to: str = "") -> NodeId:
         """Live-migrate a local VM, and return its new node. Cancelling the wait does not stop the migration.
 
@@ -343,7 +395,7 @@ class VmmService:
     def host_report(self) -> dict[str, Any]:
         """Describe this host's hypervisor, accelerator, capacity and GPUs."""
         can = self._hypervisor.capabilities
-        free = free_of(self.capacity, self._places.promises().get(self._node_id, NOTHING))
+        free = free_of(self.capacity, self.reservations.promises().get(self._node_id, NOTHING))
         return {
             "hypervisor": can.name,
             "version": can.version,
@@ -390,8 +442,24 @@ class VmmService:
         return self._places.explain(vm_id, owner, spec)
 
     def capacity_shortfall(self, record: VmRecord, spec: VmSpec) -> str:
-        """Describe the capacity that a placed VM's node lacks to grow it to `spec`; empty if it fits or does not grow."""
-        return self._places.capacity_shortfall(record, spec)
+        """Return why a placed VM's node would not let it grow to `spec`; empty if it would, or the VM does not grow."""
+        held = self.reservations.held(record)
+        # Growth that was requested earlier must not block other changes.
+        if record.placement is None or fits(spec.resources, larger(held, record.spec.resources)):
+            return ""
+        if held.vcpus:
+            return self.reservations.shortfall(record, had=held, needs=spec.resources)
+        # A stopped VM gets its vCPUs and memory when it starts, which is possible only if the node has that many at all.
+        node = self._state.view.node(record.placement.node_id)
+        too_large = "" if node is None else describe_shortfall(spec.resources, larger(node.capacity, record.spec.resources))
+        return self.reservations.shortfall(record, had=held, needs=disk_only(spec.resources)) or too_large
+
+    def start_shortfall(self, record: VmRecord) -> str:
+        """Return why a stopped VM's node would not start it now; empty if it would, or if another node may."""
+        held = self.reservations.held(record)
+        if record.placement is None or held.vcpus or not self._places.is_up(record.placement.node_id):
+            return ""
+        return self.reservations.shortfall(record, had=held, needs=record.spec.resources)
 
     def scaling(self, vm_id: str) -> ScalingDecision | None:
         """Return the scaling decision for a VM's service; None if the VM is unknown or not a replica."""
@@ -490,7 +558,8 @@ class VmmService:
             return ""
         return migration_blocker(record.spec)[0] or self._migration.why_not(vm_id)
 
-    def _uses_disks(self, vm_id: str) -> bool:
+    def uses_disks(self, vm_id: str) -> bool:
+        """Whether a VM has, or is about to get, a process on this node."""
         runtime = self._runtimes.get(vm_id)
         is_changing = runtime is not None and runtime.doing is not None and runtime.doing[0] in (Step.BOOT, Step.FIT)
         return is_changing or self._running_vm(vm_id) is not None or self._arrivals.is_receiving(vm_id)
@@ -552,7 +621,10 @@ class VmmService:
             self._workers.schedule(vm_id)
         if self._workers.is_open and self.hypervisor_name:
             self._spares.prefetch(vms)
-        self._retained_gib = -(-await self.disks.retained_bytes() // GIB)
+        await self._count_unused_disks()
+        self.sharing.publish()
+        waiting = () if self.sharing.is_published else unplaced[:SWEEP_UNPLACED_COUNT_MAX]
+        self._is_in_the_way = any(map(self._places.is_in_the_way, waiting))
         await self.secrets.drop_unused()
         for record, node_id in await self.secrets.settle_restricted(self._places.is_up):
             self._workers.spawn(self.secrets.copy, record, node_id)
@@ -560,6 +632,29 @@ class VmmService:
             if self.secrets.lacks_copy(record, self._places.is_up):
                 with contextlib.suppress(ConflictError):
                     self._workers.spawn(self.secrets.copy, record, NodeId(self._places.pick(record, "").node_id))
+
+    async def _count_unused_disks(self) -> None:
+        self._retained_gib = -(-await self.disks.retained_bytes() // GIB)
+        self._charged_vms = None
+        self._current_sharing()
+
+    def _current_sharing(self) -> Sharing:
+        """Return the policy and the unused disks. A transfer counts as soon as the state shows it."""
+        if (vms := self._state.view.vms()) is not self._charged_vms:
+            self._charged_vms = vms
+            records = filter(None, map(self._state.view.vm, self._ledger.vm_ids()))
+            transferred = {vm.vm_id: charge for vm in records if (charge := self._admission.transfer_charge(vm))}
+            self.sharing.set_unused_disks(self.disks.charges() | transferred)
+        return self.sharing.current
+
+    async def _report_discarded(self, vm_id: str) -> None:
+        """Release the disk space of an evicted VM whose disks were deleted."""
+        record, runtime = self._state.view.vm(vm_id), self._observer.runtime(vm_id)
+        runtime.granted, runtime.snapshot_mib = None, 0
+        if record is not None and record.placement is not None and record.placement.node_id == self._node_id:
+            rest = f"{GROWTH_REJECTED}its disks were removed after its eviction"
+            event = VmFitted(**status_fields(record), revision=record.spec.revision, has=NOTHING, rest=rest)
+            await self._state.append_event(event, vm_id)
 
     def _whose_turn(self, waiting: Sequence[VmRecord]) -> Sequence[VmRecord]:
         half = SWEEP_UNPLACED_COUNT_MAX // 2

@@ -48,6 +48,7 @@ from formation.core.event import (
     NodeAdmitted,
     NodeAdvertised,
     NodeDismissed,
+    NodeSharingSet,
     OpClass,
     OwnershipTransferred,
     RootNamed,
@@ -99,6 +100,7 @@ from formation.core.ids import account_id_of, node_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
 from formation.core.manifest import found_network
 from formation.core.model.process import ProcessSpec
+from formation.core.model.sharing import Limits, Sharing, SharingPolicy, UnusedDisk
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
 from formation.core.spec import Desired, FailoverPolicy, MeshEnd, PortMap, Resources, Snapshot, VolumeSpec, WhenCutOff
@@ -265,6 +267,12 @@ EVENTS: tuple[Event, ...] = (
     VmFailoverConfirmed(policy=FailoverPolicy(failover_s=60, when_cut_off=WhenCutOff.RUN)),
     VmRecovered(),
     VmRestricted(only_on=(node_id_of(bytes(range(32))),)),
+    NodeSharingSet(
+        sharing=Sharing(
+            policy=SharingPolicy(accounts={USER.account_id: Limits(vcpus=2)}, others=None, evicted=("vm-" + "a" * 16,)),
+            unused_disks={"disk-" + "a" * 10: UnusedDisk(USER.account_id, 300)},
+        )
+    ),
     Ipv4RangeProposed(range="10.213.0.0/16"),
     Ipv4Configured(address="10.213.0.7", is_configured=True),
     InvitationIssued(expires_ms=1_795_433_600_000, is_voter=True, account="", signature=b""),

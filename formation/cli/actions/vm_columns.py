@@ -128,6 +128,7 @@ VM_COLUMNS = (
     Column("DISK", lambda vm: f"{_spec(vm).get('disk_gib', '')}GiB", wide=True),
     Column("BOOT", lambda vm: format_duration(_status(vm)["boot_ms"] / 1000) if _status(vm).get("boot_ms") else "", wide=True),
     Column("ID", lambda vm: str(vm.get("vm_id", "")), wide=True),
+    Column("OWNER", lambda vm: str(vm.get("owner_handle") or vm.get("owner", "")), wide=True),
 )
 
 VM_FIELDS = (

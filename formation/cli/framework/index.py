@@ -56,7 +56,7 @@ SECTIONS = {
         "claim": _entry("Manage exclusive claims (locks).", "account.value"),
     },
     "Accounts and access": {
-        "account": _entry("Manage accounts, delegations and recovery.", "account.commands"),
+        "account": _entry("Manage accounts, delegations and recovery.", "account.commands account.usage"),
         "key": _entry("Manage account keys.", "account.key"),
         "grant": _entry("Manage other accounts' access to VMs.", "vm.grants"),
         "context": _entry("Manage named node addresses.", "node.contexts"),
@@ -64,7 +64,7 @@ SECTIONS = {
     "Nodes and clusters": {
         "init": _entry("Set up keys, configuration and cluster.", "init"),
         "join": _entry("Join a cluster with an invitation.", "cluster.join"),
-        "node": _entry("Run a node, or inspect nodes.", "node.command node.show"),
+        "node": _entry("Run a node, or inspect nodes.", "node.command node.show node.sharing"),
         "config": _entry("Show this machine's settings.", "node.config"),
         "cordon": _entry("Stop placing VMs on this node.", "node.cordon"),
         "uncordon": _entry("Resume placing VMs on this node.", "node.cordon"),

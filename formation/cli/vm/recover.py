@@ -60,7 +60,7 @@ def recover_vm(
                 f"{label} does not need to be recovered: its node {found['node']} is reachable",
                 hint=f"move it with its data: formation vm migrate {label}; or start it empty elsewhere: --to NODE",
             )
-    _check_fits(cli, found, node_id)
+    _check_fits(cli, found, node_id, disk_id)
     effect = f"{label} would start {f'from {disk_id}' if disk_id else 'with empty disks'}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
     question = f"{effect}. Its current disks are retained. Continue?"
@@ -94,10 +94,11 @@ def _target(nodes: dict[str, Any], to: str) -> str:
     )
 
 
-def _check_fits(cli: Cli, vm: dict[str, Any], node_id: str) -> None:
+def _check_fits(cli: Cli, vm: dict[str, Any], node_id: str, disk_id: str) -> None:
     """Raise ConflictError unless the target fits, so that the VM does not give up its placement in vain."""
     label = label_of(vm)
-    verdicts = [one for one in cli.client.get(f"/v1/vms/{vm['vm_id']}/why")["nodes"] if node_id in ("", one["node_id"])]
+    explained = cli.client.get(f"/v1/vms/{vm['vm_id']}/why", {"disk": disk_id} if disk_id else None)
+    verdicts = [one for one in explained["nodes"] if node_id in ("", one["node_id"])]
     if not any(one["fits"] for one in verdicts):
         why = "; ".join(f"{one['name']}: {one['why']}" for one in verdicts) or "that node is unreachable"
         raise ConflictError(f"cannot recover {label}: {why}", hint=f"formation vm why {label}")

@@ -45,6 +45,7 @@ from formation.core.event.base import (
     Writer,
 )
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, InvitationRevoked
+from formation.core.event.sharing import NodeSharingSet
 from formation.core.event.state import (
     AccountImported,
     AccountKeyRotated,
@@ -505,6 +506,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmFailoverConfirmed,
     VmRecovered,
     VmRestricted,
+    NodeSharingSet,
     Ipv4RangeProposed,
     Ipv4Configured,
     InvitationIssued,

@@ -78,6 +78,7 @@ from formation.node.proxy.images import ImageRelay, RelayApi
 from formation.node.proxy.migrate import MigrateApi
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries
+from formation.node.sharing.api import SharingApi
 from formation.node.submit import IntentSubmitter
 from formation.p2p.router.handlers import CallerGoneError
 from formation.pack.service import PackService
@@ -144,6 +145,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *VoterApi(reads).routes(),
         *LeaveApi(reads).routes(),
         *PlacementApi(reads).routes(),
+        *SharingApi(reads).routes(),
         *MigrateApi(reads).routes(),
         *DiskApi(reads).routes(),
         *PeerApi(reads).routes(),

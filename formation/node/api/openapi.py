@@ -32,6 +32,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "dry_run": (Flag, "Report what would be done, without doing it."),
     "follow": (Flag, "Keep the response open and stream new items."),
     "force": (Flag, "Remove the image even if this or another node needs it."),
+    "disk": (str, "Id of the retained disks that the VM would start from."),
     "formfile": (str, "Path of the Formfile in the build context."),
     "from": (str, "Source VM or node, by id or name."),
     "holders": (str, "Comma-separated ids of nodes that have the image."),

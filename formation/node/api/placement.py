@@ -10,7 +10,7 @@ from formation.core.errors import DecodeError, UsageError
 from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
-from formation.core.spec import Cordon, VmSpec, check_vm_spec
+from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
 from formation.node.advertise import publish_change
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
 from formation.node.queries.node import NodeQueries
@@ -31,7 +31,7 @@ class PlacementApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/vms/{ref}/why", self.get_why),
+            ApiRoute("GET", "/v1/vms/{ref}/why", self.get_why, query=("disk",)),
             ApiRoute("POST", "/v1/placement", self.post_placement, body="application/cose"),
             ApiRoute("POST", "/v1/cordon", self.post_cordon, body=CordonWish, answer=CordonWish),
         )
@@ -39,7 +39,9 @@ class PlacementApi:
     async def get_why(self, request: RouteRequest) -> RouteResponse:
         """Explain a VM's placement. Includes the node that would be chosen now, and each node's eligibility."""
         vm = self._reads.find_vm(request.path["ref"])
-        shown = self._reads.vm(vm)
+        shown, spec = self._reads.vm(vm), vm.spec
+        if disk_id := request.query.get("disk"):
+            spec = msgspec.structs.replace(spec, recovery=Recovery(fence=(0, 0), signer="", node_id="", disk_id=disk_id))
         return {
             "vm_id": vm.vm_id,
             "name": vm.spec.name,
@@ -48,7 +50,7 @@ class PlacementApi:
             "node": shown["node"],
             "why": vm.placement.why if vm.placement is not None else "",
             "service": shown["service"],
-            **self._explained(vm.vm_id, vm.owner, vm.spec),
+            **self._explained(vm.vm_id, vm.owner, spec),
         }
 
     async def post_placement(self, request: RouteRequest) -> RouteResponse:

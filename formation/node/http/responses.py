@@ -53,6 +53,10 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Whether the VM is running, healthy and not being drained, so that ingress nodes and DNS prefer it."""
     node: str
     """Name of the VM's node; empty if the VM is not placed."""
+    disks_on: str = ""
+    """Id of the VM's node or, for a standby replica, of the node that keeps its volumes; empty if there is none."""
+    owner_handle: str = ""
+    """The owner's handle; empty if the account has none."""
     mesh_address: str
     """The IPv6 address on the mesh; empty unless the VM is placed on a node with the mesh."""
     mesh_ipv4: str

@@ -33,7 +33,8 @@ from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
 from formation.state.service import Level, StateService
-from formation.vmm.allocator.scoring import NOTHING, promises_of
+from formation.vmm.allocator.reservations import parked_at
+from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.hypervisor.process.jail import sandbox_warning
 from formation.vmm.leases import LAPSED_REASON
 from formation.vmm.lifecycle.reconciler import SPARE_REASON
@@ -231,6 +232,12 @@ class NodeQueries:
                 return voter.name
         return node_id[:12]
 
+    def handle_of(self, account_id: str) -> str:
+        """Return an account's handle; empty if it has none."""
+        state = self.state.replica.state
+        held = state.claims.of_owner("handle", account_id, state.time_ms)
+        return held[0][0] if held else ""
+
     def node(self, record: NodeRecord) -> dict[str, Any]:
         """Return a node's API representation."""
         shown: dict[str, Any] = msgspec.to_builtins(record)
@@ -238,7 +245,7 @@ class NodeQueries:
         shown["silent_s"] = round(self.liveness.silent_s(NodeId(record.node_id)), 1)
         placed = [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == record.node_id]
         shown["vms"] = len(placed)
-        shown["promised"] = msgspec.to_builtins(promises_of(placed).get(record.node_id, NOTHING))
+        shown["promised"] = msgspec.to_builtins(self.vmm.reservations.promises().get(record.node_id, NOTHING))
         return shown
 
     def vm(self, record: VmRecord) -> dict[str, Any]:
@@ -267,6 +274,8 @@ class NodeQueries:
         # For a running VM, the reason that it cannot leave a draining node takes precedence.
         shown["reason"] = shown["stays"] if shown["stays"] and phase is VmPhase.RUNNING else reason
         shown["node"] = self.node_name(record.placement.node_id) if record.placement else ""
+        shown["disks_on"] = record.placement.node_id if record.placement else parked_at(self.state.view, record)
+        shown["owner_handle"] = self.handle_of(record.owner)
         shown["service"] = self._service(record)
         return shown
 

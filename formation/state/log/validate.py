@@ -28,6 +28,7 @@ from formation.core.event import (
     NodeAdmitted,
     NodeAdvertised,
     NodeDismissed,
+    NodeSharingSet,
     OpClass,
     RecordKind,
     VmClaimed,
@@ -39,6 +40,7 @@ from formation.core.event import (
     event_fields,
     parse_event,
 )
+from formation.core.event.sharing import SHARING_WRITER
 from formation.core.event.vm_status import HolderEvent
 from formation.core.ids import (
     PUBLIC_KEY_SIZE_BYTES,
@@ -367,12 +369,12 @@ def _check_resources(resources: Resources) -> None:
 
 
 def written_fields(op: ValidatedOp) -> tuple[str, dict[str, Any]]:
-    """Return (writer, fields) of a PUT or SET. The writer is the lease holder's NodeId, or "" for the record's own fields."""
+    """Return (writer, fields) of a PUT or SET. The writer is a NodeId, `SHARING_WRITER`, or "" for the record's own fields."""
     event = op.event
     assert event is not None
     fields = event_fields(event)
     if not isinstance(event, HolderEvent):
-        return "", fields
+        return SHARING_WRITER if isinstance(event, NodeSharingSet) else "", fields
     kept = {name: value for name, value in fields.items() if name in _STATUS_FIELDS}
     if event.phase is None:
         # An event without a phase must not overwrite the phase's reason or the observed generation.

@@ -1,13 +1,14 @@
 """Applies the allocator to this node's view of the cluster.
 
-Every node computes the same result from the same state. This node adds what only it knows (its cordon, and its claims and
-incoming migrations in progress), so that concurrent requests do not reserve the same capacity twice.
+Every node computes the same result from the same state. This node adds what only it knows (its cordon, its sharing policy, and
+its `Reservations` in progress), so that concurrent requests do not reserve the same capacity twice.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,22 +21,16 @@ from formation.core.failover import is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.restriction import permits
-from formation.core.spec import Cordon, NodeRecord, Resources, VmPhase, VmRecord, VmSpec
+from formation.core.spec import Cordon, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
+from formation.vmm.allocator.limits import NO_USAGE, usage_of
+from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
 from formation.vmm.allocator.restriction import NamedNode, restricted_to
 from formation.vmm.allocator.scoring import (
-    NOTHING,
     Constraints,
     Decision,
     Verdict,
-    add,
-    describe_shortfall,
-    fits,
-    free_of,
-    less,
     place,
-    promised,
-    promises_of,
     shared_port,
     verdicts,
 )
@@ -60,7 +55,6 @@ class _Totals(NamedTuple):
     vms: tuple[VmRecord, ...]
     """The records from which the other fields are derived."""
     placed: tuple[VmRecord, ...]
-    promises: Mapping[str, Resources]
     holders: frozenset[str]
     """Nodes that hold a VM, or the disks of a standby replica."""
 
@@ -84,6 +78,7 @@ class Placer:
         data_dir: Path,
         hypervisor: Hypervisor,
         runtimes: Mapping[str, RuntimeState],
+        reservations: Reservations,
         arrivals: Callable[[], MigrationTarget],
         is_live: Callable[[NodeId], bool],
         is_needed: Callable[[VmRecord], bool],
@@ -93,6 +88,7 @@ class Placer:
         self._state = state
         self._hypervisor = hypervisor
         self._runtimes = runtimes
+        self._reservations = reservations
         self._arrivals = arrivals
         self._is_live = is_live
         self._is_needed = is_needed
@@ -147,24 +143,21 @@ class Placer:
         lease_left_ms = record.placement.expires_ms + LAPSE_MARGIN_MS - self._clock.now_ns() // NS_PER_MS
         return max(lease_left_ms / 1000, record.spec.failover_s - self._absence.absent_s(record.placement.node_id))
 
-    def decide(self, record: VmRecord) -> Decision:
-        """Return where a VM would be placed now."""
-        return place(
-            record.vm_id,
-            record.spec.resources,
-            nodes=self.live_nodes(),
-            promises=self.promises(but=record.vm_id),
-            wants=self._wants(record.vm_id, record.owner, record.spec),
-        )
+    def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
+        """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
+        nodes, needs = self.live_nodes(), record.spec.resources
+        wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
+        return place(record.vm_id, needs, nodes=nodes, promises=self._reservations.promises(but=record.vm_id), wants=wants)
+
+    def is_in_the_way(self, record: VmRecord) -> bool:
+        """Whether the other nodes wait for this one to claim a VM that its unpublished policy rejects, and they could take."""
+        is_expected = self.decide(record, as_published=True).node_id == self._node_id
+        return is_expected and self.decide(record).node_id not in (None, self._node_id)
 
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""
-        nodes, promises, wants = self.live_nodes(), self.promises(but=vm_id), self._wants(vm_id, owner, spec)
-        record = self._state.view.vm(vm_id)
-        if record is not None and record.placement is not None:
-            # The VM's own reservation does not count against it.
-            held = promises.get(record.placement.node_id, NOTHING)
-            promises[record.placement.node_id] = less(held, promised(record))
+        nodes, promises = self.live_nodes(), self._reservations.promises(but=vm_id)
+        wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=spec.resources)
         decision = place(vm_id, spec.resources, nodes=nodes, promises=promises, wants=wants)
         return decision, verdicts(spec.resources, nodes=nodes, promises=promises, wants=wants)
 
@@ -193,8 +186,9 @@ class Placer:
                 f"no {'such' if to else 'other live'} node uses the same hypervisor ({used})",
                 hint="stop the VM and start it on the other node",
             )
-        promises, wants = self.promises(but=record.vm_id), self._wants(record.vm_id, record.owner, record.spec)
-        decision = place(record.vm_id, record.spec.resources, nodes=alike, promises=promises, wants=wants)
+        needs, promises = migrating_size(record), self._reservations.promises(but=record.vm_id)
+        wants = self._wants(record.vm_id, record.owner, record.spec, nodes=alike, needs=needs)
+        decision = place(record.vm_id, needs, nodes=alike, promises=promises, wants=wants)
         if decision.node_id is None:
             raise ConflictError(f"cannot migrate {name}: {decision.why}", hint=f"formation vm why {name}")
         return others[decision.node_id]
@@ -214,16 +208,15 @@ class Placer:
     def rejection_reason(self, record: VmRecord) -> str:
         """Return why this node cannot receive a VM now; empty if it can."""
         own = [node for node in self.live_nodes() if node.node_id == self._node_id]
-        promises, wants = self.promises(but=record.vm_id), self._wants(record.vm_id, record.owner, record.spec)
-        for verdict in verdicts(record.spec.resources, nodes=own, promises=promises, wants=wants):
+        needs, promises = migrating_size(record), self._reservations.promises(but=record.vm_id)
+        wants = self._wants(record.vm_id, record.owner, record.spec, nodes=own, needs=needs)
+        for verdict in verdicts(needs, nodes=own, promises=promises, wants=wants):
             return "" if verdict.fits else f"{own[0].name}: {verdict.why}"
         return "the target node has not published its capacity yet"
 
     def parked_at(self, record: VmRecord) -> str:
         """Return the node that keeps a standby replica's disks; empty if none does."""
-        is_parked = record.placement is None and record.status.phase is VmPhase.STANDBY and not is_disposable(record.spec)
-        last = self._state.view.claim(record.vm_id) if is_parked else None
-        return "" if last is None else last.node_id
+        return parked_at(self._state.view, record)
 
     def is_leaving(self, record: VmRecord) -> bool:
         """Whether a VM should leave this node: the node is draining, and another one can take the VM."""
@@ -248,16 +241,6 @@ class Placer:
             return True
         return not self._is_live(NodeId(placement.node_id)) and self.failover_in_s(record) <= 0
 
-    def capacity_shortfall(self, record: VmRecord, spec: VmSpec) -> str:
-        """Describe the capacity that a placed VM's node lacks to grow it to `spec`; empty if it fits or does not grow."""
-        had, holder = record.status.has or record.spec.resources, record.placement
-        node = None if holder is None else self._state.view.node(holder.node_id)
-        if node is None or fits(spec.resources, had):
-            return ""
-        # The VM's own reservation does not count against it.
-        others = less(self.promises(but=record.vm_id).get(node.node_id, NOTHING), promised(record))
-        return describe_shortfall(spec.resources, free_of(node.capacity, others))
-
     def live_nodes(self) -> list[NodeRecord]:
         """Return the reachable nodes, with this node's current cordon state."""
         live = [node for node in self._state.view.nodes() if self.is_up(node.node_id)]
@@ -267,27 +250,14 @@ class Placer:
         """Whether a node is reachable."""
         return node_id == self._node_id or self._is_live(NodeId(node_id))
 
-    def promises(self, *, but: str = "") -> dict[str, Resources]:
-        """Return each node's reservations, with our pending claims and incoming migrations except that of VM `but`."""
-        promises = dict(self._totals().promises)
-        for vm_id, runtime in self._runtimes.items():
-            record = self._state.view.vm(vm_id)
-            is_counted = record is not None and record.placement is not None
-            if runtime.claim_needs is not None and vm_id != but and not is_counted:
-                promises[self._node_id] = add(promises.get(self._node_id, NOTHING), runtime.claim_needs)
-        for vm_id, needs in self._arrivals().promised():
-            if vm_id != but:
-                promises[self._node_id] = add(promises.get(self._node_id, NOTHING), needs)
-        return promises
-
     def _totals(self) -> _Totals:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""
         vms = self._state.view.vms()
         if self._cached is None or self._cached.vms is not vms:
             placed = tuple(vm for vm in vms if vm.placement is not None)
-            promises = promises_of(placed)
+            holders = (vm.placement.node_id for vm in placed if vm.placement is not None)
             parked = filter(None, (self.parked_at(vm) for vm in vms if vm.placement is None))
-            self._cached = _Totals(vms, placed, promises, frozenset((*promises, *parked)))
+            self._cached = _Totals(vms, placed, frozenset((*holders, *parked)))
         return self._cached
 
     def _placed_or_pending(self) -> Iterator[VmRecord]:
@@ -298,8 +268,19 @@ class Placer:
             if record is not None and record.placement is None:
                 yield record
 
-    def _wants(self, vm_id: str, owner: str, spec: VmSpec) -> Constraints:
-        """Build a VM's placement constraints from the other placed VMs and our pending claims."""
+    def _wants(
+        self, vm_id: str, owner: str, spec: VmSpec, *, nodes: list[NodeRecord], needs: Resources, as_published: bool = False
+    ) -> Constraints:
+        """Build a VM's placement constraints from the nodes' policies, the other placed VMs and our pending claims."""
+        violation = partial(
+            self._reservations.violation,
+            vm_id=vm_id,
+            owner=owner,
+            had=NO_USAGE,
+            needs=usage_of(needs),
+            disk_id="" if spec.recovery is None else spec.recovery.disk_id,
+            as_published=as_published,
+        )
         apart: set[str] = set()
         spread: Counter[str] = Counter()
         taken_ports: dict[str, str] = {}
@@ -328,6 +309,7 @@ class Placer:
             spread_counts=spread,
             taken_ports=taken_ports,
             shares=spec.shares,
+            rejections={node.node_id: why for node in nodes if (why := violation(node))},
         )
 
     def _where_disks_are(self, vm_id: str, spec: VmSpec) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 Rules:
 1. The function is pure, so every node computes the same result and normally only the chosen node claims the VM.
-2. No node is overcommitted. Stopped VMs count too, because they can start at any time.
+2. No node is overcommitted. A stopped or failed VM holds only disk, and its node checks the rest when it starts.
 3. Rendezvous hashing (Thaler and Ravishankar 1998) picks among the nodes that fit, so a node joining or leaving changes only
 the choices that it wins or had won.
 4. The owner's named nodes, required labels and anti-affinity groups are hard constraints. A spread group is a preference.
@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from formation.core.model.gpu import gpus_text
+from formation.core.model.sharing import GROWTH_REJECTED
 from formation.core.share import ShareSpec, lacking_share
 from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord
 from formation.core.units import MIB, format_size
@@ -27,6 +28,8 @@ from formation.vmm.allocator.restriction import NOT_NAMED, NamedNode, no_named_n
 NOTHING = Resources(vcpus=0, memory_mib=0, disk_gib=0)
 # Host CPUs that are never dedicated; they run the node, hypervisor threads and unpinned VMs.
 SHARED_CPU_COUNT_MIN = 1
+# Nodes whose rejections fit in one pending reason. `vm why` shows all.
+_REJECTION_COUNT_MAX = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +59,8 @@ class Constraints:
     """Node id -> a fixed port that another VM uses there, such as `8080/tcp`."""
     shares: tuple[ShareSpec, ...] = ()
     """Shared directories that the node must offer."""
+    rejections: Mapping[str, str] = field(default_factory=dict)
+    """Node id -> why its sharing policy rejects the VM."""
 
 
 NO_CONSTRAINTS = Constraints()
@@ -112,9 +117,27 @@ def _place_among(
     suiting = [node for node in open_ if not _lacks_label(node, wants)]
     if not suiting:
         return Decision(node_id=None, why=_no_label(open_, wants))
-    giving = [node for node in suiting if not lacking_share(wants.shares, node.labels)]
+    willing = [node for node in suiting if node.node_id not in wants.rejections]
+    if not willing:
+        return Decision(node_id=None, why=_all_reject(suiting, wants))
+    decision = _place_among_willing(vm_id, needs, willing, promises, wants, host_count=len(hosts))
+    if decision.node_id is None and (rejecting := [node for node in suiting if node.node_id in wants.rejections]):
+        return Decision(node_id=None, why=f"{decision.why}; {_all_reject(rejecting, wants)}")
+    return decision
+
+
+def _place_among_willing(
+    vm_id: str,
+    needs: Resources,
+    nodes: list[NodeRecord],
+    promises: Mapping[str, Resources],
+    wants: Constraints,
+    *,
+    host_count: int,
+) -> Decision:
+    giving = [node for node in nodes if not lacking_share(wants.shares, node.labels)]
     if not giving:
-        return Decision(node_id=None, why=_no_share(suiting, wants))
+        return Decision(node_id=None, why=_no_share(nodes, wants))
     giving = [node for node in giving if node.node_id not in wants.taken_ports]
     if not giving:
         taken = " and ".join(sorted(set(wants.taken_ports.values())))
@@ -124,7 +147,7 @@ def _place_among(
         return Decision(node_id=None, why=f"every eligible node already has a VM of group {wants.apart}")
     if needs.gpus and (missing := _no_gpu(needs, free_of_group)):
         return Decision(node_id=None, why=missing)
-    free = {node.node_id: free_of(node.capacity, promises.get(node.node_id, NOTHING)) for node in hosts}
+    free = {node.node_id: free_of(node.capacity, promises.get(node.node_id, NOTHING)) for node in free_of_group}
     fitting = [node for node in free_of_group if fits(needs, free[node.node_id])]
     if not fitting:
         return Decision(node_id=None, why=_shortage(needs, free_of_group, free))
@@ -133,7 +156,7 @@ def _place_among(
     best = max(even, key=lambda node: weight(vm_id, node.node_id))
     return Decision(
         node_id=best.node_id,
-        why=f"{best.name} has capacity ({_free_text(free[best.node_id])} free); {len(fitting)} of {len(hosts)} fit",
+        why=f"{best.name} has capacity ({_free_text(free[best.node_id])} free); {len(fitting)} of {host_count} fit",
     )
 
 
@@ -152,6 +175,8 @@ def verdicts(
             why = f"is {node.cordon}"
         elif lacking := _lacks_label(node, wants):
             why = lacking
+        elif node.node_id in wants.rejections:
+            why = wants.rejections[node.node_id]
         elif missing := lacking_share(wants.shares, node.labels):
             why = f"offers no {missing}"
         elif node.node_id in wants.taken_ports:
@@ -186,6 +211,12 @@ def _no_label(hosts: Iterable[NodeRecord], wants: Constraints) -> str:
     return f"no live node has all of {asked}"
 
 
+def _all_reject(hosts: list[NodeRecord], wants: Constraints) -> str:
+    named = sorted(hosts, key=lambda node: node.name)[:_REJECTION_COUNT_MAX]
+    text = "; ".join(f"{node.name} rejects it: {wants.rejections[node.node_id]}" for node in named)
+    return text + (f"; {len(hosts) - len(named)} more reject it" if len(hosts) > len(named) else "")
+
+
 def _no_share(hosts: Iterable[NodeRecord], wants: Constraints) -> str:
     """Name the shared directory that no node offers, or report that no single node offers all of them."""
     for share in wants.shares:
@@ -212,18 +243,22 @@ def shared_port(ports: Collection[PortMap], other: VmRecord) -> str:
     return f"{shared[0][0]}/{shared[0][1]}" if shared else ""
 
 
-def promised(vm: VmRecord) -> Resources:
-    """Return the resources reserved for a placed VM: the larger of its desired and current size."""
-    wants, has = vm.spec.resources, vm.status.has
-    if has is None or vm.status.phase in (VmPhase.STOPPED, VmPhase.FAILED):
-        return wants
-    return msgspec.structs.replace(
-        wants,
-        vcpus=max(wants.vcpus, has.vcpus),
-        memory_mib=max(wants.memory_mib, has.memory_mib),
-        disk_gib=max(wants.disk_gib, has.disk_gib),
-        pinned_cpus=max(wants.pinned_cpus, has.pinned_cpus),
-    )
+def promised(vm: VmRecord, *, has_process: bool = False) -> Resources:
+    """Return what a placed VM holds according to its record.
+
+    That is what its node has granted, not what its spec requests. Otherwise a resize that the node rejects would still take
+    capacity from other accounts. Only a stopped or failed VM gives up its vCPUs, memory and devices, so a VM keeps them while
+    it is paused, restarts, or waits for its host to reboot.
+
+    Args:
+      has_process: the caller knows that the VM runs, whatever its status says.
+    """
+    held, status = vm.spec.resources, vm.status
+    if status.has is not None:
+        # Accepted growth that waits for the next boot is reserved.
+        is_accepted = status.revision == vm.spec.revision and GROWTH_REJECTED not in status.rest
+        held = larger(status.has, held) if is_accepted else status.has
+    return disk_only(held) if status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not has_process else held
 
 
 def promises_of(vms: Iterable[VmRecord]) -> dict[str, Resources]:
@@ -252,6 +287,22 @@ def add(left: Resources, right: Resources) -> Resources:
         gpus=gpus,
         pinned_cpus=left.pinned_cpus + right.pinned_cpus,
     )
+
+
+def larger(left: Resources, right: Resources) -> Resources:
+    """Return the larger amount of each resource."""
+    return Resources(
+        vcpus=max(left.vcpus, right.vcpus),
+        memory_mib=max(left.memory_mib, right.memory_mib),
+        disk_gib=max(left.disk_gib, right.disk_gib),
+        gpus={model: max(left.gpus.get(model, 0), right.gpus.get(model, 0)) for model in left.gpus | right.gpus},
+        pinned_cpus=max(left.pinned_cpus, right.pinned_cpus),
+    )
+
+
+def disk_only(resources: Resources) -> Resources:
+    """Return the part of these resources that a stopped VM keeps."""
+    return msgspec.structs.replace(NOTHING, disk_gib=resources.disk_gib)
 
 
 def less(whole: Resources, part: Resources) -> Resources:

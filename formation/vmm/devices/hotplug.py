@@ -8,7 +8,7 @@ does.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError
+from formation.core.model.sharing import GROWTH_REJECTED
 from formation.core.spec import Resources, VmSpec, VolumeSpec
 from formation.core.units import MIB, format_size
 from formation.pack.guest import AGENT_PROGRAM, SYNC_PROGRAM, access_of
@@ -78,6 +79,7 @@ async def apply_snapshots(
     memory_mib: int = 0,
     fitted_revision: int,
     removed: Collection[str] = (),
+    reserve: Callable[[int], Awaitable[None]],
 ) -> tuple[str, ...]:
     """Take the newly requested snapshots, delete the removed ones, and return a message for each failure.
 
@@ -86,6 +88,7 @@ async def apply_snapshots(
       memory_mib: the guest's memory, for the free space check.
       fitted_revision: the last applied spec revision. Older requests are not retried, because their moment has passed.
       removed: names of the snapshots that the owner removed, from `DiskCatalog`.
+      reserve: called with `memory_mib` before each snapshot; raises `FormationError` if the owner may not use the space.
     """
     failures = []
     here = {snapshot.name for snapshot in await trio.to_thread.run_sync(hypervisor.snapshots, vm_id)}
@@ -100,6 +103,7 @@ async def apply_snapshots(
         try:
             if vm is not None and spec.shares:
                 raise ConflictError("cannot save the memory of a VM with shared directories", hint="stop the VM first")
+            await reserve(memory_mib)
             await trio.to_thread.run_sync(partial(hypervisor.check_snapshot_space, vm_id, memory_mib=memory_mib))
             if vm is None:
                 await hypervisor.keep_disks(vm_id, requested.name)
@@ -127,7 +131,7 @@ async def apply_to_running(
     grows = bool(goes) or spec.resources.disk_gib != had.disk_gib
     rest = [await drop_removed_volumes(hypervisor, vm.vm_id, spec, vm, removed=removed)]
     if shortfall:
-        return HotplugResult(has=had, rest="; ".join(text for text in (*rest, f"the node lacks capacity: {shortfall}") if text))
+        return HotplugResult(has=had, rest="; ".join(text for text in (*rest, GROWTH_REJECTED + shortfall) if text))
     # Sort by path, so that nested mounts come after their parents.
     rest += [await _add_volume(vm, volume, grows=grows) for volume in sorted(spec.volumes, key=lambda volume: volume.path)]
     if grows:

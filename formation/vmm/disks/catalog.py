@@ -45,6 +45,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     owner: str = ""
     only_on: tuple[str, ...] = ()
+    charged_to: str = ""
+    """The previous owner, against whose limits the disks count until the new owner has room for the VM; empty: none."""
     is_disposable: bool = False
     revision: int = 0
     """The highest spec revision seen. A state that is catching up replays older removals."""
@@ -62,10 +64,12 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
         """Return the entry after seeing the record."""
         spec, is_later = record.spec, record.spec.revision > self.revision
         volumes = self.volumes.updated(frozenset(volume.name for volume in spec.volumes), is_later=is_later)
+        charged_to = self.charged_to or self.owner
         return msgspec.structs.replace(
             self,
             name=spec.name,
             owner=record.owner,
+            charged_to="" if charged_to == record.owner else charged_to,
             only_on=spec.only_on,
             is_disposable=is_disposable(spec),
             revision=max(self.revision, spec.revision),

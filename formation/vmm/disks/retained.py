@@ -43,6 +43,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     name: Text = ""
     """The VM's name at that time."""
     owner: Text = ""
+    charged_to: Text = ""
+    """The account against whose limits the disks count, if that is not the owner."""
     only_on: tuple[str, ...] = ()
     """The VM's restriction at that time. It applies to these disks once the VM is deleted."""
     fence: tuple[Count, Count] = (0, 0)

@@ -213,7 +213,15 @@ class Retention:
             entry = entry.updated(record)
         name = entry.name or (held.name if held is not None else "")
         fence = held.fence if held else (0, 0)
-        return Origin(vm_id=vm_id, name=name, owner=entry.owner, only_on=entry.only_on, fence=fence, reason=reason)
+        return Origin(
+            vm_id=vm_id,
+            name=name,
+            owner=entry.owner,
+            charged_to=entry.charged_to,
+            only_on=entry.only_on,
+            fence=fence,
+            reason=reason,
+        )
 
     async def retain(self, vm_id: str) -> None:
         """Turn the files of a VM that no longer belongs here into a retained set.

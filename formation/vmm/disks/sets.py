@@ -1,13 +1,14 @@
 """Lists, exports and removes the disks on this node that no VM uses. Needs no quorum.
 
 Besides the retained sets, two kinds of leftovers from a state import are listed in place: the directory of a VM that the state
-lacks, and a volume or snapshot that the VM's spec lacks although nobody removed it.
+lacks, and a volume or snapshot that the VM's spec lacks although nobody removed it. So are the disks of an evicted VM, which
+uses them again once the operator permits it.
 """
 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +17,9 @@ import trio
 
 from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.core.linux.packages import install_hint
+from formation.core.model.sharing import UnusedDisk
 from formation.core.spec import VmRecord
+from formation.core.units import MIB
 from formation.vmm.dependencies import State
 from formation.vmm.disks.retained import DiskSet, Origin, describe, disk_id_of, members_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, UNKNOWN_VM, Retention
@@ -26,6 +29,7 @@ from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
 
+EVICTED = "the node's operator evicted the VM"
 EXPORT_CHUNK_SIZE_BYTES = 256 * 1024
 # tar's last line names the cause.
 _STDERR_SIZE_MAX_BYTES = 4096
@@ -54,18 +58,30 @@ class DiskSets:
 
     Args:
       is_running: whether a VM has, or is about to get, a process on this node.
+      evicted: returns the ids of the evicted VMs.
+      on_discarded: called after the disks of an evicted VM were deleted.
     """
 
     def __init__(
-        self, *, state: State, hypervisor: Hypervisor, retention: Retention, data_dir: Path, is_running: Callable[[str], bool]
+        self,
+        *,
+        state: State,
+        hypervisor: Hypervisor,
+        retention: Retention,
+        data_dir: Path,
+        is_running: Callable[[str], bool],
+        evicted: Callable[[], Collection[str]],
+        on_discarded: Callable[[str], Awaitable[None]],
     ) -> None:
         self._state = state
         self._hypervisor = hypervisor
         self._retention = retention
         self._data_dir = data_dir
         self._is_running = is_running
-        self._measured: tuple[set[str], int] = (set(), 0)
-        """Ids of retained sets and their size, which never changes."""
+        self._evicted = evicted
+        self._on_discarded = on_discarded
+        self._sizes: dict[str, int] = {}
+        """The bytes of each retained set, which never change."""
 
     async def list(self) -> tuple[DiskSet, ...]:
         """List all sets on this node."""
@@ -74,11 +90,28 @@ class DiskSets:
     async def retained_bytes(self) -> int:
         """Space that the retained directories take. The originals of migrations in progress do not count."""
         origins = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is None}
-        if origins.keys() != self._measured[0]:
+        if origins.keys() != self._sizes.keys():
             folders = self._retention.folders
             located = tuple(LocatedDiskSet(id=key, origin=one, folder=folders.path(key)) for key, one in origins.items())
-            self._measured = set(origins), sum(one.size_bytes for one in await trio.to_thread.run_sync(_describe_all, located))
-        return self._measured[1]
+            self._sizes = {one.id: one.size_bytes for one in await trio.to_thread.run_sync(_describe_all, located)}
+        return sum(self._sizes.values())
+
+    def charges(self) -> dict[str, UnusedDisk]:
+        """Return the account and size of each retained set that `retained_bytes` has measured."""
+        measured = ((key, one) for key, one in self._retention.origins.items() if key in self._sizes and one.owner)
+        return {key: UnusedDisk(one.charged_to or one.owner, -(-self._sizes[key] // MIB)) for key, one in measured}
+
+    async def used_bytes(self, vm_id: str) -> int:
+        """Space that a VM's root disk and volumes take."""
+
+        def measure() -> int:
+            disks = (path for path in members_of(self._data_dir / vm_id) if path.parent.name != SNAPSHOTS_FOLDER)
+            return describe(vm_id, Origin(), disks).size_bytes
+
+        try:
+            return await trio.to_thread.run_sync(measure)
+        except OSError as exc:
+            raise HostError(f"cannot measure the VM's disks: {exc.strerror}", hint="check the disk with dmesg") from exc
 
     def find(self, disk_id: str) -> LocatedDiskSet:
         """Find a set by id. Raises `NotFoundError`."""
@@ -150,6 +183,9 @@ class DiskSets:
             await self._hypervisor.drop_snapshot(located.origin.vm_id, located.snapshot)
         elif located.id in self._retention.origins:
             await self._retention.remove(located.id)
+        elif located.origin.reason == EVICTED:
+            await self._hypervisor.remove_vm(located.origin.vm_id)
+            await self._on_discarded(located.origin.vm_id)
         else:
             raise ConflictError(
                 f"cannot remove the disks: this node's state may be out of date, and {located.origin.name} may still exist",
@@ -162,7 +198,10 @@ class DiskSets:
             yield LocatedDiskSet(id=disk_id, origin=origin, folder=retention.folders.path(disk_id))
         for vm_id in vm_ids_in(self._data_dir):
             folder, record = self._data_dir / vm_id, view.vm(vm_id)
-            if record is not None:
+            if record is not None and vm_id in self._evicted() and not self._is_running(vm_id):
+                origin = retention.origin_of(vm_id, EVICTED)
+                yield LocatedDiskSet(id=retention.folders.free_id(vm_id, origin.fence), origin=origin, folder=folder)
+            elif record is not None:
                 yield from self._outside_spec(record, folder)
             elif not view.vm_is_deleted(vm_id):
                 origin = retention.origin_of(vm_id, UNKNOWN_VM)

@@ -23,6 +23,7 @@ from formation.vmm.eviction import may_begin_elsewhere, migration_blocker
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, Observed, ReportedStatus
@@ -60,6 +61,7 @@ class VmObserver:
         arrivals: MigrationTarget,
         runtimes: dict[str, RuntimeState],
         placer: Placer,
+        admission: Admission,
         is_spare: Callable[[VmRecord], bool],
     ) -> None:
         self.runtimes = runtimes
@@ -81,6 +83,7 @@ class VmObserver:
         self._migration = migration
         self._arrivals = arrivals
         self._placer = placer
+        self._admission = admission
         self._is_spare = is_spare
         self._reported_gone: set[str] = set()
         """Deleted VMs whose `vm.gone` event is not final yet."""
@@ -140,6 +143,8 @@ class VmObserver:
             return Goal.LAPSED
         if not (holds or has_process or has_come or self._leases.is_verified):
             return Goal.UNVERIFIED
+        if self._admission.bar_reason(record):
+            return Goal.BARRED
         return GOAL_BY_DESIRED[record.spec.desired]
 
     def _unplaced_goal(self, vm_id: str, record: VmRecord) -> Goal:
@@ -190,10 +195,12 @@ class VmObserver:
         is_to_be_restored = record is not None and is_restore_pending(held, record.spec)
         has_files = vm_id in self._hypervisor.inventory()
         reported = self.reported(vm_id, generation)
+        is_down = reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED)
         is_address_stale = vm is not None and reported is ReportedStatus.READY and self._is_address_stale(vm_id, generation)
         return Observed(
             is_held=self.is_held(vm_id) or self._must_report_gone(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
+            is_admitted=record is None or self._admission.granted(record).vcpus > 0,
             has_image=runtime.image is not None and is_gathered,
             has_nic=self._net.lease(vm_id) is not None,
             has_files=has_files,
@@ -211,7 +218,13 @@ class VmObserver:
             said=ReportedStatus.UNDER_WAY if is_address_stale else reported,
             is_gone_reported=vm_id in self._reported_gone,
             is_lapse_reported=runtime.is_lapse_reported,
+            is_bar_reported=record is not None and is_down and self._is_bar_shown(record),
         )
+
+    def _is_bar_shown(self, record: VmRecord) -> bool:
+        reason = self._admission.bar_reason(record)
+        shown = self._state.view.vm(record.vm_id, Level.OBSERVED) if reason else None
+        return shown is not None and shown.status.reason == reason
 
     def _is_address_stale(self, vm_id: str, generation: int) -> bool:
         """Whether a ready VM's ports must be configured again, or the node restarted before it reported their address."""

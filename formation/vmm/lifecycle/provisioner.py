@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 import structlog
@@ -13,10 +14,12 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
+from formation.core.model.sharing import GROWTH_REJECTED
 from formation.core.spec import VmRecord
+from formation.core.units import MIB
 from formation.net.service import NetService
 from formation.pack.guest.own_init import has_own_init
-from formation.vmm.allocator.placement import Placer
+from formation.vmm.allocator.scoring import NOTHING, disk_only
 from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
@@ -24,6 +27,7 @@ from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
 from formation.vmm.lifecycle.observer import VmObserver, is_restore_pending
 from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
@@ -55,7 +59,7 @@ class Provisioner:
         ledger: Ledger,
         leases: Leases,
         host_devices: HostDevices | None,
-        placer: Placer,
+        admission: Admission,
         observer: VmObserver,
         reporter: StatusReporter,
         find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
@@ -69,7 +73,7 @@ class Provisioner:
         self._ledger = ledger
         self._leases = leases
         self._host_devices = host_devices
-        self._placer = placer
+        self._admission = admission
         self._observer = observer
         self._reporter = reporter
         self._find_secrets = find_secrets
@@ -132,10 +136,8 @@ class Provisioner:
         runtime.is_attached = False  # Ports are checked again before the next boot, even if this one fails.
         runtime.is_stopping = runtime.is_lapse_reported = runtime.is_healthy = False
         assert runtime.image is not None
+        record, rest = self._grant_size(record)
         spec = record.spec
-        # The API checked the capacity, but two resizes may have been accepted concurrently.
-        if lack := self._placer.capacity_shortfall(record, spec):
-            raise ConflictError(f"the node lacks capacity for the VM's requested size: {lack}", hint="formation vm resize")
         retention = self._observer.retention
         await retention.prepare_boot(record)
         entry = retention.catalog.get(record.vm_id)
@@ -149,7 +151,10 @@ class Provisioner:
             # Take pending snapshots before the guest changes the disks. `fit` reports them once the VM is running.
             applied_revision = self._observer.fitted_revision(record.vm_id)
             since = max(applied_revision, entry.began_at_revision)
-            await apply_snapshots(self._hypervisor, record.vm_id, spec, fitted_revision=since, removed=entry.snapshots.removed)
+            reserve = partial(self._admission.grant_snapshot, record)
+            await apply_snapshots(
+                self._hypervisor, record.vm_id, spec, fitted_revision=since, removed=entry.snapshots.removed, reserve=reserve
+            )
         await retention.note_deleted(record.vm_id)
         if spec.source and record.status.has is None:
             await self._copy_source(record)
@@ -185,10 +190,29 @@ class Provisioner:
             await self._host_devices.spread(self._observer.running().values())
         name, has = runtime.vm.capabilities.name, spec.resources
         await self._reporter.report(
-            VmCreated(**status_fields(record), hypervisor=name, revision=applied_revision, has=has), record.vm_id
+            VmCreated(**status_fields(record), hypervisor=name, revision=applied_revision, has=has, rest=rest), record.vm_id
         )
+        self._admission.release_surplus(record, has)
         runtime.fitted_revision = applied_revision
         await self._reporter.report(VmBooted(**status_fields(record)), record.vm_id)
+
+    def _grant_size(self, record: VmRecord) -> tuple[VmRecord, str]:
+        """Reserve the size for a boot. Returns the record to boot, and why it has fewer vCPUs or less memory than requested.
+
+        Raises:
+          ConflictError: the VM does not fit with its previous vCPUs and memory either.
+        """
+        spec, had = record.spec, self._admission.granted(record)
+        shortfall = self._admission.grant(record, spec.resources)
+        if not shortfall:
+            return record, ""
+        # A resize that was accepted concurrently with others must not keep a VM down after a restart.
+        previous = msgspec.structs.replace(
+            spec, vcpus=min(spec.vcpus, had.vcpus), memory_mib=min(spec.memory_mib, had.memory_mib)
+        )
+        if not had.vcpus or self._admission.grant(record, previous.resources):
+            raise ConflictError(f"the node lacks capacity for the VM's requested size: {shortfall}", hint="formation vm resize")
+        return msgspec.structs.replace(record, spec=previous), GROWTH_REJECTED + shortfall
 
     async def apply_changes(self, record: VmRecord) -> None:
         """Apply spec changes as far as possible without a restart, and report the result."""
@@ -203,12 +227,15 @@ class Provisioner:
             memory_mib=had.memory_mib if runtime.vm is not None else 0,
             fitted_revision=max(self._observer.fitted_revision(record.vm_id), entry.began_at_revision),
             removed=entry.snapshots.removed,
+            reserve=partial(self._admission.grant_snapshot, record),
         )
         if runtime.vm is None:
             fitted = HotplugResult(has=spec.resources)
+            if shortfall := self._admission.grant(record, disk_only(spec.resources)):
+                fitted = HotplugResult(has=record.status.has or NOTHING, rest=GROWTH_REJECTED + shortfall)
             await drop_removed_volumes(self._hypervisor, record.vm_id, spec, removed=entry.volumes.removed)
         else:
-            lack = self._placer.capacity_shortfall(record, record.spec)
+            lack = self._admission.grant(record, spec.resources)
             fitted = await apply_to_running(
                 self._hypervisor, runtime.vm, spec, had=had, shortfall=lack, removed=entry.volumes.removed
             )
@@ -225,6 +252,8 @@ class Provisioner:
         )
         await self._reporter.report(event, record.vm_id)
         runtime.fitted_revision = spec.revision
+        runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
+        self._admission.release_surplus(record, fitted.has)
 
     async def return_devices(self, vm_id: str) -> None:
         """Return a VM's GPUs and dedicated CPUs to the host, unless it is running."""

@@ -25,7 +25,7 @@ from formation.core.event import (
 )
 from formation.core.files.formats import UnreadableFileError
 from formation.core.ids import NodeId
-from formation.core.spec import VmRecord
+from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
 from formation.net.service import NetService
 from formation.state.change_feed import Level
@@ -35,6 +35,7 @@ from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED, VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
@@ -75,6 +76,7 @@ class Reconciler:
       on_booted: called with each migrated process, so that it is watched.
       wake_at: schedules a reconciliation of a VM at a time on trio's clock.
       adopt: adopts a VM's process after a node restart; raises while one may still exist.
+      on_retained: called after disks were retained, so that they count before the next claim.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class Reconciler:
         arrivals: MigrationTarget,
         host_devices: HostDevices | None,
         placer: Placer,
+        admission: Admission,
         observer: VmObserver,
         reporter: StatusReporter,
         provisioner: Provisioner,
@@ -97,6 +100,7 @@ class Reconciler:
         on_booted: Callable[[str, BootedVm], None],
         wake_at: Callable[[str, float], None],
         adopt: Callable[[str], Awaitable[None]],
+        on_retained: Callable[[], Awaitable[None]],
     ) -> None:
         self._node_id = node_id
         self._state = state
@@ -108,6 +112,8 @@ class Reconciler:
         self._arrivals = arrivals
         self._host_devices = host_devices
         self._placer = placer
+        self._admission = admission
+        self._on_retained = on_retained
         self._observer = observer
         self._reporter = reporter
         self._provisioner = provisioner
@@ -154,12 +160,13 @@ class Reconciler:
         log.error("vm.runs_in_circles", vm_id=vm_id)
 
     async def _track_disks(self, vm_id: str) -> None:
-        """Record every spec that this node sees, so that it notices one that has gone back in time."""
+        """Record every spec that this node sees, so that it notices one that has gone back in time, or a new owner."""
         record, held = self._state.view.vm(vm_id), self._ledger.get(vm_id)
         if record is None or held is None:
             return
         try:
             await self._observer.retention.track(record)
+            await self._admission.check_owner(record)
         except HostError as exc:
             log.warning("vm.disks_not_tracked", vm_id=vm_id, error=exc.message)
 
@@ -235,6 +242,7 @@ class Reconciler:
                 await self._net.detach_nic(vm_id)
             case Step.RETAIN:
                 await self._observer.retention.retain(vm_id)
+                await self._on_retained()
                 await self._arrivals.drop(vm_id)
                 await self._net.detach_nic(vm_id)
             case Step.REPORT_GONE:
@@ -250,6 +258,13 @@ class Reconciler:
             case Step.CONFIRM_POLICY:
                 if not await self._leases.confirm_policy(record):
                     raise ConflictError("the failover policy was not confirmed")
+            case Step.ADMIT:
+                if shortfall := self._admission.grant(record, record.spec.resources):
+                    await self._reporter.report_rejected(
+                        record, f"its node has no room to start it: {shortfall}", is_start=True
+                    )
+            case Step.REPORT_BARRED:
+                await self._report_barred(record)
             case Step.HOLD:
                 await self._provisioner.hold(record)
             case Step.FETCH:
@@ -290,6 +305,11 @@ class Reconciler:
             case Step.REPORT_STOPPED:
                 await self._reporter.report_stopped(record)
 
+    async def _report_barred(self, record: VmRecord) -> None:
+        reported = self._observer.reported(record.vm_id, record.spec.generation)
+        is_start = record.spec.desired is Desired.RUNNING and reported in (ReportedStatus.NOTHING, ReportedStatus.FAILED)
+        await self._reporter.report_rejected(record, self._admission.bar_reason(record), is_start=is_start)
+
     async def _claim(self, record: VmRecord) -> None:
         runtime = self._observer.runtime(record.vm_id)
         # A VM whose lease expired here stays with its disks.
@@ -300,6 +320,8 @@ class Reconciler:
         # Reserve the capacity now, so that concurrent claims cannot both use it. It stays reserved while the outcome is
         # unknown.
         runtime.claim_needs = record.spec.resources
+        if not is_ours:
+            runtime.granted = record.spec.resources
         try:
             is_held = await self._leases.claim(record.vm_id, why=why)
         finally:
@@ -342,7 +364,7 @@ class Reconciler:
         came = await self._arrivals.take(record)
         if came.vm is not None and came.vm is not runtime.vm:
             self._on_booted(record.vm_id, came.vm)
-        runtime.vm, runtime.is_stopping = came.vm, False
+        runtime.vm, runtime.is_stopping, runtime.granted = came.vm, False, None
         if self._host_devices is not None and came.vm is not None:
             await self._host_devices.welcome(record.vm_id, record.spec, running=self._observer.running().values())
         # Any requested restore has already happened on the source.

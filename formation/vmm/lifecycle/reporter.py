@@ -12,7 +12,7 @@ import structlog
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import FormationError
-from formation.core.event import Event, VmBooted, VmGone, VmReady, VmScheduled, VmStopped, VmStopping
+from formation.core.event import Event, VmBooted, VmFailed, VmGone, VmReady, VmScheduled, VmStopped, VmStopping
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
@@ -142,6 +142,13 @@ class StatusReporter:
         await self.report(VmStopped(**status_fields(record), reason=reason), record.vm_id)
         runtime.note_reported(ReportedStatus.STOPPED, generation=record.spec.generation)
         runtime.failure = ""
+
+    async def report_rejected(self, record: VmRecord, reason: str, *, is_start: bool) -> None:
+        """Report that this node does not let the VM run. A start fails, so that its owner need not wait."""
+        kind, status = (VmFailed, ReportedStatus.FAILED) if is_start else (VmStopped, ReportedStatus.STOPPED)
+        await self.report(kind(**status_fields(record), reason=reason), record.vm_id)
+        self._observer.runtime(record.vm_id).note_reported(status, generation=record.spec.generation)
+        log.info("vm.rejected", vm_id=record.vm_id, reason=reason)
 
     async def report_lapsed(self, record: VmRecord) -> None:
         """Report an expired lease as `scheduled`, not `failed`, because the VM will be placed here again."""

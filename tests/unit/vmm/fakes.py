@@ -13,10 +13,11 @@ import trio
 
 from formation.core.clock import COUNTER_BITS, Clock
 from formation.core.errors import ConflictError, FormationError, UnavailableError
-from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, Event, OpClass, VmClaimed
+from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, Event, NodeSharingSet, OpClass, VmClaimed
 from formation.core.event.vm_status import HolderEvent
 from formation.core.failover import HANDED_OVER
 from formation.core.ids import Digest, NodeId
+from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.spec import (
     ImageRecord,
     NodeRecord,
@@ -89,6 +90,7 @@ class FakeView:
         self.vm_records: dict[str, VmRecord] = {}
         self.node_records: dict[str, NodeRecord] = {}
         self.image_records: dict[str, ImageRecord] = {}
+        self.shared: dict[str, Sharing] = {}
         self.deleted: set[str] = set()
         self.dismissed: set[str] = set()
         self.claims = Claims()
@@ -166,6 +168,9 @@ class FakeView:
     def node(self, node_id: str, level: Level = Level.CERTIFIED) -> NodeRecord | None:
         return self.node_records.get(node_id)
 
+    def sharing(self, node_id: str, level: Level = Level.CERTIFIED) -> Sharing:
+        return self.shared.get(node_id, NO_SHARING)
+
     def image(self, digest: str, level: Level = Level.CERTIFIED) -> ImageRecord | None:
         return self.image_records.get(digest)
 
@@ -223,6 +228,9 @@ class FakeState:
     def append_event_nowait(self, event: Event, object_id: str) -> None:
         if event.verb in self.faults:
             raise self.faults.pop(event.verb)
+        if isinstance(event, NodeSharingSet):
+            self.view.shared[object_id] = event.sharing
+            return
         self.said.append((event.verb, object_id, getattr(event, "reason", "")))
         self._apply_status(event, object_id)
 

@@ -113,7 +113,7 @@ async def test_paused_vm_is_changed_when_it_resumes(tmp_path: Path, autojump_clo
 
 
 async def test_resizes_cannot_exceed_node_capacity(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
-    """If two VMs together grow beyond their node, neither is resized. Shrinking is always allowed."""
+    """If two VMs together grow beyond their node, only one is resized. Shrinking is always allowed."""
     capacity = Resources(vcpus=4, memory_mib=4096, disk_gib=100)
     rig = make_rig(tmp_path, fake_hypervisor(), capacity=capacity)
     other = "vm-bbbbbbbbbbbbbbbb"
@@ -127,7 +127,7 @@ async def test_resizes_cannot_exceed_node_capacity(tmp_path: Path, autojump_cloc
             rig.view.vm_records[vm_id] = msgspec.structs.replace(vm, spec=spec)
         await trio.sleep(10)
         processes = rig.hypervisor.world.processes
-        assert [processes[vm_id].size.vcpus for vm_id in (VM, other)] == [1, 1]
-        assert rig.view.vm_records[VM].status.rest == "the node lacks capacity: 3 vCPUs requested, 1 free"
-        vm = rig.view.vm_records[VM]
+        assert sorted(processes[vm_id].size.vcpus for vm_id in (VM, other)) == [1, 3]
+        vm = next(vm for vm in rig.view.vms() if processes[vm.vm_id].size.vcpus == 1)
+        assert vm.status.rest == "the node lacks capacity: 3 vCPUs requested, 1 free"
         assert rig.service.capacity_shortfall(vm, msgspec.structs.replace(vm.spec, vcpus=1)) == ""

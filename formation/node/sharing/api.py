@@ -1,0 +1,146 @@
+"""API routes for this node's sharing policy, evictions, and the usage of all accounts."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeVar
+
+import msgspec
+import trio
+from msgspec import UNSET, UnsetType
+
+from formation.core.errors import UsageError
+from formation.core.ids import public_key_of_account
+from formation.core.model.sharing import OTHERS, OTHERS_TOTAL, Access, Amount, Limits, SharingPolicy, with_access
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.queries.node import NodeQueries
+from formation.node.sharing.eviction import EvictionResult, evict, permit
+from formation.node.sharing.usage import AccountUsage, cluster_usage, usage_on
+
+T = TypeVar("T")
+# The policy is in force at once. This wait only lets the caller's next command see it on other nodes.
+PUBLISH_WAIT_S = 3.0
+_POLL_S = 0.02
+
+
+class AccessChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A change to what an account may use on this node. An omitted limit stays as it is, and null removes it."""
+
+    account: str
+    """An account id, `others` for each unlisted account, or `others-total` for all of them together."""
+    access: Access
+    """`default` removes the account from the list."""
+    vcpus: Amount | UnsetType | None = UNSET
+    memory_mib: Amount | UnsetType | None = UNSET
+    disk_gib: Amount | UnsetType | None = UNSET
+
+
+class EvictionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to evict a VM from this node, or to permit it again."""
+
+    vm: str
+    """Id, name, or a unique prefix of either."""
+    action: Literal["move", "stop", "permit"]
+
+
+class ShownPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """This node's sharing policy, and what accounts use there."""
+
+    node: str
+    policy: SharingPolicy
+    usage: list[AccountUsage]
+    unpublished: str
+    """Why other nodes do not know this policy yet; empty if they do. This node enforces it regardless."""
+
+
+class SharingApi:
+    """Handlers for the sharing routes."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (
+            ApiRoute("GET", "/v1/usage", self.get_usage, answer=list[AccountUsage]),
+            ApiRoute("GET", "/v1/sharing", self.get_policy, answer=ShownPolicy),
+            ApiRoute("POST", "/v1/sharing/accounts", self.post_access, body=AccessChange, answer=ShownPolicy),
+            ApiRoute("POST", "/v1/sharing/evictions", self.post_eviction, body=EvictionRequest, answer=EvictionResult),
+        )
+
+    async def get_usage(self, _: RouteRequest) -> RouteResponse:
+        """List what each account uses on each node, and its limits there."""
+        return msgspec.to_builtins(cluster_usage(self._reads))
+
+    async def get_policy(self, request: RouteRequest) -> RouteResponse:
+        """Get this node's sharing policy.
+
+        Raises:
+          DeniedError: the caller is not an admin.
+        """
+        check_admin(request, "manage its sharing policy")
+        return self._shown()
+
+    async def post_access(self, request: RouteRequest) -> RouteResponse:
+        """Allow, limit or deny accounts on this node. No VM is stopped.
+
+        Raises:
+          DeniedError: the caller is not an admin.
+          UsageError: the body is invalid.
+          ConflictError: the policy would list too many accounts.
+          HostError: the policy cannot be stored.
+        """
+        check_admin(request, "manage its sharing policy")
+        body = _parse(request, AccessChange, example='{"account": "others", "access": "allow", "vcpus": 2}')
+        if body.account not in (OTHERS, OTHERS_TOTAL):
+            public_key_of_account(body.account)
+        changes = {name: value for name in Limits.__struct_fields__ if (value := getattr(body, name)) is not UNSET}
+        if changes and body.access != "allow":
+            raise UsageError(f"limits cannot be combined with access {body.access}", hint="omit the limits")
+        await self._reads.vmm.update_policy(lambda policy: with_access(policy, body.account, body.access, changes))
+        await self._wait_published()
+        return self._shown()
+
+    async def post_eviction(self, request: RouteRequest) -> RouteResponse:
+        """Evict a VM from this node by migrating or stopping it, and wait for that; or permit it again. No disk is deleted.
+
+        Raises:
+          DeniedError: the caller is not an admin.
+          UsageError: the body is invalid.
+          NotFoundError: no VM matches.
+          ConflictError: the VM is not on this node.
+          HostError: the policy cannot be stored.
+        """
+        check_admin(request, "evict or permit VMs")
+        reads, body = self._reads, _parse(request, EvictionRequest, example='{"vm": "web", "action": "move"}')
+        if body.action == "permit" and body.vm in reads.vmm.sharing.current.policy.evicted and not reads.state.view.vm(body.vm):
+            result = await permit(reads, body.vm, "")
+        elif body.action == "permit":
+            vm = reads.find_vm(body.vm)
+            result = await permit(reads, vm.vm_id, vm.spec.name)
+        else:
+            result = await evict(reads, reads.find_vm(body.vm), stop=body.action == "stop")
+        await self._wait_published()
+        return msgspec.to_builtins(result)
+
+    async def _wait_published(self) -> None:
+        sharing = self._reads.vmm.sharing
+        with trio.move_on_after(PUBLISH_WAIT_S):
+            while not (sharing.is_published or sharing.publish_error):  # noqa: ASYNC110 - a short, bounded wait
+                await trio.sleep(_POLL_S)
+
+    def _shown(self) -> RouteResponse:
+        reads, sharing = self._reads, self._reads.vmm.sharing
+        shown = ShownPolicy(
+            node=reads.settings.name,
+            policy=sharing.current.policy,
+            usage=usage_on(reads, reads.node_id),
+            unpublished="" if sharing.is_published else sharing.publish_error or "no quorum has confirmed it",
+        )
+        return msgspec.to_builtins(shown)
+
+
+def _parse(request: RouteRequest, type_: type[T], *, example: str) -> T:
+    try:
+        return msgspec.json.decode(request.body, type=type_)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+        raise UsageError(f"invalid request: {exc}", hint=f"for example: {example}") from exc

@@ -1,0 +1,120 @@
+"""Evicts a VM from this node for its operator: by live migration, or by stopping it and keeping its disks.
+
+The eviction is stored in the sharing policy, where it keeps the VM from running here until the operator permits it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+import msgspec
+import structlog
+import trio
+
+from formation.core.errors import ConflictError, FormationError
+from formation.core.model.sharing import SharingPolicy, with_evicted
+from formation.core.spec import VmPhase, VmRecord
+from formation.node.queries.node import NodeQueries
+from formation.vmm.allocator.reservations import parked_at
+from formation.vmm.eviction import shall_run
+from formation.vmm.migration.source import TRY_COUNT_MAX
+
+log = structlog.get_logger(__name__)
+
+# A VM that is booting can migrate once it is ready, which takes up to a minute under emulation.
+READY_WAIT_S = 120.0
+# A guest's stop timeout is usually 10 s. After this long the response says that it is still stopping.
+STOP_WAIT_S = 120.0
+# With a quorum, a status is certified within milliseconds.
+REPORT_WAIT_S = 5.0
+RETRY_PAUSE_S = 2.0
+_POLL_S = 0.1
+
+
+class EvictionResult(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The result of evicting or permitting a VM."""
+
+    vm_id: str
+    name: str
+    outcome: Literal["moved", "stopped", "stopping", "unmovable", "permitted"]
+    """`unmovable`: nothing has changed."""
+    node: str = ""
+    """The node that has the VM now."""
+    reason: str = ""
+    """Why the VM cannot move."""
+
+
+async def evict(reads: NodeQueries, vm: VmRecord, *, stop: bool) -> EvictionResult:
+    """Evict a VM by migrating it or, with `stop`, by stopping it.
+
+    Raises:
+      ConflictError: the VM is not on this node, or too many VMs are evicted.
+      HostError: the policy cannot be stored.
+    """
+    vmm, vm_id, policy = reads.vmm, vm.vm_id, reads.vmm.sharing.current.policy
+
+    def result(outcome: Literal["moved", "stopped", "stopping", "unmovable"], node_id: str, reason: str = "") -> EvictionResult:
+        return EvictionResult(vm_id=vm_id, name=vm.spec.name, outcome=outcome, node=reads.node_name(node_id), reason=reason)
+
+    def add(policy: SharingPolicy) -> SharingPolicy:
+        return with_evicted(policy, {vm_id, *(other for other in policy.evicted if reads.state.view.vm(other) is not None)})
+
+    holder = parked_at(reads.state.view, vm) if vm.placement is None else vm.placement.node_id
+    if holder != reads.node_id:
+        if vm_id in policy.evicted:
+            return result("moved", holder)
+        raise ConflictError(
+            f"cannot evict {vm.spec.name}: it is not on this node, {reads.settings.name}",
+            hint="run the command on the VM's node, which formation ps shows",
+        )
+    # Fail before a migration if the eviction could not be stored afterwards.
+    add(policy)
+    with trio.CancelScope(shield=True):
+        if not stop and vm_id not in policy.evicted:
+            try:
+                holder = await _migrate(reads, vm_id)
+            except FormationError as exc:
+                return result("unmovable", holder, exc.message)
+        await vmm.update_policy(add)
+    log.info("vm.evicted", vm_id=vm_id, holder=holder)
+    if holder != reads.node_id:
+        return result("moved", holder)
+    if not await _wait(lambda: not vmm.uses_disks(vm_id), STOP_WAIT_S):
+        return result("stopping", holder)
+    await _wait(lambda: (now := reads.state.view.vm(vm_id)) is None or not vmm.reservations.held(now).vcpus, REPORT_WAIT_S)
+    return result("stopped", holder)
+
+
+async def permit(reads: NodeQueries, vm_id: str, name: str) -> EvictionResult:
+    """Let an evicted VM run on this node again. It stays stopped until its owner starts it. Raises `HostError`."""
+    await reads.vmm.update_policy(lambda policy: with_evicted(policy, set(policy.evicted) - {vm_id}))
+    return EvictionResult(vm_id=vm_id, name=name, outcome="permitted")
+
+
+async def _migrate(reads: NodeQueries, vm_id: str) -> str:
+    def is_settled() -> bool:
+        vm = reads.state.view.vm(vm_id)
+        return vm is None or vm.placement is None or not shall_run(vm) or vm.status.phase is VmPhase.RUNNING
+
+    await _wait(is_settled, READY_WAIT_S)
+    if not reads.vmm.uses_disks(vm_id):
+        raise ConflictError("only a running VM can be migrated", hint="its owner can start it first")
+    for _ in range(TRY_COUNT_MAX - 1):
+        try:
+            return await reads.vmm.move_vm(vm_id)
+        except FormationError as exc:
+            if not exc.retryable:
+                raise
+        await trio.sleep(RETRY_PAUSE_S)
+        # The outcome may only have been unknown.
+        if (placement := reads.state.view.claim(vm_id)) is not None and placement.node_id != reads.node_id:
+            return placement.node_id
+    return await reads.vmm.move_vm(vm_id)
+
+
+async def _wait(is_done: Callable[[], bool], timeout_s: float) -> bool:
+    with trio.move_on_after(timeout_s):
+        while not is_done():  # noqa: ASYNC110 - the conditions combine local and replicated state
+            await trio.sleep(_POLL_S)
+    return is_done()

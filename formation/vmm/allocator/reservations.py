@@ -1,0 +1,247 @@
+"""What is reserved on each node and for each account, and whether a VM may get more.
+
+For other nodes this follows from the replicated state, and is advisory. For this node it is binding: it adds what the state
+does not show yet (claims, incoming migrations and `RuntimeState.granted`), and uses the stored policy instead of the published
+one. No method awaits, so a caller that checks and then reserves cannot be overtaken.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+from formation.core.failover import is_disposable
+from formation.core.ids import NodeId
+from formation.core.model.sharing import OPEN_POLICY, Sharing
+from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord
+from formation.state.machine.versions import release_of
+from formation.vmm.allocator.limits import (
+    NO_USAGE,
+    Usage,
+    eviction_reason,
+    policy_violation,
+    reserved_by_old_node,
+    snapshot_mib_of,
+    usage_of,
+)
+from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fits, free_of, larger, less, promised
+from formation.vmm.dependencies import State, StateView
+from formation.vmm.runtime_state import RuntimeState
+
+# The first release whose nodes check the capacity when a stopped VM starts.
+_CHECKS_STARTS_SINCE = (0, 2, 0)
+# More versions than one cluster runs at a time.
+_VERSION_COUNT_MAX = 64
+
+
+class Holding(NamedTuple):
+    """What one VM holds on one node."""
+
+    node_id: str
+    owner: str
+    resources: Resources
+    """The part that counts against the node's capacity."""
+    usage: Usage
+    """The part that counts against the owner's limits."""
+
+
+class _Totals(NamedTuple):
+    vms: tuple[VmRecord, ...]
+    """The records from which the other fields are derived."""
+    holdings: Mapping[str, Holding]
+    promises: Mapping[str, Resources]
+    old_promises: Mapping[str, Resources]
+    """The same, as a node of version 0.1.0 counts."""
+    used: Mapping[str, Mapping[str, Usage]]
+    """By node and account."""
+
+
+class Reservations:
+    """Sums what VMs hold, and checks growth against capacity and sharing policies.
+
+    Args:
+      incoming: yields (VM id, resources) for each incoming migration.
+      own_sharing: returns this node's policy and unused disks, which may not be published yet.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        state: State,
+        runtimes: Mapping[str, RuntimeState],
+        incoming: Callable[[], Iterable[tuple[str, Resources]]],
+        own_sharing: Callable[[], Sharing],
+    ) -> None:
+        self._node_id = node_id
+        self._state = state
+        self._runtimes = runtimes
+        self._incoming = incoming
+        self._own_sharing = own_sharing
+        self._cached: _Totals | None = None
+
+    def sharing(self, node_id: str) -> Sharing:
+        """Return a node's sharing policy and unused disks."""
+        return self._own_sharing() if node_id == self._node_id else self._state.view.sharing(node_id)
+
+    def held(self, record: VmRecord) -> Resources:
+        """Return what a VM holds on the node where it is placed."""
+        if record.placement is None:
+            return NOTHING
+        if record.placement.node_id != self._node_id:
+            return reserved_by_old_node(record) if self._is_old(record.placement.node_id) else promised(record)
+        runtime = self._runtimes.get(record.vm_id)
+        if runtime is None:
+            return promised(record)
+        held = promised(record, has_process=runtime.must_adopt or runtime.vm is not None)
+        if runtime.granted is None:
+            return held
+        return runtime.granted if record.status.has is None else larger(held, runtime.granted)
+
+    def promises(self, *, but: str = "") -> dict[str, Resources]:
+        """Return the resources reserved on each node, except for VM `but`."""
+        totals = self._totals()
+        promises = {key: totals.old_promises[key] if self._is_old(key) else sum_ for key, sum_ in totals.promises.items()}
+        record = self._state.view.vm(but) if but in totals.holdings else None
+        if record is not None and record.placement is not None:
+            node_id = record.placement.node_id
+            counted = reserved_by_old_node(record) if self._is_old(node_id) else totals.holdings[but].resources
+            promises[node_id] = less(promises[node_id], counted)
+        for counted_here, actual in self._corrections(but):
+            promises[self._node_id] = add(less(promises.get(self._node_id, NOTHING), counted_here.resources), actual.resources)
+        return promises
+
+    def usage(self, node_id: str, *, but: str = "", but_disk: str = "") -> dict[str, Usage]:
+        """Return each account's usage on a node, except for VM `but` and the retained set `but_disk`."""
+        totals = self._totals()
+        used = dict(totals.used.get(node_id, {}))
+        if (holding := totals.holdings.get(but)) is not None and holding.node_id == node_id:
+            used[holding.owner] -= holding.usage
+        for counted, actual in self._corrections(but) if node_id == self._node_id else ():
+            used[actual.owner] = used.get(actual.owner, NO_USAGE) - counted.usage + actual.usage
+        for object_id, disk in self.sharing(node_id).unused_disks.items():
+            if object_id not in (but, but_disk):
+                used[disk.account] = used.get(disk.account, NO_USAGE) + Usage(disk_mib=disk.size_mib)
+        return used
+
+    def vm_counts(self, node_id: str) -> Counter[str]:
+        """Return how many VMs each account has on a node."""
+        return Counter(holding.owner for holding in self._totals().holdings.values() if holding.node_id == node_id)
+
+    def violation(
+        self,
+        node: NodeRecord,
+        vm_id: str,
+        owner: str,
+        *,
+        had: Usage,
+        needs: Usage,
+        disk_id: str = "",
+        as_published: bool = False,
+    ) -> str:
+        """Return why a node's policy does not let a VM grow from `had` to `needs` there; empty if it does.
+
+        Args:
+          disk_id: the retained set that becomes the VM's disks, and therefore does not count twice.
+          as_published: apply the policy that other nodes know, even for this node.
+        """
+        policy = (self._state.view.sharing(node.node_id) if as_published else self.sharing(node.node_id)).policy
+        if policy == OPEN_POLICY:
+            return ""
+        if vm_id in policy.evicted and (needs - had).has_growth:
+            return eviction_reason(vm_id, node.name)
+        used = self.usage(node.node_id, but=vm_id, but_disk=disk_id)
+        used[owner] = used.get(owner, NO_USAGE) + had
+        return policy_violation(policy, owner, node_name=node.name, used=used, had=had, needs=needs)
+
+    def shortfall(self, record: VmRecord, *, had: Resources, needs: Resources) -> str:
+        """Return why a placed VM may not grow from `had` to `needs` on its node; empty if it may, or does not grow."""
+        node = None if record.placement is None else self.node(record.placement.node_id)
+        if node is None or fits(needs, had):
+            return ""
+        snapshot_mib = self.snapshot_mib(record)
+        before, after = usage_of(had, snapshot_mib=snapshot_mib), usage_of(needs, snapshot_mib=snapshot_mib)
+        if violation := self.violation(node, record.vm_id, record.owner, had=before, needs=after):
+            return violation
+        # The capacity may have shrunk, but the VM keeps what it has.
+        free = free_of(node.capacity, self.promises(but=record.vm_id).get(node.node_id, NOTHING))
+        return describe_shortfall(needs, larger(free, had))
+
+    def snapshot_mib(self, record: VmRecord) -> int:
+        """Return the space of a VM's snapshots, including those that this node is taking."""
+        runtime = self._runtimes.get(record.vm_id)
+        return max(snapshot_mib_of(record), 0 if runtime is None else runtime.snapshot_mib)
+
+    def node(self, node_id: str) -> NodeRecord | None:
+        """Return a node's record."""
+        return self._state.view.node(node_id)
+
+    def _corrections(self, but: str) -> Iterator[tuple[Holding, Holding]]:
+        """Yield (counted in the totals, actual) for the VMs of which this node knows more than the state shows."""
+        view, holdings = self._state.view, self._totals().holdings
+        incoming = dict(self._incoming())
+        for vm_id, needs in ({key: runtime.claim_needs for key, runtime in self._runtimes.items()} | incoming).items():
+            record, counted = view.vm(vm_id), holdings.get(vm_id)
+            if vm_id == but or record is None:
+                continue
+            if counted is None or counted.node_id != self._node_id:
+                counted = Holding(self._node_id, record.owner, NOTHING, NO_USAGE)
+            if record.placement is not None and record.placement.node_id == self._node_id:
+                held = self.held(record)
+                yield counted, _holding(self._node_id, record, held, self.snapshot_mib(record))
+            elif needs is not None:
+                reserved = larger(needs, migrating_size(record)) if vm_id in incoming else needs
+                yield counted, _holding(self._node_id, record, reserved, 0)
+
+    def _is_old(self, node_id: str) -> bool:
+        node = None if node_id == self._node_id else self._state.view.node(node_id)
+        return node is not None and _is_old_version(node.version)
+
+    def _totals(self) -> _Totals:
+        """Return totals over all VMs, cached per view because there may be thousands of pending VMs."""
+        view = self._state.view
+        vms = view.vms()
+        if self._cached is not None and self._cached.vms is vms:
+            return self._cached
+        holdings: dict[str, Holding] = {}
+        promises: dict[str, Resources] = {}
+        old_promises: dict[str, Resources] = {}
+        used: dict[str, dict[str, Usage]] = {}
+        for vm in vms:
+            if vm.placement is not None:
+                holding = _holding(vm.placement.node_id, vm, promised(vm), snapshot_mib_of(vm))
+                promises[holding.node_id] = add(promises.get(holding.node_id, NOTHING), holding.resources)
+                old_promises[holding.node_id] = add(old_promises.get(holding.node_id, NOTHING), reserved_by_old_node(vm))
+            elif node_id := parked_at(view, vm):
+                # No node has checked this size, so it counts only against the owner.
+                holding = Holding(node_id, vm.owner, NOTHING, Usage(disk_mib=usage_of(vm.spec.resources).disk_mib))
+            else:
+                continue
+            holdings[vm.vm_id] = holding
+            accounts = used.setdefault(holding.node_id, {})
+            accounts[vm.owner] = accounts.get(vm.owner, NO_USAGE) + holding.usage
+        self._cached = _Totals(vms, holdings, promises, old_promises, used)
+        return self._cached
+
+
+def parked_at(view: StateView, record: VmRecord) -> str:
+    """Return the node that keeps a standby replica's disks; empty if none does."""
+    is_parked = record.placement is None and record.status.phase is VmPhase.STANDBY and not is_disposable(record.spec)
+    last = view.claim(record.vm_id) if is_parked else None
+    return "" if last is None else last.node_id
+
+
+def migrating_size(record: VmRecord) -> Resources:
+    """Return what a running VM needs on another node. It may still have more than its spec, until it restarts."""
+    return larger(record.spec.resources, record.status.has or NOTHING)
+
+
+def _holding(node_id: str, record: VmRecord, resources: Resources, snapshot_mib: int) -> Holding:
+    return Holding(node_id, record.owner, resources, usage_of(resources, snapshot_mib=snapshot_mib))
+
+
+@lru_cache(maxsize=_VERSION_COUNT_MAX)
+def _is_old_version(version: str) -> bool:
+    return () < release_of(version) < _CHECKS_STARTS_SINCE

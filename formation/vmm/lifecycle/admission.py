@@ -1,0 +1,135 @@
+"""Decides what the VMs that are placed on this node may use, whatever other nodes have checked or been told.
+
+A new placement is checked by `Placer`. Every other way to use more is checked here: a start, a larger size, a snapshot, and a
+change of owner. Each check reserves what it grants before it awaits anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from formation.core.errors import ConflictError
+from formation.core.ids import NodeId
+from formation.core.model.sharing import AMOUNT_MAX, UnusedDisk
+from formation.core.spec import Resources, VmPhase, VmRecord
+from formation.core.units import MIB
+from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
+from formation.vmm.disks.catalog import DiskCatalog
+from formation.vmm.ledger import Ledger
+from formation.vmm.runtime_state import RuntimeState
+
+# In these phases the node has not reported anything under the VM's current placement.
+_UNCONFIRMED_PHASES = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.STANDBY)
+
+
+class Admission:
+    """Grants resources to this node's VMs.
+
+    Args:
+      catalog: returns the disk catalog; a callable, because its owner depends on this class.
+      measure: returns the bytes that a VM's disks take, without its snapshots.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        reservations: Reservations,
+        ledger: Ledger,
+        runtimes: dict[str, RuntimeState],
+        catalog: Callable[[], DiskCatalog],
+        measure: Callable[[str], Awaitable[int]],
+    ) -> None:
+        self._node_id = node_id
+        self._reservations = reservations
+        self._ledger = ledger
+        self._runtimes = runtimes
+        self._catalog = catalog
+        self._measure = measure
+
+    def granted(self, record: VmRecord) -> Resources:
+        """Return what a VM may use without another check. This survives a reboot of the host, because the status does."""
+        runtime = self._runtime(record)
+        is_confirmed = record.status.has is not None and record.status.phase not in _UNCONFIRMED_PHASES
+        if runtime.vm is not None or runtime.granted is not None or (is_confirmed and record.vm_id in self._ledger):
+            return self._reservations.held(record)
+        return NOTHING
+
+    def grant(self, record: VmRecord, needs: Resources) -> str:
+        """Reserve `needs` for a VM. Returns why that is not possible; empty if it is reserved."""
+        had = self.granted(record)
+        shortfall = self._reservations.shortfall(record, had=had, needs=needs)
+        if not shortfall:
+            self._runtime(record).granted = larger(had, needs)
+        return shortfall
+
+    def release_surplus(self, record: VmRecord, has: Resources) -> None:
+        """Release what a VM has neither now nor in its spec, after it has shrunk."""
+        runtime = self._runtime(record)
+        if runtime.granted is not None:
+            kept = larger(has, record.spec.resources) if runtime.granted.vcpus else disk_only(has)
+            runtime.granted = msgspec.structs.replace(
+                runtime.granted,
+                vcpus=min(runtime.granted.vcpus, kept.vcpus),
+                memory_mib=min(runtime.granted.memory_mib, kept.memory_mib),
+                disk_gib=min(runtime.granted.disk_gib, kept.disk_gib),
+                pinned_cpus=min(runtime.granted.pinned_cpus, kept.pinned_cpus),
+            )
+
+    async def grant_snapshot(self, record: VmRecord, memory_mib: int) -> None:
+        """Reserve the most space that a new snapshot can take. Raises `ConflictError` if the owner's limit forbids it."""
+        size_mib = max(1, -(-await self._measure(record.vm_id) // MIB) + memory_mib)
+        snapshot_mib = self._reservations.snapshot_mib(record)
+        had = usage_of(self._reservations.held(record), snapshot_mib=snapshot_mib)
+        if violation := self._violation(record, had=had, needs=had + Usage(disk_mib=size_mib)):
+            raise ConflictError(violation, hint="formation account usage")
+        self._runtime(record).snapshot_mib = snapshot_mib + size_mib
+
+    async def check_owner(self, record: VmRecord) -> None:
+        """Check a transferred VM against the limits of its new owner. Raises `HostError` if the catalog cannot be written.
+
+        Until the VM fits, it may not run, and its disks also count against the previous owner. Otherwise an account could
+        exceed its limit by giving VMs away to accounts that it has created.
+        """
+        runtime, entry = self._runtime(record), self._catalog().get(record.vm_id)
+        runtime.owner_violation = ""
+        if not entry.charged_to or record.placement is None or record.placement.node_id != self._node_id:
+            return
+        needs = usage_of(self._reservations.held(record), snapshot_mib=self._reservations.snapshot_mib(record))
+        if not self.is_evicted(record.vm_id):
+            runtime.owner_violation = self._violation(record, had=NO_USAGE, needs=needs)
+            if not runtime.owner_violation:
+                await self._catalog().put(record.vm_id, msgspec.structs.replace(entry, charged_to=""))
+
+    def transfer_charge(self, record: VmRecord) -> UnusedDisk | None:
+        """Return the disk space of a transferred VM that still counts against its previous owner."""
+        entry = self._catalog().get(record.vm_id)
+        # The catalog may not have seen the transfer yet.
+        account = entry.charged_to or entry.owner
+        if account in ("", record.owner):
+            return None
+        usage = usage_of(self._reservations.held(record), snapshot_mib=self._reservations.snapshot_mib(record))
+        return UnusedDisk(account, min(usage.disk_mib, AMOUNT_MAX))
+
+    def is_evicted(self, vm_id: str) -> bool:
+        """Whether this node's operator has evicted a VM."""
+        return vm_id in self._reservations.sharing(self._node_id).policy.evicted
+
+    def bar_reason(self, record: VmRecord) -> str:
+        """Return why a VM that is placed here may not run at all, for its owner; empty if it may."""
+        if self.is_evicted(record.vm_id):
+            node = self._reservations.node(self._node_id)
+            return eviction_reason(record.vm_id, self._node_id if node is None else node.name, vm_name=record.spec.name)
+        violation = self._runtime(record).owner_violation
+        return violation and f"its new owner has no room for it on this node: {violation}"
+
+    def _violation(self, record: VmRecord, *, had: Usage, needs: Usage) -> str:
+        node = self._reservations.node(self._node_id)
+        return "" if node is None else self._reservations.violation(node, record.vm_id, record.owner, had=had, needs=needs)
+
+    def _runtime(self, record: VmRecord) -> RuntimeState:
+        return self._runtimes.setdefault(record.vm_id, RuntimeState())
