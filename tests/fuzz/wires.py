@@ -10,15 +10,18 @@ from urllib.parse import parse_qsl
 from google.protobuf.message import DecodeError as ProtobufError
 from libp2p.pubsub.pb import rpc_pb2
 
-from formation.core.codec import encode
+from formation.core.codec import decode, encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
 from formation.core.errors import DeniedError, UsageError
+from formation.core.event import InvitationRedeemed
 from formation.core.ids import public_key_of_account, public_key_of_node
-from formation.core.manifest import Founding, Manifest, Predecessor, SuccessorGenesis, Voter, parse_manifest
+from formation.core.manifest import Founding, Manifest, Predecessor, SuccessorGenesis, TrustedCommittee, Voter, parse_manifest
 from formation.core.model.dns_alias import alias_in
 from formation.core.model.ingress import publication_in, why_not_published
+from formation.core.model.join_token import JoinToken, Member, format_token, parse_token
+from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.model.vm_networks import Network, invite_device, read_statement
 from formation.net.ingress.haproxy.plan import Wanted, server_commands
 from formation.net.ingress.haproxy.statistics import parse_statistics
@@ -26,6 +29,8 @@ from formation.net.ingress.tunnel import GuestPort
 from formation.net.nat.probe import Kind, Probe, read_probe, write_probe
 from formation.net.nat.wire import PairGrant, PairRequest, StreamRequest
 from formation.node.api.event_query import parse_event_query
+from formation.node.cluster.invitation_api import InvitationRequest
+from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.p2p.libp2p import yamux
 from formation.p2p.libp2p.gossipsub import take_rpcs
 from formation.p2p.libp2p.gossipsub_control import bounded_control
@@ -127,6 +132,23 @@ _STATISTICS += b"".join(
     b"%b,0,0,1,1,,7,0,0,2,0,0,0,0,0,0,UP,3,\n" % row for row in (b"http,FRONTEND", b"h0,a.b.c", b"h0,BACKEND")
 )
 
+_TOKEN = JoinToken(
+    seed=KEY.seed,
+    network_id=bytes(32),
+    expires_ms=1,
+    is_voter=True,
+    account=KEY.public_key,
+    network_key=None,
+    is_tls=False,
+    trusted=TrustedCommittee(1, bytes(32)),
+    members=(Member(KEY.public_key, ("/ip4/192.0.2.1/tcp/4700",)),),
+)
+_JOIN = JoinRequest(
+    network_id=bytes(32),
+    node_key=KEY.public_key,
+    redemption=InvitationRedeemed(invitation=KEY.public_key, name="attic", signature=bytes(64)),
+    is_dry_run=True,
+)
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "HAProxy's statistics": (refusing(_take_statistics, ValueError), (_STATISTICS,)),
     "ingress stream": (struct_of(GuestPort), (encode(GuestPort("vm-a", 80)),)),
@@ -160,6 +182,21 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         ),
     ),
     "claim's words": (_take_claim, (b"dns=192.0.2.1,2001:db8::1", b"to=web:80 tls=443 proxy=2", b"a.example", b"8000")),
+    "join token": (refusing(lambda data: parse_token(_text(data)), UsageError), (format_token(_TOKEN).encode(),)),
+    "join token's content": (lambda data: decode(data, JoinToken), (encode(_TOKEN),)),
+    "join request": (lambda data: decode(data, JoinRequest), (encode(_JOIN),)),
+    "join response": (
+        lambda data: decode(data, JoinResponse),
+        (encode(JoinResponse(manifest=b"m", members=_TOKEN.members, is_unneeded=False)),),
+    ),
+    "invitation request": (
+        lambda data: decode(data, InvitationRequest),
+        (encode(InvitationRequest(key=KEY.public_key, voter=KEY.node_id)),),
+    ),
+    "bootstrap address": (
+        refusing(lambda data: parse_peer_addresses([_text(data)], what="x"), UsageError),
+        (f"/ip4/192.0.2.1/tcp/1/p2p/{KEY.node_id}".encode(),),
+    ),
     "node's id": (refusing(lambda data: public_key_of_node(_text(data)), UsageError), (KEY.node_id.encode(),)),
     "address in words": (
         refusing(_take_address, UsageError),

@@ -83,6 +83,7 @@ def join(
     directory = data_dir.absolute() if data_dir else cli.path("node.data_dir")
     key = node_key_of(directory)
     existing = _existing_manifest(cli, token, directory, key)
+    is_replacing = existing is None and exists(cli.path("node.manifest"))
     network_key = _check_settings(cli, token, chosen)
     ask = partial(_ask, token, key, str(chosen["node.name"]), shows_key=exists(directory / NODE_KEY_NAME))
     welcome, setup = ask(is_dry_run=True), Setup(cli)
@@ -100,6 +101,8 @@ def join(
         raise
     setup.report()
     cli.out.remark(f"\nJoined cluster {welcome.manifest.name!r} as {chosen['node.name']!r}.")
+    if is_replacing:
+        cli.out.remark("It replaces the cluster that formation init created here, which was never started.")
     if welcome.is_unneeded:
         cli.out.remark("This node was a member already, so the invitation stays unused.")
     if token.is_voter:
@@ -146,9 +149,9 @@ def _invited_settings(cli: Cli, token: JoinToken, *, is_witness: bool, trusts_in
 def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair) -> Manifest | None:
     """Return this machine's manifest of the token's cluster, if it has one. Raises ConflictError if it belongs to another."""
     from formation.core.manifest import read_manifest
-    from formation.core.model.recovered import manifest_in_force
+    from formation.core.model.recovered import STATE_NAME, manifest_in_force
 
-    path, state = manifest_in_force(cli.path("node.manifest"), data_dir), data_dir / "state"
+    path, state = manifest_in_force(cli.path("node.manifest"), data_dir), data_dir / STATE_NAME
     existing = read_manifest(path) if exists(path) else None
     if existing is not None and existing.network_id == token.network_id:
         return existing
@@ -160,9 +163,8 @@ def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair)
             )
         return None
     is_alone = [voter.public_key for voter in existing.voters] == [key.public_key]
-    if is_alone and not exists(state):
+    if is_alone and existing.predecessor is None and not exists(state):
         # `formation init` made this cluster, and its only node has never run, so it has no data and no other members.
-        cli.out.remark(f"Cluster {existing.name!r}, which formation init created here, was never started and will be replaced.")
         return None
     raise ConflictError(
         f"this machine already belongs to cluster {existing.name!r}, and the token is for another cluster; nothing was changed",

@@ -23,10 +23,10 @@ from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
 from formation.state.machine.invitations import Invitation, Status
 
-# Requests per minute. Each costs a signature check, and a join takes two. Peer ids are free, so the total is what protects the
-# node. Requests for unknown invitations are counted apart, so that strangers cannot use up the budget of invited machines.
+# Requests per minute; a join takes two. Those without a valid signature are counted apart, so that strangers cannot use up the
+# budget of invited machines. Telling them apart costs one signature check, which is less than opening the stream.
 REQUEST_COUNT_MAX, REQUEST_PER_INVITATION_MAX = 1200, 60
-UNKNOWN_COUNT_MAX, UNKNOWN_PER_PEER_MAX = 120, 20
+INVALID_COUNT_MAX, INVALID_PER_PEER_MAX = 120, 20
 # Redemptions written per minute. One per invitation is enough, unless the cluster has no quorum.
 WRITE_COUNT_MAX, WRITE_PER_INVITATION_MAX = 600, 6
 FINAL_TIMEOUT_S = 20.0
@@ -41,7 +41,7 @@ class JoinServer:
     def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
         self._requests = Rate(count_max=REQUEST_COUNT_MAX, per_key_max=REQUEST_PER_INVITATION_MAX)
-        self._unknown = Rate(count_max=UNKNOWN_COUNT_MAX, per_key_max=UNKNOWN_PER_PEER_MAX)
+        self._invalid = Rate(count_max=INVALID_COUNT_MAX, per_key_max=INVALID_PER_PEER_MAX)
         self._writes = Rate(count_max=WRITE_COUNT_MAX, per_key_max=WRITE_PER_INVITATION_MAX)
 
     def serve(self) -> None:
@@ -51,10 +51,12 @@ class JoinServer:
     async def _serve(self, caller: NodeId, raw: bytes) -> bytes:
         request, reads = decode(raw, JoinRequest), self._reads
         node_id, event = node_id_of(request.node_key), request.redemption
-        if self._invitation(request) is None:
-            _limit(self._unknown, caller)
-        else:
-            _limit(self._requests, event.invitation)
+        try:
+            self._authenticate(request)
+        except FormationError:
+            _limit(self._invalid, caller)
+            raise
+        _limit(self._requests, event.invitation)
         if not self._is_member(request) and not request.is_dry_run:
             _limit(self._writes, event.invitation)
             await self._redeem(request)
@@ -66,24 +68,30 @@ class JoinServer:
         )
         return encode(response)
 
-    def _invitation(self, request: JoinRequest) -> Invitation | None:
+    def _authenticate(self, request: JoinRequest) -> None:
+        network_id, event = self._reads.manifest.network_id, request.redemption
+        if request.network_id in self._reads.manifest.ancestors:
+            raise DeniedError("the token was created before the cluster was recovered", hint=_INVITE_HINT)
+        if request.network_id != network_id:
+            raise NotFoundError("the token is for another cluster than the one at its addresses", hint=_INVITE_HINT)
+        statement = redeem_statement(network_id, node_id=node_id_of(request.node_key), name=event.name)
+        if not verify_ed25519(self._invitation(request).key, statement, event.signature):
+            raise DeniedError("the request is not signed with the invitation's key", hint=_INVITE_HINT)
+
+    def _invitation(self, request: JoinRequest) -> Invitation:
         """Look up the request's invitation. A member's own is found even after it was pruned."""
         invitations, key = self._reads.state.replica.state.invitations, request.redemption.invitation
         joined = invitations.members.get(node_id_of(request.node_key))
-        return joined if joined is not None and joined.key == key else invitations.issued.get(key.hex())
+        found = joined if joined is not None and joined.key == key else invitations.issued.get(key.hex())
+        if found is None:
+            raise NotFoundError("the cluster does not know this invitation", hint=_INVITE_HINT)
+        return found
 
     def _is_member(self, request: JoinRequest) -> bool:
         """Return whether the node is a member already, or False if it can become one. Otherwise raise the reason."""
         reads, event, node_id = self._reads, request.redemption, node_id_of(request.node_key)
         state, now_ms = reads.state.replica.state, reads.clock.now_ns() // NS_PER_MS
-        if request.network_id != reads.manifest.network_id:
-            raise NotFoundError("the token is for another cluster than the one at its addresses", hint=_INVITE_HINT)
         invitation = self._invitation(request)
-        if invitation is None:
-            raise NotFoundError("the cluster does not know this invitation", hint=_INVITE_HINT)
-        statement = redeem_statement(reads.manifest.network_id, node_id=node_id, name=event.name)
-        if not verify_ed25519(event.invitation, statement, event.signature):
-            raise DeniedError("the request is not signed with the invitation's key", hint=_INVITE_HINT)
         is_member = state.may_write(request.node_key)
         status = state.invitations.status(invitation, now_ms)
         if status is not Status.OPEN and not (is_member and invitation.node_id == node_id):

@@ -173,6 +173,8 @@ class StateQueries:
             public_key_of_node(wanted)
         except UsageError:
             known = {record.node_id: record.name for record in self.view.nodes()}
+            for node_id, joined in self.reads.state.replica.state.invitations.members.items():
+                known.setdefault(NodeId(node_id), joined.name)
             for seat in self.reads.state.replica.state.committee.seats:
                 known.setdefault(node_id_of(seat.public_key), seat.name)
             try:

@@ -19,6 +19,7 @@ from formation.core.config import (
     load_settings,
     merge_settings,
     settings_to_toml,
+    with_settings,
 )
 from formation.core.errors import UsageError
 
@@ -223,3 +224,22 @@ def test_merge_does_not_change_os_environ() -> None:
     before = dict(os.environ)
     merged()
     assert dict(os.environ) == before
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_editing_settings_keeps_everything_else(newline: str) -> None:
+    text = '# Mine.\n[node]  # here\nlisten = [\n  "/a",  # old\n]\nadmins = []\n\n# Next.\n[client]\nhost = "x"'
+    changes = {"node.listen": ["/b"], "node.admins": None, "node.name": 'a"b', "node.bootstrap": None}
+    edited = with_settings(text.replace("\n", newline), changes, where="f")
+    assert (
+        edited.replace("\r", "")
+        == '# Mine.\n[node]  # here\nlisten = ["/b"]\nname = "a\\"b"\n\n# Next.\n[client]\nhost = "x"\n'
+    )
+
+
+def test_editing_adds_a_missing_section_and_refuses_an_inline_one() -> None:
+    assert (
+        with_settings('[client]\nhost = "x"\n', {"node.name": "a"}, where="f") == '[client]\nhost = "x"\n[node]\nname = "a"\n'
+    )
+    with pytest.raises(UsageError, match="cannot edit f"):
+        with_settings('node = {name = "b"}\n', {"node.name": "a"}, where="f")

@@ -1,0 +1,135 @@
+"""The join protocol and the invitation routes, on nodes in memory. tests/e2e/test_join.py runs the commands."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from formation.core.codec import decode, encode
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.event import InvitationRedeemed, NodeAdmitted
+from formation.core.event.invitation import issue_statement, redeem_statement
+from formation.core.manifest import parse_manifest
+from formation.node.cluster import invitation_api, join_server, join_wire
+from formation.node.cluster.invitation_api import InvitationRequest
+from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.state.change_feed import Level
+from tests.unit.node.asgi import Answer
+from tests.unit.node.nodes import USER, Nodes, advertised, eventually, now_ms, running
+
+INVITATION, NEW, THIEF = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103))
+STRANGER = 4
+
+
+async def issue(nodes: Nodes, key: KeyPair = INVITATION) -> Answer:
+    body = {"key": base64.b64encode(key.public_key).decode(), "voter": nodes.keys[0].node_id, "expires_ms": now_ms() + 600_000}
+    return await nodes.client(0).post("/v1/invitations", json.dumps(body).encode())
+
+
+@asynccontextmanager
+async def invited(folder: Path) -> AsyncIterator[Nodes]:
+    """Four upgraded voters of which the first has issued INVITATION, and a follower that sends the requests."""
+    async with running(folder, voters=4, observers=1) as nodes:
+        for index in range(4):
+            node = nodes[index]
+            await node.state.append_event(advertised(node, version="0.2.0"), node.key.node_id, level=Level.FINAL)
+        await eventually(lambda: all(node.version == "0.2.0" for node in nodes[0].state.view.nodes()))
+        assert (await issue(nodes)).status == 200
+        await eventually(lambda: all(node.state.replica.state.invitations.issued for node in nodes.running.values()))
+        yield nodes
+
+
+async def join(nodes: Nodes, *, at: int = 1, node: KeyPair = NEW, by: KeyPair = INVITATION, named: KeyPair = INVITATION):
+    network_id = nodes.manifest.network_id
+    signature = by.sign(redeem_statement(network_id, node_id=node.node_id, name="attic"))
+    redemption = InvitationRedeemed(invitation=named.public_key, name="attic", signature=signature)
+    request = JoinRequest(network_id=network_id, node_key=node.public_key, redemption=redemption, is_dry_run=False)
+    return decode(await send(nodes, at, join_wire.PROTOCOL, encode(request)), JoinResponse)
+
+
+async def send(nodes: Nodes, at: int, protocol: str, data: bytes) -> bytes:
+    return await nodes[STRANGER].p2p.request(nodes.keys[at].node_id, protocol, data, response_size_max_bytes=1 << 17)
+
+
+async def test_a_machine_joins_while_the_issuer_is_down_and_may_repeat_that(
+    tmp_path: Path, jumping_clock: trio.abc.Clock
+) -> None:
+    async with invited(tmp_path) as nodes:
+        await nodes.stop(0)
+        assert parse_manifest((await join(nodes)).manifest).network_id == nodes.manifest.network_id
+        assert nodes[1].state.replica.state.host_of(NEW.public_key) == nodes.keys[0].node_id
+        assert not (await join(nodes, at=2)).is_unneeded
+        with pytest.raises(DeniedError, match="already used by node 'attic'"):
+            await join(nodes, node=THIEF)
+
+
+async def test_a_member_that_never_started_blocks_nothing_and_is_dismissed_by_name(
+    tmp_path: Path, jumping_clock: trio.abc.Clock
+) -> None:
+    async with invited(tmp_path) as nodes:
+        await join(nodes, at=0)
+        assert (await issue(nodes, THIEF)).status == 200
+        assert (await nodes.client(0).post("/v1/voters", b'{"action": "dismiss", "node": "attic"}')).status == 200
+        assert not nodes[0].state.view.may_write(NEW.node_id)
+
+
+async def test_a_join_without_a_quorum_says_so(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+    async with invited(tmp_path) as nodes:
+        await nodes.stop(2)
+        await nodes.stop(3)
+        with pytest.raises(QuorumError, match="did not confirm"):
+            await join(nodes)
+
+
+async def test_strangers_cannot_use_up_the_budget_of_invited_machines(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+    async with invited(tmp_path) as nodes:
+        with pytest.raises(NotFoundError, match="does not know"):
+            await join(nodes, by=THIEF, named=THIEF)
+        for _ in range(join_server.INVALID_PER_PEER_MAX - 1):
+            with pytest.raises(DeniedError, match="not signed"):
+                await join(nodes, by=THIEF)
+        for _ in range(join_server.REQUEST_PER_INVITATION_MAX):
+            with pytest.raises(UnavailableError, match="too many attempts"):
+                await join(nodes, by=THIEF)
+        await join(nodes)
+        nodes.liars.add(nodes.keys[STRANGER].node_id)
+        with pytest.raises(FormationError, match="exceeds the limit"):
+            await send(nodes, 1, join_wire.PROTOCOL, bytes(join_wire.REQUEST_SIZE_MAX_BYTES + 1))
+
+
+async def test_an_older_member_is_named(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+    async with running(tmp_path) as nodes:
+        await nodes[0].state.append_event(advertised(nodes[0], version="0.1.0"), nodes.keys[0].node_id, level=Level.FINAL)
+        refused = await issue(nodes)
+        assert refused.status == 409
+        assert b"needs version 0.2.0 on all nodes; older: n0" in refused.body
+
+
+async def test_a_voter_accepts_forwarded_requests_only_with_an_admins_signature(
+    tmp_path: Path, jumping_clock: trio.abc.Clock
+) -> None:
+    async with invited(tmp_path) as nodes:
+        voter, expires_ms = nodes.keys[1].node_id, now_ms() + 600_000
+        await nodes[1].state.append_event(NodeAdmitted(), nodes.keys[STRANGER].node_id, level=Level.FINAL)
+        statement = issue_statement(
+            nodes.manifest.network_id, invitation=NEW.public_key, issuer=voter, expires_ms=expires_ms, is_voter=False
+        )
+        request = InvitationRequest(
+            key=NEW.public_key, voter=voter, expires_ms=expires_ms, account=USER.account_id, signature=USER.sign(statement)
+        )
+        with pytest.raises(DeniedError, match="only from its admins"):
+            await send(nodes, 1, invitation_api.PROTOCOL, encode(request))
+        object.__setattr__(nodes[1].settings, "admins", frozenset({USER.account_id}))
+        for change in ({"is_voter": True}, {"signature": b""}, {"key": INVITATION.public_key, "is_revocation": True}):
+            with pytest.raises(DeniedError, match="not signed"):
+                await send(nodes, 1, invitation_api.PROTOCOL, encode(msgspec.structs.replace(request, **change)))
+        await send(nodes, 1, invitation_api.PROTOCOL, encode(request))
+        assert nodes[1].state.replica.state.invitations.issued[NEW.public_key.hex()].account == USER.account_id
