@@ -79,6 +79,7 @@ from formation.node.proxy.migrate import MigrateApi
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries
 from formation.node.sharing.api import SharingApi
+from formation.node.sharing.sealed_secrets import SealedSecretsApi
 from formation.node.submit import IntentSubmitter
 from formation.p2p.router.handlers import CallerGoneError
 from formation.pack.service import PackService
@@ -148,6 +149,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *SharingApi(reads).routes(),
         *MigrateApi(reads).routes(),
         *DiskApi(reads).routes(),
+        *SealedSecretsApi(reads, parts.key).routes(),
         *PeerApi(reads).routes(),
         *NetApi(reads).routes(),
         *NetworksApi(reads).routes(),

@@ -86,12 +86,20 @@ class Tag(_Shape):
     account_label: str
 
 
+class Builder(_Shape):
+    """An account that has built or imported an image."""
+
+    account: str
+    handle: str
+
+
 class ShownImage(ImageRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An image's record, with its tags and locations."""
 
     nodes: tuple[str, ...]
     """Names of the nodes that store the image."""
     built_on: str
+    builders: tuple[Builder, ...] = ()
     tags: tuple[Tag, ...]
 
 

@@ -276,6 +276,7 @@ class NodeQueries:
         shown["node"] = self.node_name(record.placement.node_id) if record.placement else ""
         shown["disks_on"] = record.placement.node_id if record.placement else parked_at(self.state.view, record)
         shown["owner_handle"] = self.handle_of(record.owner)
+        shown["only_on_names"] = [self.node_name(node_id) for node_id in record.spec.only_on]
         shown["service"] = self._service(record)
         return shown
 
