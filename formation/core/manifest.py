@@ -132,11 +132,6 @@ def unknown_address(node_id: str) -> str:
     return f"/p2p/{node_id}"
 
 
-def is_multiaddr(text: str) -> bool:
-    """Whether the text may be written to a manifest as an address."""
-    return _MULTIADDR.fullmatch(text) is not None
-
-
 def without_placeholders(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return the addresses that can be dialled."""
     return tuple(address for address in addresses if not address.startswith("/p2p/"))

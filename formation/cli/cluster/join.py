@@ -169,7 +169,7 @@ def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair)
     raise ConflictError(
         f"this machine already belongs to cluster {existing.name!r}, and the token is for another cluster; nothing was changed",
         hint=f"leave first with formation cluster leave{' --force' if is_alone else ''}, or set up a second node with --config "
-        "and --data-dir",
+        "and --data-dir; if the token is for a successor of this cluster, run formation cluster recover instead",
     )
 
 

@@ -49,6 +49,7 @@ from formation.node.api.reachability import NetApi
 from formation.node.api.records import RecordsApi
 from formation.node.api.state import StateApi
 from formation.node.cluster.leave_api import LeaveApi
+from formation.node.cluster.recovery import RecoveryApi
 from formation.node.cluster.voter_api import VoterApi
 from formation.node.dashboard.server import Dashboard
 from formation.node.http import consistency
@@ -145,6 +146,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *StateApi(reads).routes(),
         *VoterApi(reads).routes(),
         *LeaveApi(reads).routes(),
+        *RecoveryApi(reads, parts.key).routes(),
         *PlacementApi(reads).routes(),
         *SharingApi(reads).routes(),
         *MigrateApi(reads).routes(),

@@ -37,11 +37,11 @@ from formation.core.manifest import (
     Predecessor,
     SuccessorGenesis,
     Voter,
-    is_multiaddr,
     move_addresses_to_hints,
     unknown_address,
 )
 from formation.core.model.recovered import CURRENT, FOLDER, MANIFEST_NAME, state_folder
+from formation.node.cluster.addresses import dialable_addresses
 from formation.node.cluster.recovery_choice import Action, Survey, choose, other_founders
 from formation.node.cluster.recovery_store import Successor, switch_to
 from formation.node.cluster.recovery_summary import summarise
@@ -66,7 +66,6 @@ CONTENTION_COUNT_MAX = 10
 CONTENTION_PAUSE_S = 0.5
 # Followers that are asked besides the members: enough to find any state that only they have.
 FOLLOWER_COUNT_MAX = 16
-_HINT_COUNT_MAX = 16
 _PLANNED = ("action", "members", "lost", "lost_vms", "changed_vms")
 
 log = structlog.get_logger(__name__)
@@ -163,8 +162,7 @@ class RecoveryApi:
         answers: dict[NodeId, Answer] = {}
 
         async def ask(node_id: NodeId) -> None:
-            record = view.node(node_id)
-            if (answer := await self._lineage.ask(node_id, () if record is None else record.addresses)) is not None:
+            if (answer := await self._lineage.ask(node_id, dialable_addresses(self._reads, node_id))) is not None:
                 answers[node_id] = answer
 
         async with trio.open_nursery() as nursery:
@@ -269,7 +267,7 @@ class RecoveryApi:
             height=initial.height,
             root=initial.root,
         )
-        addresses = tuple(filter(is_multiaddr, self._reads.p2p.own_addresses()))[:_HINT_COUNT_MAX]
+        addresses = dialable_addresses(self._reads, key.node_id)
         voters, hints = move_addresses_to_hints((Voter(seat.name, seat.public_key, addresses),))
         genesis = SuccessorGenesis(FORMAT, old.name, self._reads.clock.now_ns() // NS_PER_MS, voters, predecessor)
         manifest = Manifest(genesis, Founding(genesis).sign(key).signatures, hints=hints)
@@ -292,16 +290,10 @@ class RecoveryApi:
                 f"could not fetch the successor's state from {name}: {str(exc) or 'timed out'}",
                 hint="try again, or choose another of its nodes with --follow NODE",
             ) from exc
-        known = {voter.public_key: self._addresses_of(voter.node_id) for voter in manifest.voters}
+        known = {voter.public_key: dialable_addresses(self._reads, voter.node_id) for voter in manifest.voters}
         manifest = Manifest(manifest.genesis, manifest.signatures, hints=Hints(known))
         meta, records = self._empty_replica(manifest).install_plan(snapshot)
         return Successor(manifest=manifest, meta=meta, buckets=snapshot.buckets, records=records)
-
-    def _addresses_of(self, node_id: NodeId) -> tuple[str, ...]:
-        """Return the addresses that this node has for a peer, so that it finds the successor without its address book."""
-        p2p = self._reads.p2p
-        given = (address for peer in p2p.peers() if peer.node_id == node_id for address in peer.addresses)
-        return tuple(filter(is_multiaddr, dict.fromkeys((*p2p.remembered_addresses(node_id), *given))))[:_HINT_COUNT_MAX]
 
     async def _fetch_snapshot(self, source: NodeId, manifest: Manifest) -> Snapshot | None:
         assert manifest.predecessor is not None

@@ -29,6 +29,7 @@ from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
 from formation.node.queries.ipv4 import hidden_networks
+from formation.node.queries.lineage import lineage_warnings
 from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
@@ -125,7 +126,9 @@ class NodeQueries:
 
     def _warnings(self) -> list[dict[str, str]]:
         state = self.state.status()
-        warnings = []
+        warnings = lineage_warnings(
+            self.manifest, self.state.lineage.foreign, has_quorum=state.has_quorum, name_of=self.node_name
+        )
         silent = [voter.name for voter in state.voters if not voter.is_online]
         if not state.has_quorum:
             warnings.append(
@@ -134,7 +137,7 @@ class NodeQueries:
                         f"no quorum: {len(state.voters) - len(silent)} of {len(state.voters)} voters are online, "
                         f"{state.quorum_size} are needed; writes are blocked"
                     ),
-                    "hint": f"restart these voters: {', '.join(silent)}",
+                    "hint": f"restart these voters: {', '.join(silent)}; if they are lost for good: formation cluster recover",
                 }
             )
         elif silent:
