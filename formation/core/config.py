@@ -134,7 +134,7 @@ SETTINGS: dict[str, Setting] = {
         choices=("auto", "off"),
     ),
     "node.mesh_ipv4_range": Setting(
-        str, "private range for the IPv4 addresses of VMs; takes effect when more than two thirds of the voters have it"
+        str, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it"
     ),
     "node.mesh_port": Setting(int, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
     "node.mesh_relay": Setting(

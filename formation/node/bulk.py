@@ -10,7 +10,7 @@ directions carry frames of a 4-byte big-endian length and deterministic CBOR (`s
 
 - The client chooses `id`. Responses are sent as they become ready, not in request order.
 - `level` sets when a write is acknowledged and which state a read sees: 0 observed (on this node's disk and sent to peers), 1
-  certified (on the disks of 2f+1 voters), 2 final (ordered by consensus). A void write returns an error if that is known at its
+  certified (on the disks of a quorum), 2 final (ordered by consensus). A void write returns an error if that is known at its
   level.
 - The ops of a request enter this node's lane in order. An `op` is one of:
       [verb, object_id, body]            an event written by the node itself

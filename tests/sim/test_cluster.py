@@ -14,6 +14,8 @@ SEED_COUNT = 42
 SEEDS_PER_TEST = 14
 # The scenarios of sizes resemble each other, so each gets fewer seeds. The longest changes the committee twelve times.
 SEED_COUNTS = {**dict.fromkeys(SIZE_SCENARIOS, SEEDS_PER_TEST), "resize-up-and-down": 4}
+# Its runs are long and all follow one script.
+SEED_COUNTS["missed-handover"] = SEEDS_PER_TEST
 BATCHES = [
     pytest.param(scenario, seeds[first : first + SEEDS_PER_TEST], id=f"{scenario}-{first}")
     for scenario in MUST_HOLD

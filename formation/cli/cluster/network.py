@@ -13,6 +13,7 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
+from formation.core.quorum import byzantine_count_max, offline_count_max
 
 if TYPE_CHECKING:
     from formation.core.manifest import Founding, Voter
@@ -71,7 +72,7 @@ def create_network(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")],
     voter: Annotated[
         list[str],
-        typer.Option("--voter", metavar="NAME=NODE_ID@MULTIADDR", help="A founding voter. Repeat for 1, 4, 7, … voters."),
+        typer.Option("--voter", metavar="NAME=NODE_ID@MULTIADDR", help="A founding voter. Repeat for each voter."),
     ],
     out: Annotated[Path, typer.Option("--out", metavar="FILE", help="Output file; must not exist yet.")],
 ) -> None:
@@ -202,7 +203,7 @@ def _umask() -> int:
 def _voters(network: Any) -> str:
     count = len(network["voters"])
     seats = (f"{voter['name']}: {voter['node_id']} {', '.join(voter['addresses'])}" for voter in network["voters"])
-    return "\n".join([f"{count}, tolerates {(count - 1) // 3} faulty", *seats])
+    return "\n".join([f"{count}, tolerates {offline_count_max(count)} down, {byzantine_count_max(count)} malicious", *seats])
 
 
 def _signed(network: Any) -> str:
