@@ -25,8 +25,8 @@ from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import VOTER_COUNT_MAX, unknown_address
 from formation.core.quorum import quorum_size
 from formation.core.units import format_count
+from formation.node.cluster.addresses import dialable_addresses
 from formation.node.queries.node import NodeQueries
-from formation.p2p.peers.table import best_first
 
 PROTOCOL = "/formation/readiness/1"
 # A report with the largest committee takes 2 KiB.
@@ -35,8 +35,6 @@ REPORT_SIZE_MAX_BYTES = 4096
 REPORT_TIMEOUT_S = 3.0
 # A follower of a busy cluster is always a few heights behind. This much is caught up within a moment.
 LAG_MS_MAX = 5_000
-# Other voters also learn addresses from their peers.
-ADDRESS_COUNT_MAX = 4
 
 Voters = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=VOTER_COUNT_MAX)]
 
@@ -179,14 +177,5 @@ def judge(
 
 
 def addresses_of(reads: NodeQueries, node_id: NodeId) -> tuple[str, ...]:
-    """Return the addresses for a node's seat: those known from its connection, then those in its record."""
-    known = [address for peer in reads.p2p.peers() if peer.node_id == node_id for address in peer.addresses]
-    record = reads.state.view.node(node_id)
-    found = (*known, *reads.p2p.remembered_addresses(node_id), *(record.addresses if record is not None else ()))
-    return best_first(filter(_is_usable, found), ADDRESS_COUNT_MAX) or (unknown_address(node_id),)
-
-
-def _is_usable(address: str) -> bool:
-    is_wildcard = address.startswith(("/ip4/0.0.0.0/", "/ip6/::/"))
-    is_text = address.isascii() and address.isprintable() and " " not in address and len(address) <= 256
-    return address.startswith("/") and is_text and not is_wildcard
+    """Return the addresses for a node's seat. Other voters also learn addresses from their peers."""
+    return dialable_addresses(reads, node_id) or (unknown_address(node_id),)

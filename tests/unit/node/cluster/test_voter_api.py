@@ -22,6 +22,7 @@ from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, Motion, NodeLeft, VoterApproved
 from formation.node.cluster.proposer import BUSY_POLL_S
 from formation.state.change_feed import Level
+from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.machine.approvals import APPROVAL_COUNT_MAX, LIFETIME_MS
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, now_ms
@@ -128,7 +129,7 @@ async def cluster(folder: Path, voters: int, others: int, *, administered: Itera
 async def test_several_candidates_go_through_one_after_another_across_a_restart(
     tmp_path: Path, jumping_clock: trio.abc.Clock
 ) -> None:
-    """The second operator gives another address, and the first one's approval of n3 outlasts an epoch and a restart."""
+    """The second operator gives another address. The approval of n3 outlasts an epoch and a restart from a checkpoint."""
     async with cluster(tmp_path, 2, 2) as nodes:
         await nodes.admit(2, 3)
         await nodes.do(0, action="propose", add=["n2"])
@@ -138,13 +139,30 @@ async def test_several_candidates_go_through_one_after_another_across_a_restart(
         assert second["add"][0]["node_id"] == nodes.id(3)
         await nodes.do(1, action="propose", add=[f"n2={nodes.id(2)}@/ip4/192.0.2.9/tcp/1"])
         await nodes.become(range(3))
+        await trio.sleep(CHECKPOINT_WANTED_INTERVAL_MS / 1000)
+        assert (await nodes.client().post("/v1/state/checkpoint", b"{}")).status == 200
         await nodes.kill(0)
         await nodes.start(nodes.nursery, 0)
         await nodes.stay(range(3))
+        assert nodes[0].state.replica.state.approvals.held == nodes[1].state.replica.state.approvals.held != {}
+        assert nodes[0].state.replica.state.approvals.changed == nodes[1].state.replica.state.approvals.changed != {}
         await nodes.do(2, action="approve", nodes=["n3"])
         await nodes.become(range(4))
         for request in ({"action": "approve", "nodes": ["n3"]}, {"action": "propose", "add": ["n3"]}):
             assert (await nodes.do(1, **request))["proposals"] == []
+
+
+async def test_voters_that_disagree_on_the_next_change_take_turns(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+    """Only n0 would add the offline n2, which is first in line."""
+    async with cluster(tmp_path, 2, 2) as nodes:
+        await nodes.admit(2, 3)
+        await nodes.kill(2)
+        await nodes.write(
+            0, VoterApproved(motion=nodes.motion(2, is_forced=True), at_ms=now_ms(), intent=b""), APPROVAL_OBJECT_ID
+        )
+        for index, added in ((1, 2), (0, 3), (1, 3)):
+            await nodes.write(index, VoterApproved(motion=nodes.motion(added), at_ms=now_ms(), intent=b""), APPROVAL_OBJECT_ID)
+        await eventually(lambda: nodes.id(3) in nodes[0].state.view.voter_ids())
 
 
 async def test_invitations_alone_make_three_voters_but_not_four(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
