@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 from formation.core.event import VmClaimed, VmDesired
 from formation.core.spec import PLACEMENT_TTL_MS, Desired
 from formation.node.queries.node import UNKNOWN_AFTER_S
+from formation.node.queries.tolerance import tolerance_of
 from formation.state.service import Level
 from formation.vmm.leases import LAPSED_REASON
 from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested, running
@@ -32,6 +34,8 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, j
             "voters": 4,
             "quorum_size": 3,
             "fault_count_max": 1,
+            "offline_count_max": 1,
+            "tolerance": asdict(tolerance_of(4, offline=(), banned=())),
             "sight": {"seen_count": 4, "voter_count": 4, "partitioned_s": None},
         }
         assert status["state"]["has_quorum"]
@@ -46,7 +50,9 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, j
 async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path: Path, jumping_clock: Clock) -> None:
     async with running(tmp_path, voters=4, started=3, hosts=frozenset()) as nodes:
         await eventually(lambda: sum(peer.linked for peer in nodes[0].p2p.peers()) == 2)
-        silent, host = nodes[0].reads.status()["warnings"]
+        # A witness is configured to have no hypervisor.
+        assert len(nodes[0].reads.status()["warnings"]) == 1
+        silent, host = replace(nodes[0].reads, settings=replace(nodes[0].settings, hypervisor="auto")).status()["warnings"]
         assert silent["text"] == "offline voters: n3"
         assert host == {"text": "this node cannot run VMs: none was asked for", "hint": "formation node --hypervisor auto"}
         await nodes.stop(2)
