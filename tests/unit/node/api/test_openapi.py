@@ -12,6 +12,7 @@ import msgspec
 import pytest
 import trio
 
+from formation.node.dashboard.server import Dashboard
 from formation.node.http.responses import Accepted, ShownImage, ShownNode, ShownVm, Status
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import eventually, running
@@ -88,7 +89,9 @@ async def test_no_request_breaks_a_node(tmp_path: Path, jumping_clock: Clock) ->
     rng = random.Random(11)
     async with running(tmp_path) as nodes:
         await nodes.boot()
-        client = nodes.client()
+        dashboard = Dashboard()
+        dashboard.listen_with(_listen)
+        client = Client(nodes.api(0, dashboard))
         told = (await client.get("/v1/openapi.json")).json()
         parameters = {f"#/components/parameters/{name}": each for name, each in told["components"]["parameters"].items()}
         operations = [(path, method, each) for path, methods in told["paths"].items() for method, each in methods.items()]
@@ -99,6 +102,11 @@ async def test_no_request_breaks_a_node(tmp_path: Path, jumping_clock: Clock) ->
         ]
         assert not list(filter(None, broken))
         assert (await client.get("/v1/status")).status == 200
+
+
+async def _listen(_: Dashboard, bind: str) -> str:
+    await trio.lowlevel.checkpoint()
+    return f"http://{bind}"
 
 
 async def _attempt(
