@@ -13,6 +13,7 @@ from starlette.responses import JSONResponse
 
 from formation.core.crypto.http_signature import AHEAD_S_MAX, LIFETIME_S, NODE_HEADER, content_digest, sign_request
 from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DeniedError
 from formation.core.ids import AccountId
 from formation.node.http import auth
 from formation.node.http.auth import RemoteAuth
@@ -38,6 +39,7 @@ class Harness:
     def __init__(self) -> None:
         self.now_s = START_S
         self.keys: dict[str, bytes] = {}
+        self.keys_elsewhere: dict[str, bytes] = {}
         self.invited: set[str] = set()
         app = RemoteAuth(
             show_caller,
@@ -47,17 +49,20 @@ class Harness:
             users=frozenset({USER.account_id}),
             key_of=lambda account_id: self.keys.get(account_id, _first_key(account_id)),
             now_s=lambda: self.now_s,
-            checked=_run_once,
+            checked=self._checked,
             is_invited=lambda account_id: account_id in self.invited,
         )
         self.client = Client(app)
 
+    async def _checked(self, check: Callable[[], None]) -> None:
+        try:
+            check()
+        except DeniedError:
+            self.keys |= self.keys_elsewhere
+            check()
+
     async def send(self, sent: Sent) -> Answer:
         return await self.client.request(sent.method, sent.path, query=sent.query, body=sent.body, headers=sent.headers)
-
-
-async def _run_once(check: Callable[[], None]) -> None:
-    check()
 
 
 def _first_key(account_id: str) -> bytes:
@@ -104,6 +109,12 @@ async def test_permitted_accounts_are_authenticated() -> None:
     assert (await harness.send(signed())).json() == [USER.account_id, False, False, '{"to": "n2"}']
     plain = signed(OPERATOR, method="GET", query="", body=b"")
     assert (await harness.send(plain)).json() == [OPERATOR.account_id, False, True, ""]
+
+
+async def test_key_that_was_just_rotated_through_another_node_is_accepted() -> None:
+    harness = Harness()
+    harness.keys_elsewhere[USER.account_id] = OUTSIDER.public_key
+    assert (await harness.send(signed(OUTSIDER, as_=USER))).json()[0] == USER.account_id
 
 
 LATER = LIFETIME_S + 1
