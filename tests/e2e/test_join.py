@@ -15,8 +15,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from formation.core.crypto.keys import KeyPair
 from formation.core.manifest import TrustedCommittee, read_manifest
-from formation.core.model.join_token import format_token, parse_token
+from formation.core.model.join_token import Member, format_token, parse_token
 from tests.e2e.conftest import wait_for
 from tests.e2e.nat_lab import HARD, NatLab, public_ip, why_not
 
@@ -132,6 +133,7 @@ def test_a_private_cluster_admits_one_machine_per_token(machines: Machines) -> N
     b.refuses(token, "--name", "a", saying="is taken")
     b.refuses(changed(token, network_id=bytes(32)), saying="another cluster")
     b.refuses(changed(token, network_key=bytes(32)), saying="private network key")
+    b.refuses(changed(token, members=(Member(KeyPair.generate().public_key, (a.address,)),)), saying="another cluster")
     b.refuses(token, "--data-dir", str(b.config / "below-a-file"), saying="cannot write")
 
     with ThreadPoolExecutor() as pool:

@@ -9,6 +9,9 @@ import pytest
 
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError
+from formation.core.event import InvitationRedeemed
+from formation.core.manifest import TrustedCommittee
+from formation.core.model.join_token import JoinToken, Member
 from formation.core.model.secret import Secret, Secrets, encode_secrets
 from formation.net.ingress.tunnel import GuestPort
 from formation.net.nat.wire import (
@@ -23,6 +26,7 @@ from formation.net.nat.wire import (
 )
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
+from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.proxy.attach import AttachRequest, TimedRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
 from formation.node.proxy.images import WorkRequest
@@ -38,6 +42,19 @@ ACCEPTED = Accepted(object_id="vm-" + "a" * 16, trace_id="0123456789abcdef", lan
 ATTACH = AttachRequest("console", 0, True, b"permit")
 PLACE = WireEndpoint(bytes((203, 0, 113, 1)), 51820)
 FAILURE = encode(["conflict", "it exists", "choose another name"])
+REDEMPTION = InvitationRedeemed(invitation=b"i" * 32, name="a", signature=b"s" * 64)
+MEMBER, MEMBER_HEX = Member(b"m" * 32, ("/dns/a/tcp/1",)), f"825820{'6d' * 32}816c{b'/dns/a/tcp/1'.hex()}"
+TOKEN = JoinToken(
+    seed=b"s" * 32,
+    network_id=b"n" * 32,
+    expires_ms=7,
+    is_voter=True,
+    account=None,
+    network_key=b"k" * 32,
+    is_tls=False,
+    trusted=TrustedCommittee(2, b"c" * 32),
+    members=(MEMBER,),
+)
 GOLDEN = {
     "accepted": (
         encode(ACCEPTED),
@@ -125,6 +142,16 @@ GOLDEN = {
     "lineage_report": (
         encode(Report(manifest=b"m", height=7, has_quorum=False, is_founding=True, announced=("b",))),
         "85" + "416d" + "07" + "f4" + "f5" + "81" + "6162",
+    ),
+    "join_request": (
+        encode(JoinRequest(network_id=b"n" * 32, node_key=b"k" * 32, redemption=REDEMPTION, is_dry_run=True)),
+        f"845820{'6e' * 32}5820{'6b' * 32}a364{b'name'.hex()}616169{b'signature'.hex()}5840{'73' * 64}"
+        f"6a{b'invitation'.hex()}5820{'69' * 32}f5",
+    ),
+    "join_response": (encode(JoinResponse(manifest=b"m", members=(MEMBER,), is_unneeded=False)), f"83416d81{MEMBER_HEX}f4"),
+    "join_token": (
+        encode(TOKEN),
+        f"895820{'73' * 32}5820{'6e' * 32}07f5f65820{'6b' * 32}f482025820{'63' * 32}81{MEMBER_HEX}",
     ),
     "failure": (
         FAILURE,

@@ -226,14 +226,15 @@ class NodeQueries:
         }
 
     def node_name(self, node_id: str) -> str:
-        """Return a node's advertised name, else its name in the manifest, else a prefix of its id."""
+        """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""
         record = self.state.view.node(NodeId(node_id))
         if record is not None:
             return record.name
         for voter in self.manifest.voters:
             if voter.node_id == node_id:
                 return voter.name
-        return node_id[:12]
+        joined = self.state.view.invitation_of(node_id)
+        return node_id[:12] if joined is None else joined.name
 
     def handle_of(self, account_id: str) -> str:
         """Return an account's handle; empty if it has none."""
