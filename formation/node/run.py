@@ -49,7 +49,7 @@ from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
 from formation.node.cluster.proposer import Proposer
-from formation.node.cluster.restart import list_children, reap, stop_for_restart
+from formation.node.cluster.restart import list_children, reap, restore_socket_access, stop_for_restart
 from formation.node.dashboard.server import Dashboard
 from formation.node.http.auth import RemoteAuth
 from formation.node.http.caller import Application, LocalAuth
@@ -112,7 +112,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
         node = await build_node(settings)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
-            nursery.start_soon(stop_for_restart, node.state.lineage.switched)
+            nursery.start_soon(stop_for_restart, node.state.lineage.switched, settings)
             for pid in inherited:
                 nursery.start_soon(reap, pid)
             nursery.start_soon(_end_on_departure, departure)
@@ -244,6 +244,7 @@ async def _start_api(services: trio.Nursery, node: Node) -> None:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         remove_stale_socket(path)
         await services.start(partial(_serve_socket, LocalAuth(app), path))
+    restore_socket_access(path, node.settings.data_dir)
     if node.settings.api_tcp:
         log.info("api.listening", address=await start_remote_api(services, node, app))
 

@@ -13,7 +13,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
-from formation.core.errors import UnavailableError, UsageError
+from formation.core.errors import DeniedError, UnavailableError, UsageError
 from formation.core.units import format_count, format_duration, parse_duration_s
 
 _PATH = "/v1/cluster/recover"
@@ -80,7 +80,8 @@ def _wait_for_restart(cli: Cli, plan: Row, timeout_s: float) -> None:
     """Wait until the node runs in the successor."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        with suppress(UnavailableError):
+        # A new socket is closed to the operators' group for a moment.
+        with suppress(UnavailableError, DeniedError):
             status = cli.client.get("/v1/status")
             if status["network"]["id"] == plan["network_id"]:
                 return
