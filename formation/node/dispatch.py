@@ -107,6 +107,8 @@ class Dispatch:
             return
         elif change.record is RecordKind.NODE:
             await self._reconcile_all(only_unplaced=True)
+        elif change.verb == "committee.proposed" and change.level is Level.FINAL:
+            self._vmm.refresh_deadlines()
         elif change.verb == "image.ready" and change.node_id == self._node_id:
             self._images_changed.set()
 

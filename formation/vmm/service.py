@@ -578,6 +578,14 @@ class VmmService:
             return False
         return True
 
+    def refresh_deadlines(self) -> None:
+        """Update the guards of all running VMs. A committee change can give deadlines to VMs that had none."""
+        self._leases.refresh()
+        running = self._observer.running()
+        self._guarded = {vm_id: known for vm_id, known in self._guarded.items() if vm_id in running}
+        for vm_id, process in running.items():
+            self._update_guard(vm_id, process)
+
     def _update_guard(self, vm_id: str, vm: BootedVm) -> None:
         """Give a guard its deadline and grace period if they changed without a renewal: by a policy, or by an upgrade."""
         record, until_s = self._state.view.vm(vm_id), self._leases.guard_deadline_s(vm_id)
@@ -602,12 +610,8 @@ class VmmService:
     async def _sweep(self) -> None:
         """Reconcile every VM that this node holds or might claim, to recover from lost events and dead nodes."""
         self._scaler.invalidate()
-        self._leases.refresh()
         self._observer.refresh()
-        running = self._observer.running()
-        self._guarded = {vm_id: known for vm_id, known in self._guarded.items() if vm_id in running}
-        for vm_id, process in running.items():
-            self._update_guard(vm_id, process)
+        self.refresh_deadlines()
         vms = self._state.view.vms()
         # Skip standby replicas, so that they do not delay the other VMs.
         unplaced = [vm for vm in vms if (vm.placement is None or self._may_move(vm)) and self._scaler.is_needed(vm)]

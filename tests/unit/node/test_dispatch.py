@@ -16,6 +16,7 @@ from formation.core.event import (
     EVENT_BY_VERB,
     ClaimReleased,
     ClaimRenewed,
+    CommitteeProposed,
     Event,
     ImageBuilt,
     ImageDropped,
@@ -25,6 +26,7 @@ from formation.core.event import (
     VmDeleted,
     VmDesired,
 )
+from formation.core.event.state import Seat
 from formation.core.spec import Desired, Resources
 from formation.node.dispatch import RETRY_S, Dispatch, vm_to_reconcile
 from formation.node.liveness import GRACE_S
@@ -46,12 +48,16 @@ class Woken:
 
     def __init__(self) -> None:
         self.vm_ids: list[str] = []
+        self.refresh_count = 0
         self.may_return = trio.Event()
         self.may_return.set()
 
     async def reconcile_vm(self, vm_id: str) -> None:
         self.vm_ids.append(vm_id)
         await self.may_return.wait()
+
+    def refresh_deadlines(self) -> None:
+        self.refresh_count += 1
 
 
 class Images:
@@ -119,6 +125,14 @@ async def test_each_intent_for_a_vm_wakes_it_once(tmp_path: Path, jumping_clock:
             await rig.node.state.append_intent(rig.nodes.sign(event, vm_id))
             await trio.sleep(1)
             assert rig.was_woken() == [vm_id]
+
+
+async def test_a_committee_change_updates_the_guards_at_once(tmp_path: Path, jumping_clock: Clock) -> None:
+    """If the node died before its next sweep, its VMs would keep running without a deadline."""
+    async with dispatching(tmp_path) as rig:
+        (seat,) = rig.node.state.replica.state.committee.seats
+        await rig.say(CommitteeProposed(voters=(Seat("renamed", seat.public_key, seat.addresses),)), "epoch/1")
+        assert rig.woken.refresh_count == 1
 
 
 async def test_a_claim_wakes_its_vm_and_a_status_does_not(tmp_path: Path, jumping_clock: Clock) -> None:
