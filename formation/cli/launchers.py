@@ -58,8 +58,8 @@ def _demo(
         Path | None, typer.Option("--stop", metavar="DIRECTORY", help="Stop a demo that was started with --keep.")
     ] = None,
 ) -> None:
-    """Run a local four-node demo.
+    """Run a demo cluster on this machine.
 
-    Starts four nodes on this machine, builds an image, runs VMs, then kills one node and restarts it.
+    Forms a cluster of four voters and a worker, builds an image, runs VMs, then kills one voter and restarts it.
     """
     import_module("formation.cli.demo.run").run_demo(keep=keep, stop=stop)

@@ -14,6 +14,7 @@ DIRECT_READ = re.compile(
 MAY_READ = {
     "cli/framework/passphrase.py": "the terminal",
     "cli/demo/local_network.py": "its nodes' logs, and /proc",
+    "cli/demo/machines.py": "the configuration that its own init or join wrote",
     "cli/node/bugreport.py": "key files, to remove their content from the report",
 }
 DIRECT_WRITE = re.compile(r"(?<![\w.])print\(|std(out|err)\.(write|buffer)|typer\.s?echo|styled_line\(")

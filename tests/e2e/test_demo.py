@@ -47,12 +47,15 @@ def environment(home: Path) -> dict[str, str]:
 
 
 def test_demo_completes_and_leaves_nothing(home: Path) -> None:
-    """It runs four nodes and two guests, and kills and restarts one node. No process or file remains."""
+    """It runs five nodes and two guests, and kills and restarts one node. No process or file remains."""
     result = subprocess.run(
         DEMO, capture_output=True, text=True, timeout=800, check=False, stdin=subprocess.DEVNULL, env=environment(home)
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert "quorum 3 of 4" in result.stdout
+    assert len(re.findall(r"^\$ formation join ", result.stdout, re.MULTILINE)) == 4
+    assert re.search(r"^Received +by gossipsub, on the topic formation/\w+/vm$", result.stdout, re.MULTILINE)
+    assert re.search(r"^web .* running .*worker", result.stdout, re.MULTILINE)
     assert result.stdout.count("✔ ") >= 6
     assert len(re.findall(r"^\$ curl http://", result.stdout, re.MULTILINE)) == 2
     assert "<html" in result.stdout.lower() or "<!doctype html" in result.stdout.lower()

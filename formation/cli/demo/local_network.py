@@ -103,7 +103,7 @@ class LocalCluster:
         folder = (folder or Path(tempfile.mkdtemp(prefix="formation-"))).resolve()
         nodes = [LocalNode(name, folder / name, KeyPair.generate()) for name, _ in draft.voters]
         with ExitStack() as stack:
-            addresses = [tuple(_with_free_port(a, stack) for a in addresses) for _, addresses in draft.voters]
+            addresses = [tuple(with_free_port(a, stack) for a in addresses) for _, addresses in draft.voters]
         voters = [(node.name, node.key, listen) for node, listen in zip(nodes, addresses, strict=True)]
         manifest = found_network(draft.name, voters=voters, founded_ms=time.time_ns() // 1_000_000)
         (folder / "network.toml").write_text(manifest.to_toml())
@@ -116,10 +116,7 @@ class LocalCluster:
             (node.folder / "config.toml").write_text(_node_config(folder, node, listen, (*cache, *node_settings)))
         config = f'[client]\nhost = "{nodes[0].socket}"\naccount_key = "{folder / "account.key"}"\n'
         (folder / "config.toml").write_text(config)
-        env = {**os.environ, "FORMATION_CONFIG": str(folder / "config.toml")}
-        for name in ("FORMATION_HOST", "FORMATION_DATA", "FORMATION_NETWORK", "FORMATION_ACCOUNT_KEY", "FORMATION_CONTEXT"):
-            env.pop(name, None)
-        return cls(folder, manifest, nodes, env)
+        return cls(folder, manifest, nodes, environment_for(folder / "config.toml"))
 
     def start(self, node: LocalNode) -> None:
         """Start a stopped node in its own session, so that Ctrl-C reaches only the caller."""
@@ -205,6 +202,12 @@ def local_network(draft: Draft, *, node_settings: Sequence[str] = ()) -> Iterato
         network.close()
 
 
+def environment_for(config: Path) -> dict[str, str]:
+    """Return this process's environment, changed so that `formation` takes its node and account from `config` alone."""
+    overrides = ("FORMATION_HOST", "FORMATION_DATA", "FORMATION_NETWORK", "FORMATION_ACCOUNT_KEY", "FORMATION_CONTEXT")
+    return {name: value for name, value in os.environ.items() if name not in overrides} | {"FORMATION_CONFIG": str(config)}
+
+
 def end_processes_of(folder: Path) -> int:
     """Kill every node and guest that runs under this directory, and return the number of processes.
 
@@ -259,7 +262,7 @@ def _node_config(folder: Path, node: LocalNode, listen: Sequence[str], further: 
     return "\n".join(lines) + "\n"
 
 
-def _with_free_port(address: str, stack: ExitStack) -> str:
+def with_free_port(address: str, stack: ExitStack) -> str:
     """Replace `/tcp/0` with a free port, which stays bound until `stack` closes so that it is not chosen twice."""
     if not address.endswith("/tcp/0"):
         return address

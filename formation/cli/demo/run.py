@@ -1,4 +1,4 @@
-"""`formation demo`: run four real nodes and a real guest on this machine.
+"""`formation demo`: run a cluster of real nodes and real guests on this machine.
 
 The demo prints and runs the same commands that a user would type. Everything it creates is under one temporary directory, and
 is removed on success, failure or Ctrl-C unless `--keep` is given.
@@ -19,13 +19,18 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 from formation.cli.demo.local_network import LocalCluster, LocalNode, end_processes_of
+from formation.cli.demo.machines import Machines
 from formation.cli.framework.bundled import bundled_path
 from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.linux.packages import find_program, install_hint
-from formation.core.manifest import read_draft
+from formation.core.manifest import Draft, read_draft
 
 CATCH_UP_TIMEOUT_S = 30.0
 PAGE_TIMEOUT_S = 20.0
+WORKER = "worker"
+"""The node that does not vote."""
+# A sync round can overtake the gossip on a busy machine, which is harmless but not what the step shows.
+GOSSIP_ATTEMPT_COUNT = 3
 _PAGE_SIZE_MAX_BYTES = 64 * 1024
 _STEP_TEXT_WIDTH = 64
 _PROGRAMS = ("qemu-system-x86_64", "mke2fs", "apt-get", "dpkg-deb", "as")
@@ -48,52 +53,58 @@ def run_demo(*, keep: bool = False, stop: Path | None = None) -> None:
     draft = read_draft(bundled_path("peers/demo.toml"))
     # Turn SIGTERM into an exception, so that the `finally` block cleans up.
     signal.signal(signal.SIGTERM, _interrupt)
-    network = LocalCluster.found(draft)
+    machines = Machines(show=lambda command: _print(f"$ {command}"))
     is_kept = False
     try:
-        _Demo(network).run()
+        _Demo(machines).run(draft)
         is_kept = keep
         if keep:
-            _print_next_steps(network)
+            _print_next_steps(machines.cluster)
     finally:
         if not is_kept:
             # A second Ctrl-C must not interrupt the clean-up.
             signal.signal(signal.SIGINT, signal.SIG_IGN)
-            network.close()
+            machines.close()
 
 
 class _Demo:
-    def __init__(self, network: LocalCluster) -> None:
-        self._network = network
+    def __init__(self, machines: Machines) -> None:
+        self._machines = machines
         self._steps: list[tuple[str, float]] = []
 
-    def run(self) -> None:
-        """Run all steps, then print their times."""
+    @property
+    def _network(self) -> LocalCluster:
+        return self._machines.cluster
+
+    def run(self, draft: Draft) -> None:
+        """Run all steps with the draft's voters, then print their times."""
+        self._machines.found(draft.name, *draft.voters[0])
         network = self._network
-        names = ", ".join(node.name for node in network.nodes)
-        _print(f"Cluster {network.manifest.name}: {names}; quorum {network.manifest.quorum_size} of {len(network.nodes)}")
-        with self._step("four nodes started and connected"):
-            for node in network.nodes:
-                network.start(node)
-            network.wait_until_meshed()
+        with self._step(f"{len(draft.voters) - 1} more voters and a worker joined by invitation"):
+            voters, worker = self._invite(draft)
+        names, quorum_size = (
+            ", ".join(node.name for node in voters),
+            voters[0].client.get("/v1/status")["network"]["quorum_size"],
+        )
+        _print(f"Cluster {draft.name}: voters {names}; quorum {quorum_size} of {len(voters)}; {worker.name} does not vote")
         for warning in network.nodes[0].client.get("/v1/status")["warnings"]:
             if "sandbox" in warning["text"]:
                 _print(f"warning: {warning['text']}\n  → {warning['hint']}")
         with self._step("image built"):
             self._formation("image", "build", str(bundled_path("examples/hello")))
-        with self._step("first VM from command to ready"):
-            self._formation("vm", "create", "hello", "web")
+        with self._step(f"first VM announced by gossip, and running on {worker.name}"):
+            self._create_by_gossip("web", worker)
         with self._step("page fetched over the published port"):
             self._show_page("web")
-        victim = self._victim("web")
-        with self._step(f"{victim.name} killed with SIGKILL, second VM created with 3 of 4"):
+        victim = voters[-1]
+        with self._step(f"{victim.name} killed with SIGKILL, second VM created with {len(voters) - 1} of {len(voters)}"):
             _print(f"\n$ kill -9 {victim.process.pid if victim.process else 0}    # node {victim.name}")
             network.kill(victim)
             self._formation("vm", "create", "hello", "web2")
             self._show_page("web2")
         with self._step(f"{victim.name} restarted and caught up"):
             network.start(victim)
-            network.wait_until_meshed()
+            network.wait_until_meshed(voters)
             self._await_caught_up(victim)
             self._formation("ps", host=victim)
         if self._has_tunnels():
@@ -104,6 +115,30 @@ class _Demo:
         _print("\nTimings:")
         for text, took_s in self._steps:
             _print(f"  {text:<{_STEP_TEXT_WIDTH}} {took_s:6.1f} s")
+
+    def _invite(self, draft: Draft) -> tuple[list[LocalNode], LocalNode]:
+        machines = self._machines
+        # The founder's account administers every voter, so each one is approved without a further command.
+        for name, addresses in draft.voters[1:]:
+            machines.join(name, addresses, is_voter=True, options=("--trust-inviter",))
+        voters, worker = list(machines.cluster.nodes), machines.join(WORKER, is_voter=False)
+        for node in machines.cluster.nodes:
+            machines.wait_joined(node, is_voter=node is not worker)
+        machines.cluster.wait_until_meshed(voters)
+        self._formation("voter", "list")
+        return voters, worker
+
+    def _create_by_gossip(self, name: str, worker: LocalNode) -> None:
+        """Create a VM through the founder, and show how the worker that runs it learnt of it."""
+        for _ in range(GOSSIP_ATTEMPT_COUNT):
+            self._formation("vm", "create", "hello", name, "--require", f"node={worker.name}")
+            trace_id = worker.client.get(f"/v1/vms/{name}")["trace_id"]
+            self._formation("op", "show", trace_id, host=worker)
+            if worker.client.get(f"/v1/ops/{trace_id}")["gossip_topic"]:
+                return
+            _print(f"\n{worker.name} fetched this request by sync before the gossip arrived. Trying again.")
+            self._formation("vm", "delete", name, "--force", "--yes")
+        raise HostError(f"{worker.name} received no VM request by gossip", hint="the machine may be overloaded")
 
     @contextmanager
     def _step(self, text: str) -> Iterator[None]:
@@ -131,11 +166,6 @@ class _Demo:
     def _has_tunnels(self) -> bool:
         return all(node.client.get("/v1/net/mesh")["peers"] for node in self._network.nodes)
 
-    def _victim(self, name: str) -> LocalNode:
-        """Pick a node to kill: neither the one that the CLI uses nor the one that runs the VM."""
-        holder = self._network.nodes[0].client.get(f"/v1/vms/{name}")["placement"]["node_id"]
-        return next(node for node in self._network.nodes[1:] if node.key.node_id != holder)
-
     def _show_page(self, name: str) -> None:
         vm = self._network.nodes[0].client.get(f"/v1/vms/{name}")
         if not vm["status"]["ports"]:
@@ -151,13 +181,13 @@ class _Demo:
             _print(f"  … {len(lines) - 8} more lines, {len(page)} bytes in all")
 
     def _await_caught_up(self, victim: LocalNode) -> None:
-        goal = self._network.nodes[0].client.get("/v1/status")["state"]["certified_count"]
+        goal = self._network.nodes[0].client.get("/v1/status")["state"]["final_count"]
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
-        while (has := victim.client.get("/v1/status")["state"]["certified_count"]) < goal:
+        while (has := victim.client.get("/v1/status")["state"]["final_count"]) < goal:
             if time.monotonic() > deadline:
-                raise HostError(f"{victim.name} has {has} of {goal} certified operations after {CATCH_UP_TIMEOUT_S:.0f} s")
+                raise HostError(f"{victim.name} has {has} of {goal} final operations after {CATCH_UP_TIMEOUT_S:.0f} s")
             time.sleep(0.1)
-        _print(f"\n{victim.name} has caught up: {has} certified operations, {self._network.nodes[0].name} has {goal}")
+        _print(f"\n{victim.name} has caught up: {has} final operations, {self._network.nodes[0].name} has {goal}")
 
 
 def _check_host() -> None:

@@ -131,6 +131,7 @@ class ReadBarrier:
         self._wanted = trio.Event()
         self._progress = trio.Event()
         self._was_slow = False
+        self._sync_count = 0
         self._connected_by_s = float("-inf")
 
     async def run(self) -> None:
@@ -224,7 +225,7 @@ class ReadBarrier:
                 nursery.start_soon(self._collect, round_, peer)
         while ahead := self._ahead(round_):
             await self._wait_progress(sync_with=ahead)
-        return Freshness.CURRENT
+        return Freshness.CURRENT if round_.reports else Freshness.UNKNOWN
 
     async def _collect(self, round_: _Round, peer: NodeId) -> None:
         """Add a peer's report to the round, retrying while the peer is connected."""
@@ -270,8 +271,10 @@ class ReadBarrier:
     async def _wait_progress(self, *, sync_with: Iterable[NodeId] = ()) -> None:
         with trio.move_on_after(POLL_S) as scope:
             await self._progress.wait()
-        if scope.cancelled_caught and (peer := next((it for it in sync_with if it != self._node_id), None)) is not None:
-            self._want_sync(peer)
+        if scope.cancelled_caught and (peers := [peer for peer in sync_with if peer != self._node_id]):
+            # Take turns, so that a peer with an inflated report cannot draw every sync round to itself.
+            self._sync_count += 1
+            self._want_sync(peers[self._sync_count % len(peers)])
 
     def _peers(self) -> frozenset[NodeId]:
         connected = [peer.node_id for peer in self._p2p.peers() if peer.connected]
