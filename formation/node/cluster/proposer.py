@@ -190,10 +190,12 @@ class Proposer:
         reads, state = self._reads, self._reads.state.replica.state
         if invitation.issuer != reads.node_id and invitation.account not in reads.settings.admins:
             return None
-        # Until the node has started and advertised itself, nobody knows its addresses.
-        if reads.state.view.node(invitation.node_id) is None:
-            return None
         motion = invited_motion(reads, invitation)
+        # Until the node has advertised itself, its addresses are unknown, unless an earlier approval has already fixed them.
+        if reads.state.view.node(invitation.node_id) is None and all(
+            change.motion.change_id != motion.change_id for change in pending(reads)
+        ):
+            return None
         own = state.approvals.held.get((reads.node_id, motion.change_id))
         if (own is not None and own.at_ms >= invitation.redeemed_ms) or state.approvals.check(motion):
             return None
