@@ -40,8 +40,8 @@ async def invited(folder: Path) -> AsyncIterator[Nodes]:
     async with running(folder, voters=4, observers=1) as nodes:
         for index in range(4):
             node = nodes[index]
-            await node.state.append_event(advertised(node, version="0.2.0"), node.key.node_id, level=Level.FINAL)
-        await eventually(lambda: all(node.version == "0.2.0" for node in nodes[0].state.view.nodes()))
+            await node.state.append_event(advertised(node, version="0.2.0"), node.key.node_id, level=Level.CERTIFIED)
+        await eventually(lambda: [node.version for node in nodes[0].state.view.nodes(Level.FINAL)] == ["0.2.0"] * 4)
         assert (await issue(nodes)).status == 200
         await eventually(lambda: all(node.state.replica.state.invitations.issued for node in nodes.running.values()))
         yield nodes
