@@ -17,6 +17,7 @@ import zstandard
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.ids import digest_of
+from formation.core.model.image_builds import with_build
 from formation.core.model.image_tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
@@ -192,6 +193,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "container's layer": (refusing(_take_layer, UsageError), (LAYER,)),
     "registry's challenge": (lambda data: parse_challenge(data.decode("latin-1")), (b'Bearer realm="https://a",service="b"',)),
     "image's tag": (lambda data: read_tag("did:key:z", "image/" + data.decode("latin-1"), data), (b"web:1.2",)),
+    "list of builds": (lambda data: with_build(data, digest_of(b"")), (with_build(b"", digest_of(b"x")),)),
     "secrets": (parse_secrets, (encode_secrets(_SECRETS),)),
     "answer of a call": (_take_answer, (encode_response(b"payload"), encode_error(UsageError("what", hint="how")))),
     "api request": (struct_of(ForwardedRequest), (encode(ForwardedRequest("GET", "/v1/vms", "", b"permit")),)),

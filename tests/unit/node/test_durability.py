@@ -20,10 +20,12 @@ from formation.core.event import (
     SnapshotRemoved,
     SnapshotWished,
     VmClaimed,
+    VmDeleted,
     VmDesired,
     VmFailoverConfirmed,
     VmFailoverSet,
     VmRecovered,
+    VmRestricted,
     VmScaled,
     VolumeAdded,
     VolumeRemoved,
@@ -324,6 +326,21 @@ async def test_a_manager_of_one_vm_cannot_attach_the_disks_of_another(tmp_path, 
         event = VmRecovered(node_id=disks["node_id"], disk_id=disks["id"])
         await nodes[0].state.append_intent(nodes.sign(event, web, key=OTHER), level=Level.FINAL)
         await nodes.phase(web, "failed")
+        assert disks in await retained(nodes)
+
+
+async def test_the_disks_of_a_deleted_restricted_vm_do_not_attach_to_an_unrestricted_one(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id, web = await nodes.run_vm(failover_s=0), await nodes.run_vm("web")
+        await nodes.submit(VmRestricted(only_on=(nodes.keys[0].node_id,)), vm_id)
+        nodes.write(vm_id)
+        await nodes.submit(VmRecovered(), vm_id)
+        await nodes.settle(vm_id)
+        (disks,) = await retained(nodes)
+        await nodes.submit(VmDeleted(), vm_id)
+        await nodes.submit(VmRecovered(node_id=disks["node_id"], disk_id=disks["id"]), web)
+        await nodes.phase(web, "failed")
+        assert "are of a restricted VM" in nodes.record(web).status.reason
         assert disks in await retained(nodes)
 
 

@@ -302,6 +302,25 @@ async def test_vm_that_restarts_during_a_drain_keeps_its_disk(tmp_path: Path, au
         assert "claim.transferred" in on.rigs[source].state.verbs()
 
 
+async def test_migration_ends_when_the_owner_excludes_its_target(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    async with cluster(tmp_path) as on:
+        source = on.holder
+
+        def restrict() -> None:
+            on.network.delay_range_s = (1.0, 1.0)
+            vm = on.view.vm_records[VM]
+            on.view.vm_records[VM] = msgspec.structs.replace(vm, spec=msgspec.structs.replace(vm.spec, only_on=(source,)))
+
+        on.when, on.then = lambda: on.goes_to(source) != "", restrict
+        with pytest.raises(ConflictError, match="excluded the target node"):
+            await on.rigs[source].service.move_vm(VM, other_than(source))
+        on.network.delay_range_s = (0.001, 0.005)
+        await on.settle()
+        assert on.runs_on() == (source,)
+
+
 async def test_stalled_migration_is_aborted(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """After a minute without data the guest resumes on the source, and the target keeps nothing."""
     async with cluster(tmp_path) as on:
