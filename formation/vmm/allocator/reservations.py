@@ -162,8 +162,9 @@ class Reservations:
         if node is None or fits(needs, had):
             return ""
         snapshot_mib = self.snapshot_mib(record)
+        disk_id = "" if record.spec.recovery is None else record.spec.recovery.disk_id
         before, after = usage_of(had, snapshot_mib=snapshot_mib), usage_of(needs, snapshot_mib=snapshot_mib)
-        if violation := self.violation(node, record.vm_id, record.owner, had=before, needs=after):
+        if violation := self.violation(node, record.vm_id, record.owner, had=before, needs=after, disk_id=disk_id):
             return violation
         # The capacity may have shrunk, but the VM keeps what it has.
         free = free_of(node.capacity, self.promises(but=record.vm_id).get(node.node_id, NOTHING))

@@ -52,6 +52,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """The highest spec revision seen. A state that is catching up replays older removals."""
     volumes: Names = Names()
     snapshots: Names = Names()
+    snapshot_sizes: dict[str, tuple[int, int]] = {}
+    """Snapshot with memory -> the (vCPUs, MiB of memory) that the guest has again when it is restored."""
     detached: frozenset[str] = frozenset()
     """Volumes outside the spec that the VM's current process was started without."""
     began_at_revision: int = 0

@@ -10,6 +10,7 @@ import base64
 import hashlib
 import re
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -18,6 +19,7 @@ import msgspec
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
 from formation.core.spec import ROOT_DISK
+from formation.core.units import GIB
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import remove_tree, volume_names_in, write_durably
@@ -87,6 +89,15 @@ def members_of(folder: Path) -> tuple[Path, ...]:
     disks = (folder / disk_file(name) for name in (ROOT_DISK, *volume_names_in(folder)))
     snapshots = sorted(path for path in (folder / SNAPSHOTS_FOLDER).glob("*") if "." not in path.name)
     return (*(path for path in disks if path.exists()), *snapshots)
+
+
+def disk_sizes_gib(folder: Path) -> dict[str, int]:
+    """Return the full size of each disk in the directory of a VM, a retained set or a snapshot, by name."""
+    sizes = {}
+    for name in (ROOT_DISK, *volume_names_in(folder)):
+        with suppress(OSError):
+            sizes[name] = (folder / disk_file(name)).lstat().st_size // GIB
+    return sizes
 
 
 def describe(disk_id: str, origin: Origin, members: Iterable[Path]) -> DiskSet:

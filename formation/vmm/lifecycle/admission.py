@@ -6,19 +6,22 @@ change of owner. Each check reserves what it grants before it awaits anything.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import msgspec
 
 from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX, UnusedDisk
-from formation.core.spec import Resources, VmPhase, VmRecord
+from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord
 from formation.core.units import MIB
 from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.disks.catalog import DiskCatalog
+from formation.vmm.disks.retained import disk_sizes_gib
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
 
@@ -61,11 +64,27 @@ class Admission:
 
     def grant(self, record: VmRecord, needs: Resources) -> str:
         """Reserve `needs` for a VM. Returns why that is not possible; empty if it is reserved."""
-        had = self.granted(record)
+        # Files that are already here need no permission.
+        on_disk_gib = sum(disk_sizes_gib(self._ledger.folder / record.vm_id).values())
+        had = larger(self.granted(record), msgspec.structs.replace(NOTHING, disk_gib=on_disk_gib))
         shortfall = self._reservations.shortfall(record, had=had, needs=needs)
         if not shortfall:
             self._runtime(record).granted = larger(had, needs)
         return shortfall
+
+    def size_of(self, record: VmRecord, *, incoming: Path | None = None) -> Resources:
+        """Return the resources in a VM's spec, with the real size of disks that are larger or that the spec lacks.
+
+        Args:
+          incoming: a snapshot or a retained set whose disks the VM is about to get. They may be of a larger VM.
+        """
+        spec, removed = record.spec, self._catalog().get(record.vm_id).volumes.removed
+        sizes = Counter({ROOT_DISK: spec.disk_gib} | {volume.name: volume.size_gib for volume in spec.volumes})
+        own = disk_sizes_gib(self._ledger.folder / record.vm_id)
+        sizes |= Counter({name: size_gib for name, size_gib in own.items() if name not in removed})
+        if incoming is not None:
+            sizes |= Counter(disk_sizes_gib(incoming))
+        return msgspec.structs.replace(spec.resources, disk_gib=sizes.total())
 
     def release_surplus(self, record: VmRecord, has: Resources) -> None:
         """Release what a VM has neither now nor in its spec, after it has shrunk."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import structlog
@@ -15,11 +16,11 @@ from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmF
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
 from formation.core.model.sharing import GROWTH_REJECTED
-from formation.core.spec import VmRecord
+from formation.core.spec import Resources, Snapshot, VmRecord
 from formation.core.units import MIB
 from formation.net.service import NetService
 from formation.pack.guest.own_init import has_own_init
-from formation.vmm.allocator.scoring import NOTHING, disk_only
+from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
@@ -166,11 +167,11 @@ class Provisioner:
             runs_until_s=self._leases.runs_until_s(record.vm_id),
             secrets=secrets,
         )
-        is_restored = self.is_to_be_restored(record)
+        is_restored, resumed = self.is_to_be_restored(record), NOTHING
         if is_restored:
             # A restored guest has the hardware of its snapshot, so the current spec must be applied again.
             applied_revision = min(applied_revision, spec.revision - 1)
-            request = await self._restored(request, spec.restore)
+            request, resumed = await self._restored(request, record)
         if self._host_devices is not None:
             request = await self._host_devices.equip(request, record.spec, others=self._observer.running().values())
         runtime.has_own_init = has_own_init(runtime.image.manifest.config)
@@ -188,7 +189,7 @@ class Provisioner:
         if self._host_devices is not None:
             # Another VM may have been given dedicated CPUs meanwhile.
             await self._host_devices.spread(self._observer.running().values())
-        name, has = runtime.vm.capabilities.name, spec.resources
+        name, has = runtime.vm.capabilities.name, larger(self._admission.size_of(record), resumed)
         await self._reporter.report(
             VmCreated(**status_fields(record), hypervisor=name, revision=applied_revision, has=has, rest=rest), record.vm_id
         )
@@ -203,16 +204,30 @@ class Provisioner:
           ConflictError: the VM does not fit with its previous vCPUs and memory either.
         """
         spec, had = record.spec, self._admission.granted(record)
-        shortfall = self._admission.grant(record, spec.resources)
+        incoming = self._incoming_disks(record)
+        shortfall = self._admission.grant(record, self._admission.size_of(record, incoming=incoming))
         if not shortfall:
             return record, ""
         # A resize that was accepted concurrently with others must not keep a VM down after a restart.
-        previous = msgspec.structs.replace(
+        smaller = msgspec.structs.replace(
             spec, vcpus=min(spec.vcpus, had.vcpus), memory_mib=min(spec.memory_mib, had.memory_mib)
         )
-        if not had.vcpus or self._admission.grant(record, previous.resources):
+        previous = msgspec.structs.replace(record, spec=smaller)
+        if not had.vcpus or self._admission.grant(record, self._admission.size_of(previous, incoming=incoming)):
             raise ConflictError(f"the node lacks capacity for the VM's requested size: {shortfall}", hint="formation vm resize")
-        return msgspec.structs.replace(record, spec=previous), GROWTH_REJECTED + shortfall
+        return previous, GROWTH_REJECTED + shortfall
+
+    def _incoming_disks(self, record: VmRecord) -> Path | None:
+        """Return the snapshot or the retained set from which the next boot takes its disks."""
+        spec, retention = record.spec, self._observer.retention
+        if self.is_to_be_restored(record):
+            return self._hypervisor.snapshot_path(record.vm_id, spec.restore)
+        if record.status.has is not None:
+            return None
+        if spec.recovery is not None and spec.recovery.disk_id in retention.origins:
+            return retention.folders.path(spec.recovery.disk_id)
+        source_id, _, name = spec.source.partition("/")
+        return self._hypervisor.snapshot_path(source_id, name) if spec.source else None
 
     async def apply_changes(self, record: VmRecord) -> None:
         """Apply spec changes as far as possible without a restart, and report the result."""
@@ -231,17 +246,20 @@ class Provisioner:
         )
         if runtime.vm is None:
             fitted = HotplugResult(has=spec.resources)
-            if shortfall := self._admission.grant(record, disk_only(spec.resources)):
+            if shortfall := self._admission.grant(record, disk_only(self._admission.size_of(record))):
                 fitted = HotplugResult(has=record.status.has or NOTHING, rest=GROWTH_REJECTED + shortfall)
             await drop_removed_volumes(self._hypervisor, record.vm_id, spec, removed=entry.volumes.removed)
         else:
-            lack = self._admission.grant(record, spec.resources)
+            lack = self._admission.grant(record, self._admission.size_of(record))
             fitted = await apply_to_running(
                 self._hypervisor, runtime.vm, spec, had=had, shortfall=lack, removed=entry.volumes.removed
             )
         await self._observer.retention.note_deleted(record.vm_id)
         log.info("vm.fitted", vm_id=record.vm_id, revision=spec.revision, rest=fitted.rest)
         snapshots = await trio.to_thread.run_sync(self._hypervisor.snapshots, record.vm_id)
+        await self._note_snapshot_sizes(record.vm_id, snapshots, had)
+        if GROWTH_REJECTED not in fitted.rest:
+            fitted = replace(fitted, has=larger(fitted.has, disk_only(self._admission.size_of(record))))
         event = VmFitted(
             **status_fields(record),
             revision=spec.revision,
@@ -254,6 +272,14 @@ class Provisioner:
         runtime.fitted_revision = spec.revision
         runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
         self._admission.release_surplus(record, fitted.has)
+
+    async def _note_snapshot_sizes(self, vm_id: str, snapshots: tuple[Snapshot, ...], had: Resources) -> None:
+        catalog = self._observer.retention.catalog
+        entry = catalog.get(vm_id)
+        sizes = {
+            one.name: entry.snapshot_sizes.get(one.name, (had.vcpus, had.memory_mib)) for one in snapshots if one.has_memory
+        }
+        await catalog.put(vm_id, msgspec.structs.replace(entry, snapshot_sizes=sizes))
 
     async def return_devices(self, vm_id: str) -> None:
         """Return a VM's GPUs and dedicated CPUs to the host, unless it is running."""
@@ -282,17 +308,25 @@ class Provisioner:
         self._observer.runtime(request.vm_id).remark = f"booted from the disks of snapshot {restore}, without its memory: {why}"
         return vm
 
-    async def _restored(self, request: BootRequest, name: str) -> BootRequest:
-        """Return the request that resumes a snapshot, or restore its disks if it has no memory."""
+    async def _restored(self, request: BootRequest, record: VmRecord) -> tuple[BootRequest, Resources]:
+        """Return the request that resumes a snapshot and the size that the guest then has, or restore only its disks."""
+        name = record.spec.restore
         kept = {one.name: one for one in await trio.to_thread.run_sync(self._hypervisor.snapshots, request.vm_id)}
         if name not in kept:
             raise NotFoundError(
                 f"the VM's node has no snapshot {name}", hint="start it from its current disks with: formation vm start"
             )
         if kept[name].has_memory:
-            return replace(request, snapshot=self._hypervisor.snapshot_path(request.vm_id, name))
+            # The VM may have been made smaller since, and others may be using the difference.
+            vcpus, memory_mib = self._observer.retention.catalog.get(record.vm_id).snapshot_sizes.get(name, (0, 0))
+            size = Resources(vcpus=vcpus, memory_mib=memory_mib, disk_gib=0)
+            shortfall = self._admission.grant(record, size)
+            if not shortfall:
+                return replace(request, snapshot=self._hypervisor.snapshot_path(request.vm_id, name)), size
+            remark = f"booted from the disks of snapshot {name}, without its memory: {shortfall}"
+            self._observer.runtime(record.vm_id).remark = remark
         await self._hypervisor.bring_disks(request.vm_id, name, of=request.vm_id)
-        return request
+        return request, NOTHING
 
     async def _copy_source(self, record: VmRecord) -> None:
         """Give a clone the disks of its source snapshot."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from formation import __version__
 from formation.core.crypto.keys import KeyPair
@@ -27,10 +29,12 @@ from formation.core.event import (
     VmResized,
     VolumeAdded,
 )
-from formation.core.spec import Cordon, Desired, VmRecord, VolumeSpec
+from formation.core.spec import ROOT_DISK, Cordon, Desired, VmRecord, VolumeSpec
+from formation.core.units import GIB
 from formation.node.advertise import advertise_capacity
 from formation.node.submit import level_of
 from formation.node.wiring import Node
+from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.service import SWEEP_S_MAX
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
 
@@ -198,6 +202,28 @@ async def test_snapshots_and_retained_disks_count_as_disk(tmp_path: Path) -> Non
         assert (await nodes.client(1).get(f"/v1/vms/{vm_id}/why", f"disk={disks.id}")).json()["next_node"] == "n0"
         await nodes.submit(VmRecovered(node_id=nodes[0].key.node_id, disk_id=disks.id), vm_id)
         await nodes.reach(vm_id, "running")
+
+
+async def test_a_snapshot_or_a_retained_disk_brings_no_size_beyond_a_limit(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm("web", memory_mib=1024)
+        await nodes.submit(SnapshotWished(name="large"), vm_id)
+        await eventually(lambda: bool(nodes.vm(vm_id).status.snapshots))
+        await nodes.set_desired(vm_id, Desired.STOPPED)
+        await nodes.submit(VmResized(memory_mib=256), vm_id)
+        await nodes.allow(USER.account_id, memory_mib=256, disk_gib=5)
+        await nodes.submit(replace(nodes.desire(vm_id, Desired.RUNNING, is_restart=True), restore="large"), vm_id)
+        await nodes.reach(vm_id, "running")
+        assert "without its memory: the account's limit is 256MiB memory" in nodes.shown(vm_id)["reason"]
+        await nodes.submit(VmRecovered(), vm_id)
+        retained = tmp_path / "n0" / "vms" / "retained"
+        await eventually(lambda: nodes.shown(vm_id)["phase"] == "running" and retained.exists())
+        (disks,) = await nodes[0].vmm.disks.list()
+        os.truncate(retained / disks.id / disk_file(ROOT_DISK), 10 * GIB)
+        await nodes.submit(VmRecovered(node_id=nodes[0].key.node_id, disk_id=disks.id), vm_id)
+        await nodes.reach(vm_id, "failed")
+        assert "the account's limit is 5GiB disk" in nodes.shown(vm_id)["reason"]
+        assert (retained / disks.id).exists()
 
 
 async def test_giving_a_vm_away_evades_no_limit(tmp_path: Path) -> None:
