@@ -93,7 +93,7 @@ class Step(StrEnum):
     """Report that the VM is down because its lease expired."""
     REPORT_STOPPED = "say_stopped"
     REPORT_BARRED = "report_barred"
-    """Report that the VM is down, and why it may not run here."""
+    """Report that the VM is down, and why it may not run here or that it may again."""
     REMOVE = "remove"
     RETAIN = "retain"
     """As REMOVE, but keep the disks and snapshots as a retained set."""
@@ -149,6 +149,8 @@ class Observed:
     is_gone_reported: bool = False
     is_lapse_reported: bool = False
     is_bar_reported: bool = False
+    is_bar_outdated: bool = False
+    """The VM is down, and its status still says that it may not run here."""
 
 
 # The outcome of these steps depends on others, so a plan ends with them.
@@ -178,6 +180,8 @@ def next_step(goal: Goal, seen: Observed) -> Step | None:
         return Step.ADOPT
     if seen.has_come and goal in _HOLDING_GOALS:
         return Step.TAKE
+    if seen.is_bar_outdated and goal in (Goal.RUNNING, Goal.PAUSED, Goal.STOPPED):
+        return Step.REPORT_BARRED
     match goal:
         case Goal.CLAIM:
             return Step.CLAIM
@@ -315,7 +319,7 @@ def apply_step(observed: Observed, step: Step) -> Observed:
         case Step.ADMIT:
             return replace(observed, is_admitted=True)
         case Step.REPORT_BARRED:
-            return replace(observed, said=ReportedStatus.STOPPED, is_bar_reported=True)
+            return replace(observed, said=ReportedStatus.STOPPED, is_bar_reported=True, is_bar_outdated=False)
         case Step.HOLD:
             return replace(observed, is_held=True, is_recorded=True, said=ReportedStatus.UNDER_WAY)
         case Step.FETCH:

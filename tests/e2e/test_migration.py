@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import tarfile
 import time
 from pathlib import Path
 
 import pytest
 
 from formation.cli.demo.local_network import LocalNode
+from formation.vmm.hypervisor.process.layout import DISK_FILE
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 
@@ -52,8 +54,10 @@ def move(formation: Commands, verb: str) -> str:
     began_s = time.monotonic()
     if verb == "migrate":
         assert formation("vm", "migrate", "web", node=asked).stdout.startswith("web is running on ")
-    else:
+    elif verb == "drain":
         formation("drain", node=source)
+    else:
+        assert formation("node", "evict", "web", node=source).stdout.startswith("web is evicted, and has moved to ")
     took_s = time.monotonic() - began_s
     wait_for(lambda: formation.json("vm", "show", "web", node=asked)["phase"] == "running", what="it runs there")
     vm = formation.json("vm", "show", "web", node=asked)
@@ -69,6 +73,30 @@ def move(formation: Commands, verb: str) -> str:
     return f"{verb}: {took_s:.1f} s; {vm['reason']}"
 
 
+def evict_without_a_target(formation: Commands, tmp_path: Path) -> None:
+    """The VM stops only after a confirmation, keeps its disks, and stays down until it is permitted again."""
+    vm = formation.json("vm", "show", "web")
+    holder = next(node for node in formation.network.nodes if node.name == vm["node"])
+    for node in formation.network.nodes:
+        formation("node", "allow", vm["owner"], "--memory", "128MiB", node=node)
+    assert [(row["node"], row["over"]) for row in formation.json("account", "usage") if row["vms"]] == [
+        (holder.name, ["memory"])
+    ]
+    assert "the account's limit is 128MiB memory" in formation("node", "evict", "web", node=holder, status=2).stderr
+    assert hypervisors_of(vm["vm_id"])
+    formation("node", "evict", "--account", vm["owner"], "--yes", node=holder)
+    assert not hypervisors_of(vm["vm_id"])
+    assert "evicted by the operator" in formation("vm", "start", "web", node=holder, status=None).stderr
+    (disks,) = (row for row in formation.json("disk", "list") if row["node"] == holder.name)
+    formation("disk", "export", disks["id"], str(tmp_path / "web.tar"))
+    with tarfile.open(tmp_path / "web.tar") as archive:
+        assert archive.getnames() == [DISK_FILE]
+    formation("node", "permit", "web", node=holder)
+    assert "the account's limit" in formation("vm", "start", "web", node=holder, status=None).stderr
+    formation("node", "unlist", vm["owner"], node=holder)
+    assert formation.json("vm", "start", "web", node=holder)["reason"] == ""
+
+
 def start_counter(formation: Commands, tmp_path: Path) -> None:
     (tmp_path / "www").mkdir()
     (tmp_path / "Formfile").write_text(COUNTER)
@@ -81,9 +109,10 @@ def start_counter(formation: Commands, tmp_path: Path) -> None:
 def test_a_guest_keeps_running_through_migrate_and_drain(formation: Commands, tmp_path: Path) -> None:
     """The guest does not reboot, and nothing remains on the source node."""
     start_counter(formation, tmp_path)
-    for verb in ("migrate", "drain"):
+    for verb in ("migrate", "drain", "evict"):
         # Shown by `pytest -rP`.
         print(move(formation, verb))
+    evict_without_a_target(formation, tmp_path)
     formation("vm", "delete", "web", "--yes")
 
 

@@ -170,7 +170,7 @@ def _find(cli: Cli, wanted: str, candidates: list[dict[str, Any]]) -> dict[str, 
 
 def _request(cli: Cli, vm: dict[str, Any], action: str) -> dict[str, Any]:
     if action == "move" and vm["phase"] == "running":
-        cli.out.remark(f"Migrating {label_of(vm)}")
+        cli.out.remark(f"Trying to migrate {label_of(vm)}")
     body = {"vm": vm["vm_id"], "action": action}
     result: dict[str, Any] = cli.client.post_json("/v1/sharing/evictions", body, timeout_s=_EVICT_TIMEOUT_S)
     name = result["name"] or result["vm_id"]

@@ -15,6 +15,7 @@ from formation.core.units import GIB, MIB, format_size
 from formation.vmm.allocator.scoring import larger
 
 Resource = Literal["vcpus", "memory", "disk"]
+EVICTED_BY = "evicted by the operator of "
 MIB_PER_GIB = GIB // MIB
 _RESTING = (VmPhase.STOPPED, VmPhase.FAILED)
 
@@ -71,7 +72,7 @@ def exceeded(limits: Limits | None, used: Usage) -> tuple[Resource, ...]:
 
 def eviction_reason(vm_id: str, node_name: str, *, vm_name: str = "") -> str:
     """Explain why a VM may not run on a node. With `vm_name`, also what its owner can do about the disks there."""
-    reason = f"evicted by the operator of {node_name}, who can undo that with: formation node permit {vm_id}"
+    reason = f"{EVICTED_BY}{node_name}, who can undo that with: formation node permit {vm_id}"
     if not vm_name:
         return reason
     return (

@@ -14,10 +14,10 @@ import msgspec
 
 from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
-from formation.core.model.sharing import AMOUNT_MAX, UnusedDisk
-from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord
+from formation.core.model.sharing import AMOUNT_MAX, GROWTH_REJECTED, UnusedDisk
+from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord, VmSpec
 from formation.core.units import MIB
-from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
+from formation.vmm.allocator.limits import EVICTED_BY, NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.disks.catalog import DiskCatalog
@@ -25,6 +25,10 @@ from formation.vmm.disks.retained import disk_sizes_gib
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
 
+BAR_LIFTED = "its node lets it run again: formation vm start {name}"
+_NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
+BAR_PREFIXES = (EVICTED_BY, _NO_ROOM_FOR_OWNER)
+"""How the results of `Admission.bar_reason` begin."""
 # In these phases the node has not reported anything under the VM's current placement.
 _UNCONFIRMED_PHASES = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.STANDBY)
 
@@ -71,6 +75,32 @@ class Admission:
         if not shortfall:
             self._runtime(record).granted = larger(had, needs)
         return shortfall
+
+    def grant_start(self, record: VmRecord) -> str:
+        """Like `grant`, for a VM that holds no vCPUs and memory. The growth of existing disks is left to `grant_boot`."""
+        needs, had_gib = record.spec.resources, self.granted(record).disk_gib
+        return self.grant(record, msgspec.structs.replace(needs, disk_gib=had_gib or needs.disk_gib))
+
+    def grant_boot(self, record: VmRecord, *, incoming: Path | None) -> tuple[VmRecord, str]:
+        """Reserve the size for a boot. Returns the record to boot, and why it is smaller than requested.
+
+        The API may have accepted a resize that this node rejects. That must not keep the VM down, all the more as the owner
+        cannot take back the growth of a disk.
+
+        Raises:
+          ConflictError: the VM does not fit at its previous size either.
+        """
+        spec, had, replace = record.spec, self.granted(record), msgspec.structs.replace
+        shortfall = self.grant(record, self.size_of(record, incoming=incoming))
+        if not shortfall:
+            return record, ""
+        smaller = replace(spec, vcpus=min(spec.vcpus, had.vcpus), memory_mib=min(spec.memory_mib, had.memory_mib))
+        sizes = disk_sizes_gib(self._ledger.folder / record.vm_id)
+        for candidate in (smaller, _with_disks(spec, sizes), _with_disks(smaller, sizes)) if had.vcpus else ():
+            previous = replace(record, spec=candidate)
+            if not self.grant(record, self.size_of(previous, incoming=incoming)):
+                return previous, GROWTH_REJECTED + shortfall
+        raise ConflictError(f"the node lacks capacity for the VM's requested size: {shortfall}", hint="formation vm resize")
 
     def size_of(self, record: VmRecord, *, incoming: Path | None = None) -> Resources:
         """Return the resources in a VM's spec, with the real size of disks that are larger or that the spec lacks.
@@ -144,7 +174,7 @@ class Admission:
             node = self._reservations.node(self._node_id)
             return eviction_reason(record.vm_id, self._node_id if node is None else node.name, vm_name=record.spec.name)
         violation = self._runtime(record).owner_violation
-        return violation and f"its new owner has no room for it on this node: {violation}"
+        return violation and _NO_ROOM_FOR_OWNER + violation
 
     def _violation(self, record: VmRecord, *, had: Usage, needs: Usage) -> str:
         node = self._reservations.node(self._node_id)
@@ -152,3 +182,12 @@ class Admission:
 
     def _runtime(self, record: VmRecord) -> RuntimeState:
         return self._runtimes.setdefault(record.vm_id, RuntimeState())
+
+
+def _with_disks(spec: VmSpec, sizes_gib: dict[str, int]) -> VmSpec:
+    """Return a spec with only the existing disks, at their current size; unchanged if there is no root disk yet."""
+    if not sizes_gib.get(ROOT_DISK):
+        return spec
+    replace = msgspec.structs.replace
+    volumes = (replace(one, size_gib=max(1, sizes_gib[one.name])) for one in spec.volumes if one.name in sizes_gib)
+    return replace(spec, disk_gib=sizes_gib[ROOT_DISK], volumes=tuple(volumes))

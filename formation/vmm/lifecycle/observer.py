@@ -23,7 +23,7 @@ from formation.vmm.eviction import may_begin_elsewhere, migration_blocker
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
-from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.lifecycle.admission import BAR_PREFIXES, Admission
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, Observed, ReportedStatus
@@ -219,7 +219,14 @@ class VmObserver:
             is_gone_reported=vm_id in self._reported_gone,
             is_lapse_reported=runtime.is_lapse_reported,
             is_bar_reported=record is not None and is_down and self._is_bar_shown(record),
+            is_bar_outdated=record is not None and is_down and self._is_bar_outdated(record),
         )
+
+    def _is_bar_outdated(self, record: VmRecord) -> bool:
+        if not record.status.reason.startswith(BAR_PREFIXES) or self._admission.bar_reason(record):
+            return False
+        shown = self._state.view.vm(record.vm_id, Level.OBSERVED)
+        return shown is not None and shown.status.reason.startswith(BAR_PREFIXES)
 
     def _is_bar_shown(self, record: VmRecord) -> bool:
         reason = self._admission.bar_reason(record)

@@ -137,7 +137,7 @@ class Provisioner:
         runtime.is_attached = False  # Ports are checked again before the next boot, even if this one fails.
         runtime.is_stopping = runtime.is_lapse_reported = runtime.is_healthy = False
         assert runtime.image is not None
-        record, rest = self._grant_size(record)
+        record, rest = self._admission.grant_boot(record, incoming=self._incoming_disks(record))
         spec = record.spec
         retention = self._observer.retention
         await retention.prepare_boot(record)
@@ -196,26 +196,6 @@ class Provisioner:
         self._admission.release_surplus(record, has)
         runtime.fitted_revision = applied_revision
         await self._reporter.report(VmBooted(**status_fields(record)), record.vm_id)
-
-    def _grant_size(self, record: VmRecord) -> tuple[VmRecord, str]:
-        """Reserve the size for a boot. Returns the record to boot, and why it has fewer vCPUs or less memory than requested.
-
-        Raises:
-          ConflictError: the VM does not fit with its previous vCPUs and memory either.
-        """
-        spec, had = record.spec, self._admission.granted(record)
-        incoming = self._incoming_disks(record)
-        shortfall = self._admission.grant(record, self._admission.size_of(record, incoming=incoming))
-        if not shortfall:
-            return record, ""
-        # A resize that was accepted concurrently with others must not keep a VM down after a restart.
-        smaller = msgspec.structs.replace(
-            spec, vcpus=min(spec.vcpus, had.vcpus), memory_mib=min(spec.memory_mib, had.memory_mib)
-        )
-        previous = msgspec.structs.replace(record, spec=smaller)
-        if not had.vcpus or self._admission.grant(record, self._admission.size_of(previous, incoming=incoming)):
-            raise ConflictError(f"the node lacks capacity for the VM's requested size: {shortfall}", hint="formation vm resize")
-        return previous, GROWTH_REJECTED + shortfall
 
     def _incoming_disks(self, record: VmRecord) -> Path | None:
         """Return the snapshot or the retained set from which the next boot takes its disks."""

@@ -35,7 +35,7 @@ from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
-from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.lifecycle.admission import BAR_LIFTED, Admission
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED, VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
@@ -259,7 +259,7 @@ class Reconciler:
                 if not await self._leases.confirm_policy(record):
                     raise ConflictError("the failover policy was not confirmed")
             case Step.ADMIT:
-                if shortfall := self._admission.grant(record, record.spec.resources):
+                if shortfall := self._admission.grant_start(record):
                     await self._reporter.report_rejected(
                         record, f"its node has no room to start it: {shortfall}", is_start=True
                     )
@@ -308,7 +308,10 @@ class Reconciler:
     async def _report_barred(self, record: VmRecord) -> None:
         reported = self._observer.reported(record.vm_id, record.spec.generation)
         is_start = record.spec.desired is Desired.RUNNING and reported in (ReportedStatus.NOTHING, ReportedStatus.FAILED)
-        await self._reporter.report_rejected(record, self._admission.bar_reason(record), is_start=is_start)
+        if reason := self._admission.bar_reason(record):
+            await self._reporter.report_rejected(record, reason, is_start=is_start)
+        else:
+            await self._reporter.report_rejected(record, BAR_LIFTED.format(name=record.spec.name), is_start=False)
 
     async def _claim(self, record: VmRecord) -> None:
         runtime = self._observer.runtime(record.vm_id)

@@ -129,7 +129,9 @@ async def test_an_account_can_access_only_its_own_guests(tmp_path: Path) -> None
             await trio.to_thread.run_sync(lambda: operator.post_json("/v1/cordon", {"cordon": "open"}))
 
 
-@pytest.mark.parametrize("path", ["/v1/cordon", "/v1/invitations", "/v1/voters", "/v1/net/mesh/key"])
+@pytest.mark.parametrize(
+    "path", ["/v1/cordon", "/v1/invitations", "/v1/voters", "/v1/net/mesh/key", "/v1/sharing/accounts", "/v1/sharing/evictions"]
+)
 async def test_only_admins_can_act_in_the_nodes_name(tmp_path: Path, path: str) -> None:
     """An admin's request gets as far as body validation. An operator's is denied."""
     accounts = {"operators": frozenset({USER.account_id, OTHER.account_id}), "admins": frozenset({USER.account_id})}

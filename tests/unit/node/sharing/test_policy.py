@@ -183,8 +183,12 @@ async def test_the_node_rejects_growth_that_no_api_has_checked(tmp_path: Path) -
         await nodes.force(VmResized(memory_mib=256), vm_id)
         await nodes.force(VolumeAdded(volume=VolumeSpec(name="big", size_gib=50, path="/big")), vm_id)
         await eventually(lambda: "the account's limit is 2GiB disk" in nodes.vm(vm_id).status.rest)
-        await nodes.force(nodes.desire(vm_id, Desired.RUNNING), vm_id)
-        await nodes.reach(vm_id, "failed")
+        # The fake hypervisor keeps its disks in memory.
+        (tmp_path / "n0" / "vms" / vm_id).mkdir()
+        with (tmp_path / "n0" / "vms" / vm_id / disk_file(ROOT_DISK)).open("wb") as root:
+            root.truncate(GIB)
+        await nodes.set_desired(vm_id, Desired.RUNNING)
+        assert nodes.worlds[0].disks[vm_id] == {ROOT_DISK: 1}
         assert (await nodes.usage())["disk_mib"] == 1024
 
 
@@ -340,7 +344,7 @@ async def test_an_evicted_vm_that_cannot_move_keeps_its_disks_and_stays_down(tmp
         await nodes.force(nodes.desire(vm_id, Desired.RUNNING), vm_id)
         await nodes.reach(vm_id, "failed")
         await nodes.evict(vm_id, "permit")
-        await trio.sleep(SETTLE_S)
+        await eventually(lambda: nodes.shown(vm_id)["reason"] == "its node lets it run again: formation vm start web")
         assert not nodes.running_on_n0()
         await nodes.set_desired(vm_id, Desired.RUNNING)
         assert nodes.shown(vm_id)["reason"] == ""
