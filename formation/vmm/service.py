@@ -459,7 +459,9 @@ class VmmService:
         held = self.reservations.held(record)
         if record.placement is None or held.vcpus or not self._places.is_up(record.placement.node_id):
             return ""
-        return self.reservations.shortfall(record, had=held, needs=record.spec.resources)
+        # A VM whose disks cannot grow starts with those that it has.
+        needs = msgspec.structs.replace(record.spec.resources, disk_gib=held.disk_gib)
+        return self.reservations.shortfall(record, had=held, needs=needs)
 
     def scaling(self, vm_id: str) -> ScalingDecision | None:
         """Return the scaling decision for a VM's service; None if the VM is unknown or not a replica."""
