@@ -69,7 +69,7 @@ SECTIONS = {
         "cordon": _entry("Stop placing VMs on this node.", "node.cordon"),
         "uncordon": _entry("Resume placing VMs on this node.", "node.cordon"),
         "drain": _entry("Move all VMs off this node.", "node.cordon"),
-        "cluster": _entry("Create and inspect a cluster.", "cluster.network cluster.invite cluster.leave cluster.recover"),
+        "cluster": _entry("Create and inspect a cluster.", "cluster.network cluster.invite cluster.recover cluster.leave"),
         "voter": _entry("Manage the consensus committee.", "cluster.voter"),
         "peer": _entry("Inspect and ban peers.", "cluster.peer"),
         "cell": _entry("Manage federated clusters (cells).", "cluster.cell"),
