@@ -91,3 +91,5 @@ def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Mach
     assert "did:key:" not in a.config.read_text()
     b("value", "put", "color", "blue")
     assert [node["name"] for node in b.json("node", "list")] == ["b"]
+    wait_for(lambda: b.json("status")["peers"] == [], what="b to stop listing its former peers")
+    b("doctor")

@@ -23,7 +23,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.node.cordon import drain
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.files.departure import DEPARTURE_FILE_NAME
-from formation.core.units import parse_duration_s
+from formation.core.units import format_names, parse_duration_s
 
 group = root_group("cluster")
 
@@ -39,6 +39,8 @@ _CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")
 # A node notices a departure within a second, and then stops within eight.
 _STOP_WAIT_S = 60.0
 _POLL_S = 0.2
+# Images named in one warning.
+_NAMED_COUNT_MAX = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +85,9 @@ def leave_cluster(
     is_configured = directory.resolve() == configured.resolve()
     _check_writable(directory, *([cli.config_file.parent] if is_configured and cli.config_file.exists() else []))
     if not (directory / DEPARTURE_FILE_NAME).exists():
+        if images := node.get("sole_images"):
+            listed = format_names(images, count_max=_NAMED_COUNT_MAX)
+            cli.out.warn(f"no other node has these images: {listed}. Save them with formation image export, or rebuild them")
         if not yes and not _confirm(cli, node, force=force):
             return 0
         if not force and not _leave(cli, node, timeout_s=timeout_s):
@@ -94,7 +99,7 @@ def leave_cluster(
             f"cannot set {exc.filename or directory} aside: {exc.strerror}", hint="fix that, then run the command again"
         ) from exc
     cli.out.remark(f"This machine has left the cluster, and its node has stopped. Its old key and data are in {archive}.")
-    if force and node.get("node_id"):
+    if force and node.get("node_id") and node.get("may_write"):
         cli.out.hint(f"If the cluster lives on, run this on its voters: formation voter remove {node['node_id']} --dismiss")
     if is_configured and (others := _remote_accounts(cli)):
         cli.out.warn(f"{cli.config_file} still gives other accounts access to this machine's next node: see {others}")
@@ -119,8 +124,9 @@ def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None
         is_resumed = (data_dir / DEPARTURE_FILE_NAME).exists()
         if not is_resumed and not manifest.exists() and not (data_dir / "state").exists():
             return None
-        # A mistyped --host must not make the configured node leave.
-        if not is_resumed and (not force or cli.host or cli.context):
+        # A mistyped address must not make the configured node leave.
+        is_own = Path(cli.address) == cli.path("node.api_socket") or data_dir != cli.path("node.data_dir").absolute()
+        if not is_resumed and not (force and is_own):
             hint = "start the node, so that it can hand over its VMs and its vote; --force leaves without telling the cluster"
             raise UnavailableError(exc.message, hint=hint) from exc
         key = cli.setting("node.network_key") and str(cli.path("node.network_key").absolute())
@@ -159,6 +165,8 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
                 "to stay in the cluster: formation uncordon",
             )
     if node["is_voter"]:
+        # The drain may have left retained disks.
+        cli.client.post_json("/v1/leave", {"dry_run": True})
         voters, is_done = change_voters(cli, removal)
         if not is_done:
             for proposal in voters["proposals"]:

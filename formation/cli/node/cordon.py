@@ -65,10 +65,11 @@ def drain_node(
 def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     """Drain the node. Return how many VMs moved, and the names of those that stay, with the reasons."""
     deadline_s = time.monotonic() + timeout_s
-    name = str(cli.client.get("/v1/status")["node"]["name"])
+    node = cli.client.get("/v1/status")["node"]
+    name = str(node["name"])
     _set(cli, "draining")
     reported: set[str] = set()
-    while moving := _migrating_vms(cli, name):
+    while moving := _migrating_vms(cli, node["id"]):
         for vm in moving:
             if (label := str(vm["spec"]["name"])) not in reported:
                 reported.add(label)
@@ -80,7 +81,7 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
                 hint=f"formation vm why {moving[0]['spec']['name']}   or undo the drain: formation uncordon",
             )
         time.sleep(_POLL_S)
-    staying = {str(vm["spec"]["name"]): vm["stays"] for vm in _vms_of(cli, name)}
+    staying = {str(vm["spec"]["name"]): vm["stays"] for vm in _vms_of(cli, node["id"])}
     moved_count = len(reported - staying.keys())
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
@@ -91,9 +92,10 @@ def _set(cli: Cli, cordon: str) -> None:
     cli.client.post_json("/v1/cordon", {"cordon": cordon})
 
 
-def _vms_of(cli: Cli, name: str) -> list[dict[str, Any]]:
-    return [vm for vm in cli.client.rows("/v1/vms", "vms") if vm.get("node") == name or vm.get("stays")]
+def _vms_of(cli: Cli, node_id: str) -> list[dict[str, Any]]:
+    vms = cli.client.rows("/v1/vms", "vms")
+    return [vm for vm in vms if (vm.get("placement") or {}).get("node_id") == node_id or vm.get("stays")]
 
 
-def _migrating_vms(cli: Cli, name: str) -> list[dict[str, Any]]:
-    return [vm for vm in _vms_of(cli, name) if not vm["stays"]]
+def _migrating_vms(cli: Cli, node_id: str) -> list[dict[str, Any]]:
+    return [vm for vm in _vms_of(cli, node_id) if not vm["stays"]]

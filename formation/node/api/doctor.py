@@ -123,10 +123,14 @@ def _bootstrap(reads: NodeQueries) -> Finding:
     """Check the connections to the nodes that a node with an empty data directory would dial."""
     manifest, bootstrap = reads.manifest, reads.settings.bootstrap
     named = {voter.node_id: manifest.addresses_of(voter) for voter in manifest.voters} | dict(bootstrap)
-    named.pop(reads.node_id, None)
+    named = {peer: addresses for peer, addresses in named.items() if peer != reads.node_id and not reads.has_departed(peer)}
     where = "the manifest or node.bootstrap" if bootstrap else "the manifest"
     if not named:
-        return ok("the manifest lists no other node")
+        return ok(
+            "the manifest lists no other node"
+            if len(manifest.voters) == 1 and not bootstrap
+            else f"the other nodes in {where} have left"
+        )
     connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
     if count := len(connected & named.keys()):
         return ok(f"connected to {count} of the {len(named)} other nodes in {where}")
@@ -153,7 +157,7 @@ def udp_finding(nat: str, *, port: int, name: str) -> Finding:
 
 
 def _reach(reads: NodeQueries) -> Finding:
-    if len(reads.state.status().voters) == 1 and not reads.p2p.peers():
+    if len(reads.state.status().voters) == 1 and all(reads.has_departed(peer.node_id) for peer in reads.p2p.peers()):
         return ok("this is a single-node cluster")
     found = reads.p2p.reachability()
     if found.verdict is Reach.PUBLIC:

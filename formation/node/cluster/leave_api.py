@@ -6,7 +6,8 @@ import msgspec
 
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.voters import NodeLeft
-from formation.core.ids import public_key_of_node
+from formation.core.ids import NodeId, public_key_of_node
+from formation.core.spec import Cordon
 from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
@@ -62,6 +63,7 @@ class LeaveApi:
             "is_voter": reads.state.status().is_voter,
             "may_write": reads.state.status().may_write,
             "inviter_account": "" if inviter is None else inviter.account,
+            "sole_images": sorted({image.name for image in reads.state.view.images() if image.holders == (reads.node_id,)}),
             "data_dir": str(settings.data_dir),
             "manifest": str(settings.manifest),
             "network_key": str(settings.network_key or ""),
@@ -86,6 +88,13 @@ class LeaveApi:
             except ConflictError as exc:
                 hint = "upgrade them, or have a voter's operator replace or dismiss this node; then run the command again"
                 raise ConflictError(exc.message.replace(NodeLeft.verb, "leaving"), hint=hint) from exc
+        hosts = (
+            node for node in view.nodes() if node.hypervisor and node.cordon is Cordon.OPEN and node.node_id != reads.node_id
+        )
+        if not any(reads.liveness.is_live(NodeId(node.node_id)) for node in hosts):
+            self._check_no_vms(
+                hint="no other node accepts VMs: start or uncordon one, or save (formation disk export) and delete them"
+            )
         if sets := await reads.vmm.disks.list():
             names = format_names((f"{one.id} ({one.name})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX)
             raise ConflictError(
@@ -93,19 +102,20 @@ class LeaveApi:
                 hint="save each with formation disk export, then formation disk remove; --force keeps them on this machine",
             )
 
-    async def _leave(self) -> None:
+    def _check_no_vms(self, *, hint: str) -> None:
         reads = self._reads
-        placed = [
-            vm
+        names = [
+            vm.spec.name
             for vm in reads.state.view.vms()
             if (vm.placement is not None and vm.placement.node_id == reads.node_id) or reads.vmm.stay_reason(vm.vm_id)
         ]
-        if placed:
-            names = format_names((vm.spec.name for vm in placed), count_max=_NAMED_COUNT_MAX)
-            raise ConflictError(
-                f"these VMs would be stranded on this node: {names}",
-                hint="move them with formation drain, or have their owners save them (formation disk export) and delete them",
-            )
+        if names:
+            listed = format_names(names, count_max=_NAMED_COUNT_MAX)
+            raise ConflictError(f"these VMs would be stranded on this node: {listed}", hint=hint)
+
+    async def _leave(self) -> None:
+        reads = self._reads
+        self._check_no_vms(hint="move them with formation drain, or save (formation disk export) and delete them")
         if reads.state.status().is_voter:
             raise ConflictError("this node still votes", hint=f"formation voter remove {reads.settings.name}")
         if reads.state.replica.state.may_write(public_key_of_node(reads.node_id)):

@@ -75,7 +75,7 @@ def serve_reports(reads: NodeQueries) -> None:
     reads.p2p.serve_requests(PROTOCOL, serve, request_size_max_bytes=1)
 
 
-def direct_peers(reads: NodeQueries) -> set[str]:
+def direct_peers(reads: NodeQueries) -> set[NodeId]:
     """Return the peers that are connected without a relay."""
     return {peer.node_id for peer in reads.p2p.peers() if peer.connected} - dict(reads.p2p.reachability().relayed).keys()
 
@@ -85,14 +85,12 @@ async def fetch_report(reads: NodeQueries, node_id: NodeId) -> Report | None:
     if not any(peer.node_id == node_id and peer.connected for peer in reads.p2p.peers()):
         # A node that runs connects to the voters by itself.
         return None
-    with trio.move_on_after(REPORT_TIMEOUT_S):
-        try:
-            return decode(
-                await reads.p2p.request(node_id, PROTOCOL, b"", response_size_max_bytes=REPORT_SIZE_MAX_BYTES), Report
-            )
-        except FormationError:
-            return None
-    return None
+    try:
+        with trio.fail_after(REPORT_TIMEOUT_S):
+            response = await reads.p2p.request(node_id, PROTOCOL, b"", response_size_max_bytes=REPORT_SIZE_MAX_BYTES)
+        return decode(response, Report)
+    except (FormationError, trio.TooSlowError):
+        return None
 
 
 async def fetch_reports(reads: NodeQueries, seats: Sequence[Seat]) -> dict[str, Report | None]:

@@ -16,7 +16,7 @@ import trio
 from formation import __version__
 from formation.core.clock import NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
-from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account
+from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.manifest import Manifest
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
@@ -118,6 +118,7 @@ class NodeQueries:
                     "linked": peer.linked,
                 }
                 for peer in self.p2p.peers()
+                if peer.connected or not self.has_departed(peer.node_id)
             ],
             "host": self.vmm.host_report(),
             "vms": dict(Counter(vm["phase"] for vm in vms)),
@@ -194,6 +195,11 @@ class NodeQueries:
         elif host["hypervisor"] and (warning := sandbox_warning()):
             warnings.append(warning)
         return warnings
+
+    def has_departed(self, node_id: str) -> bool:
+        """Whether a node was a member, and has left or was dismissed."""
+        state = self.state.replica.state
+        return self.state.view.node(node_id) is not None and not state.is_member(public_key_of_node(node_id))
 
     def tolerance(self) -> Tolerance:
         """Return how many faults the committee tolerates, now and in general."""

@@ -225,8 +225,8 @@ async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, jumping_c
     async with running(tmp_path, voters=4) as nodes:
         ghost = f"ghost={node_id_of(b'g' * 32)}@/memory/g"
         refused: list[tuple[dict[str, Any], tuple[int, str], str]] = [
-            ({"action": "propose", "add": [ghost]}, (400, "usage"), "committee size 5"),
-            ({"action": "propose", "remove": ["n1"]}, (400, "usage"), "committee size 3"),
+            ({"action": "propose", "add": [ghost]}, (409, "conflict"), "committee size 5"),
+            ({"action": "propose", "remove": ["n1"]}, (409, "conflict"), "committee size 3"),
             ({"action": "propose", "add": [ghost], "remove": ["nobody"]}, (404, "not_found"), "no voter"),
             ({"action": "propose", "add": [ghost], "remove": ["n1"]}, (409, "conflict"), "not connected"),
             ({"action": "propose", "add": ["ghost"], "remove": ["n1"]}, (400, "usage"), "invalid voter"),

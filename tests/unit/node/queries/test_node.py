@@ -59,7 +59,7 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
         await eventually(lambda: not nodes[0].state.status().has_quorum)
         lost = nodes[0].reads.status()["warnings"][0]
         assert lost["text"] == "no quorum: 2 of 4 voters are online, 3 are needed; writes are blocked"
-        assert lost["hint"] == "restart these voters: n2, n3"
+        assert lost["hint"] == "restart these voters: n2, n3; if they are lost for good: formation cluster recover"
 
 
 async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_path: Path, jumping_clock: Clock) -> None:
