@@ -284,8 +284,9 @@ def _show(cli: Cli, voters: Row) -> None:
         out.line(f"Decided at height {decided['height']}, in progress: {decided['command']}")
     for proposal in voters["proposals"]:
         show_proposal(cli, proposal)
-    if voters["admitted"]:
-        names = ", ".join(f"{node['name']} (by {node['by']})" for node in voters["admitted"])
+    seated = {seat["node_id"] for seat in voters["seats"]}
+    if followers := [node for node in voters["admitted"] if node["node_id"] not in seated]:
+        names = ", ".join(f"{node['name']} (by {node['by']})" for node in followers)
         out.line(f"Followers with write access: {names}")
     if len(voters["seats"]) == 2:
         out.warn("two voters survive no loss: writes need both. Add a third, or a witness: formation cluster invite --voter")
