@@ -41,7 +41,7 @@ STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith(("ignore", "passwords"))]
 OTHER_PURE = """
     core/clock core/codec core/errors core/event/__init__ core/grants core/histogram core/ids core/intent
-    core/model/restriction vmm/allocator/restriction
+    core/model/restriction core/model/sharing vmm/allocator/limits vmm/allocator/restriction
     core/model/guest_exec core/spec core/units net/config/egress net/config/firewall net/config/ipam net/config/plan
     net/config/ports net/dns/cache net/dns/index net/dns/records net/dns/scope net/dns/wire net/dns/zone net/wireguard/device
     net/ingress/haproxy/config net/ingress/haproxy/plan net/ingress/haproxy/statistics

@@ -103,6 +103,8 @@ class Side:
             read()
         for account in map(account_id_of, USERS):
             view.values(account)
+        for each in self.state.object_ids(RecordKind.NODE):
+            view.sharing(each)
         _join_mesh(nodes, vms, read_networks(view), now_ms)
         self._name(nodes, vms)
         for vm in vms:

@@ -257,7 +257,8 @@ def promised(vm: VmRecord, *, has_process: bool = False) -> Resources:
     if status.has is not None:
         # Accepted growth that waits for the next boot is reserved.
         is_accepted = status.revision == vm.spec.revision and GROWTH_REJECTED not in status.rest
-        held = larger(status.has, held) if is_accepted else status.has
+        # The state does not validate a status, so `has` may be negative.
+        held = larger(status.has, held if is_accepted else NOTHING)
     return disk_only(held) if status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not has_process else held
 
 

@@ -127,6 +127,9 @@ async def test_an_account_can_access_only_its_own_guests(tmp_path: Path) -> None
             await trio.to_thread.run_sync(lambda: list(user.post_stream("/v1/images/prune", {}, ())))
         with pytest.raises(DeniedError, match="only this node's admins"):
             await trio.to_thread.run_sync(lambda: operator.post_json("/v1/cordon", {"cordon": "open"}))
+        with pytest.raises(DeniedError, match="only this node's admins"):
+            await ask(operator, "/v1/sharing")
+        assert [row["account"] for row in await ask(user, "/v1/usage")] == [USER.account_id]
 
 
 @pytest.mark.parametrize(
