@@ -16,16 +16,15 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.cluster.network import group
 from formation.cli.cluster.voter import change_voters, show_proposal
-from formation.cli.framework.command import command, root_group
+from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.node.cordon import drain
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.units import format_names, parse_duration_s
-
-group = root_group("cluster")
 
 EXAMPLES = (
     "formation cluster leave",
