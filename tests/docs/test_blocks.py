@@ -15,6 +15,7 @@ _TYPED_BY = {
     "four": "e2e/test_documents.py",
     "attic": "e2e/test_documents.py",
     "cellar": "e2e/test_documents.py",
+    "shed": "e2e/test_documents.py",
     "founders": "docs/test_founding.py",
     "chaos": "e2e/test_chaos.py",
     "debian": "packaging/test_deb.py",

@@ -19,7 +19,7 @@ from tests.e2e.machines import addresses, machines
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
-_NODE_ID = re.compile(r"^12D3KooW\w+$", re.MULTILINE)
+_TOKEN = re.compile(r"^\S{100,}$", re.MULTILINE)
 # Lines that the test skips, each with its reason.
 _SET_UP = "./bootstrap "  # It made the environment in which this runs.
 _SHELL_IN_GUEST = "formation exec -it "  # Needs a person at a terminal.
@@ -62,20 +62,21 @@ def test_readme_example_serves_nginx(lab: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_the_tutorial(lab: Path) -> None:
-    """The page is served by name to a host and to a VM on the other machine, and again after the update."""
+    """The page is served by name to a host and to a VM, and again after the update. In the end, three nodes vote."""
     text = (ROOT / "docs" / "tutorial.md").read_text()
-    assert {*blocks_for("attic"), *blocks_for("cellar")} <= set(shell_blocks(text))
-    printed, node_id = "", ""
-    with addresses("203.0.113.1", "203.0.113.2"), machines(lab, "attic", "cellar") as made:
+    assert {*blocks_for("attic"), *blocks_for("cellar"), *blocks_for("shed")} <= set(shell_blocks(text))
+    printed, token = "", ""
+    with addresses("203.0.113.1", "203.0.113.2", "203.0.113.3"), machines(lab, "attic", "cellar", "shed") as made:
         for block in shell_blocks(text):
             if not block.machine:
                 continue
-            # The page abbreviates the node id that an earlier block printed.
-            said = made[block.machine].type([line.replace("12D3KooW…", node_id) for line in block.lines])
-            node_id = (_NODE_ID.findall(said) or [node_id])[-1]
+            # The reader pastes the token that the previous block printed.
+            said = made[block.machine].type([line.replace("TOKEN", token) for line in block.lines])
+            token = (_TOKEN.findall(said) or [token])[-1]
             printed += said
     assert printed.count("Served by my own cloud") == 2
     assert printed.index("Served by my own cloud") < printed.index("Second edition")
+    assert "3 of 3 voters online" in printed
 
 
 # The pages in the order in which they run, each with the set-up that it assumes.
