@@ -192,3 +192,16 @@ def test_invalid_arguments_are_rejected_before_any_request(run: Run, node: FakeN
 def test_an_invalid_server_is_rejected(run: Run, node: FakeNode, manifest_file: str) -> None:
     assert run("cell", "add", "berlin", manifest_file, "--server", "nonsense").status == 2
     assert node.intents == []
+
+
+def test_unsigned_addresses_are_recorded_as_servers(run: Run, node: FakeNode, tmp_path: Path) -> None:
+    """The signed manifest, which is all that the state keeps, has no addresses."""
+    hinted = found_network("r", voters=[("b", KEY, ("/ip4/192.0.2.7/tcp/4700",))], founded_ms=1, signs_addresses=False)
+    (tmp_path / "r.toml").write_text(hinted.to_toml())
+    root = {"network_id": "", "network": "", "epoch": None, "voters": [], "servers": []}
+    node.answers |= {
+        "POST cells/links": {"epoch": 0, "groups": [], "proof": PROOF},
+        "POST root": root | {"agreed": [], "agreed_count": 0, "needed_count": 1},
+    }
+    assert run("cell", "root", str(tmp_path / "r.toml")).status == 0
+    assert node.posts[-1][1]["servers"] == [f"b={NODE_ID}@/ip4/192.0.2.7/tcp/4700"]
