@@ -5,6 +5,7 @@ The handshake proves the member's id, and the token fixes the cluster's id, so a
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 
 import trio
@@ -30,6 +31,8 @@ REQUEST_TIMEOUT_S = 30.0
 PROBE_TIMEOUT_S = 2.0
 # A member may not have a new invitation yet, and a busy one may miss a handshake's deadline.
 ROUND_COUNT, ROUND_PAUSE_S = 2, 1.5
+# How the library's Noise and TLS handshakes report a peer with another key.
+_OTHER_PEER = re.compile("peer id (does not correspond|mismatch)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +158,7 @@ async def _ask(transport: Transport, token: JoinToken, member: Member, address: 
             f"the member at {address} did not handle the request: {str(exc) or 'timed out'}",
             hint="try again in a minute; if the cluster sets node.allow_peers, add the id from formation cluster node-id first",
         ) from exc
-    bootstrap = {member.node_id: (address,)}
+    bootstrap: dict[NodeId, tuple[str, ...]] = {member.node_id: (address,)}
     for each in (*token.members, *response.members):
         if each.public_key != request.node_key:
             bootstrap[each.node_id] = tuple(dict.fromkeys((*bootstrap.get(each.node_id, ()), *each.addresses)))
@@ -164,7 +167,7 @@ async def _ask(transport: Transport, token: JoinToken, member: Member, address: 
 
 async def _diagnose(token: JoinToken, unreached: dict[str, str]) -> FormationError:
     """Explain why no handshake succeeded. A wrong pre-shared key looks like an open port that stays silent."""
-    if replaced := [address for address, reason in unreached.items() if "mismatch" in reason.lower()]:
+    if replaced := [address for address, reason in unreached.items() if _OTHER_PEER.search(reason)]:
         return UnavailableError(
             f"the token is for another cluster, or is out of date: the node at {replaced[0]} is not the one that it names",
             hint="check that this is the token of the right cluster, or create a new one with formation cluster invite",

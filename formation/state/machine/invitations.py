@@ -109,11 +109,11 @@ class Invitations:
 
     def holder_of_name(self, name: str, *, other_than: str) -> str:
         """Return the id of another member that has this name, or that joined under it and has not started yet; else ""."""
-        holders = {node_id_of(seat.public_key) for seat in self._committee.seats if seat.name == name}
+        holders: set[str] = {node_id_of(seat.public_key) for seat in self._committee.seats if seat.name == name}
         holders |= {node_id for node_id, joined in self.members.items() if self._name_of(node_id, joined.name) == name}
         for node_id in self._objects.cells[RecordKind.NODE.value]:
             if self._name_of(node_id, "") == name and self._writers.may_hold(node_id):
-                holders.add(NodeId(node_id))
+                holders.add(node_id)
         return min(holders - {other_than}, default="")
 
     def _name_of(self, node_id: str, default: str) -> str:

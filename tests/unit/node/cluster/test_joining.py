@@ -26,7 +26,6 @@ from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, advertised, eventually, now_ms, running
 
 INVITATION, NEW, THIEF = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103))
-STRANGER = 4
 
 
 async def issue(nodes: Nodes, key: KeyPair = INVITATION) -> Answer:
@@ -35,19 +34,19 @@ async def issue(nodes: Nodes, key: KeyPair = INVITATION) -> Answer:
 
 
 @asynccontextmanager
-async def invited(folder: Path) -> AsyncIterator[Nodes]:
-    """Four upgraded voters of which the first has issued INVITATION, and a follower that sends the requests."""
-    async with running(folder, voters=4, observers=1) as nodes:
-        for index in range(4):
+async def invited(folder: Path, voters: int = 1) -> AsyncIterator[Nodes]:
+    """Upgraded voters of which the first has issued INVITATION, and a follower that sends the requests."""
+    async with running(folder, voters=voters, observers=1) as nodes:
+        for index in range(voters):
             node = nodes[index]
             await node.state.append_event(advertised(node, version="0.2.0"), node.key.node_id, level=Level.CERTIFIED)
-        await eventually(lambda: [node.version for node in nodes[0].state.view.nodes(Level.FINAL)] == ["0.2.0"] * 4)
+        await eventually(lambda: [node.version for node in nodes[0].state.view.nodes(Level.FINAL)] == ["0.2.0"] * voters)
         assert (await issue(nodes)).status == 200
         await eventually(lambda: all(node.state.replica.state.invitations.issued for node in nodes.running.values()))
         yield nodes
 
 
-async def join(nodes: Nodes, *, at: int = 1, node: KeyPair = NEW, by: KeyPair = INVITATION, named: KeyPair = INVITATION):
+async def join(nodes: Nodes, *, at: int = 0, node: KeyPair = NEW, by: KeyPair = INVITATION, named: KeyPair = INVITATION):
     network_id = nodes.manifest.network_id
     signature = by.sign(redeem_statement(network_id, node_id=node.node_id, name="attic"))
     redemption = InvitationRedeemed(invitation=named.public_key, name="attic", signature=signature)
@@ -56,35 +55,34 @@ async def join(nodes: Nodes, *, at: int = 1, node: KeyPair = NEW, by: KeyPair = 
 
 
 async def send(nodes: Nodes, at: int, protocol: str, data: bytes) -> bytes:
-    return await nodes[STRANGER].p2p.request(nodes.keys[at].node_id, protocol, data, response_size_max_bytes=1 << 17)
+    return await nodes[len(nodes.keys) - 1].p2p.request(nodes.keys[at].node_id, protocol, data, response_size_max_bytes=1 << 17)
 
 
 async def test_a_machine_joins_while_the_issuer_is_down_and_may_repeat_that(
     tmp_path: Path, jumping_clock: trio.abc.Clock
 ) -> None:
-    async with invited(tmp_path) as nodes:
+    async with invited(tmp_path, voters=4) as nodes:
         await nodes.stop(0)
-        assert parse_manifest((await join(nodes)).manifest).network_id == nodes.manifest.network_id
+        assert parse_manifest((await join(nodes, at=1)).manifest).network_id == nodes.manifest.network_id
         assert nodes[1].state.replica.state.host_of(NEW.public_key) == nodes.keys[0].node_id
         assert not (await join(nodes, at=2)).is_unneeded
         with pytest.raises(DeniedError, match="already used by node 'attic'"):
-            await join(nodes, node=THIEF)
+            await join(nodes, at=1, node=THIEF)
 
 
 async def test_a_member_that_never_started_blocks_nothing_and_is_dismissed_by_name(
     tmp_path: Path, jumping_clock: trio.abc.Clock
 ) -> None:
     async with invited(tmp_path) as nodes:
-        await join(nodes, at=0)
+        await join(nodes)
         assert (await issue(nodes, THIEF)).status == 200
         assert (await nodes.client(0).post("/v1/voters", b'{"action": "dismiss", "node": "attic"}')).status == 200
         assert not nodes[0].state.view.may_write(NEW.node_id)
 
 
 async def test_a_join_without_a_quorum_says_so(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
-    async with invited(tmp_path) as nodes:
-        await nodes.stop(2)
-        await nodes.stop(3)
+    async with invited(tmp_path, voters=2) as nodes:
+        await nodes.stop(1)
         with pytest.raises(QuorumError, match="did not confirm"):
             await join(nodes)
 
@@ -100,9 +98,9 @@ async def test_strangers_cannot_use_up_the_budget_of_invited_machines(tmp_path: 
             with pytest.raises(UnavailableError, match="too many attempts"):
                 await join(nodes, by=THIEF)
         await join(nodes)
-        nodes.liars.add(nodes.keys[STRANGER].node_id)
+        nodes.liars.add(nodes.keys[-1].node_id)
         with pytest.raises(FormationError, match="exceeds the limit"):
-            await send(nodes, 1, join_wire.PROTOCOL, bytes(join_wire.REQUEST_SIZE_MAX_BYTES + 1))
+            await send(nodes, 0, join_wire.PROTOCOL, bytes(join_wire.REQUEST_SIZE_MAX_BYTES + 1))
 
 
 async def test_an_older_member_is_named(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
@@ -117,8 +115,8 @@ async def test_a_voter_accepts_forwarded_requests_only_with_an_admins_signature(
     tmp_path: Path, jumping_clock: trio.abc.Clock
 ) -> None:
     async with invited(tmp_path) as nodes:
-        voter, expires_ms = nodes.keys[1].node_id, now_ms() + 600_000
-        await nodes[1].state.append_event(NodeAdmitted(), nodes.keys[STRANGER].node_id, level=Level.FINAL)
+        voter, expires_ms = nodes.keys[0].node_id, now_ms() + 600_000
+        await nodes[0].state.append_event(NodeAdmitted(), nodes.keys[-1].node_id, level=Level.FINAL)
         statement = issue_statement(
             nodes.manifest.network_id, invitation=NEW.public_key, issuer=voter, expires_ms=expires_ms, is_voter=False
         )
@@ -126,10 +124,10 @@ async def test_a_voter_accepts_forwarded_requests_only_with_an_admins_signature(
             key=NEW.public_key, voter=voter, expires_ms=expires_ms, account=USER.account_id, signature=USER.sign(statement)
         )
         with pytest.raises(DeniedError, match="only from its admins"):
-            await send(nodes, 1, invitation_api.PROTOCOL, encode(request))
-        object.__setattr__(nodes[1].settings, "admins", frozenset({USER.account_id}))
+            await send(nodes, 0, invitation_api.PROTOCOL, encode(request))
+        object.__setattr__(nodes[0].settings, "admins", frozenset({USER.account_id}))
         for change in ({"is_voter": True}, {"signature": b""}, {"key": INVITATION.public_key, "is_revocation": True}):
             with pytest.raises(DeniedError, match="not signed"):
-                await send(nodes, 1, invitation_api.PROTOCOL, encode(msgspec.structs.replace(request, **change)))
-        await send(nodes, 1, invitation_api.PROTOCOL, encode(request))
-        assert nodes[1].state.replica.state.invitations.issued[NEW.public_key.hex()].account == USER.account_id
+                await send(nodes, 0, invitation_api.PROTOCOL, encode(msgspec.structs.replace(request, **change)))
+        await send(nodes, 0, invitation_api.PROTOCOL, encode(request))
+        assert nodes[0].state.replica.state.invitations.issued[NEW.public_key.hex()].account == USER.account_id
