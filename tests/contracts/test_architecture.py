@@ -31,6 +31,7 @@ STATE_IO = (
     "state/store/",
     "state/service",
     "state/cell_reader",
+    "state/lineage",
     "state/sync/barrier",
     "state/sync/service",
     "state/driver/broadcast",
