@@ -123,7 +123,10 @@ class Lineage:
                 answer = await self._request(node_id, addresses)
                 if answer is not None:
                     self._p2p.add_known_peer(node_id, addresses)
-        if answer is not None and self._due.pop(node_id, None) and answer.manifest.network_id != self._manifest.network_id:
+        if answer is None or node_id not in self._due:
+            return answer
+        del self._due[node_id]
+        if answer.manifest.network_id != self._manifest.network_id:
             log.warning("peer.other_cluster", peer=node_id, cluster=answer.manifest.network_id.hex())
             self.foreign[node_id] = answer.manifest
             self._p2p.set_foreign(node_id)
