@@ -1,13 +1,11 @@
 """The version gate for committee sizes that 0.1.0 rejects. Pure.
 
 Version 0.1.0 voids every operation that contains a committee of another size than 1, 4, 7 and so on, whether it is this
-cluster's next committee, or another cell's manifest or handover. These operations stay void until no member would fold them
-differently. The gate reads only the final state, so all replicas agree on it.
+cluster's next committee, or another cell's manifest or handover. It also cannot parse a recovered cluster's manifest. These
+operations stay void until no member would fold them differently. The gate reads only the final state, so all replicas agree.
 """
 
 from __future__ import annotations
-
-from collections.abc import Iterable
 
 from formation.core.errors import DecodeError
 from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, RecordKind, RootNamed
@@ -36,8 +34,8 @@ class SizeGate:
             keys = [seat.public_key for seat in event.voters]
             is_legacy = is_legacy_size(len(keys)) and is_legacy_size(len(self._committee.seats))
             return "" if is_legacy else self.void_until_upgraded(_SIZES, writer, *keys)
-        if isinstance(event, CellRecorded | RootNamed | AccountImported) and not _has_only_legacy_sizes(event):
-            return self.void_until_upgraded(_SIZES, writer)
+        if isinstance(event, CellRecorded | RootNamed | AccountImported) and (what := _new_feature(event)):
+            return self.void_until_upgraded(what, writer)
         return ""
 
     def void_until_upgraded(self, what: str, *involved: bytes) -> str:
@@ -65,16 +63,17 @@ class SizeGate:
         return f"{what} needs version {ANY_SIZE_SINCE} on all nodes; older or unknown: {describe_names(older)}" if older else ""
 
 
-def _has_only_legacy_sizes(event: CellRecorded | RootNamed | AccountImported) -> bool:
+def _new_feature(event: CellRecorded | RootNamed | AccountImported) -> str:
+    """Name what 0.1.0 would reject in the event, or return ""."""
     try:
-        return all(map(is_legacy_size, _sizes(event)))
+        if not isinstance(event, AccountImported):
+            manifest = parse_manifest(event.manifest, verify=lambda *_: True)
+            if manifest.predecessor is not None:
+                return "a recovered cluster's manifest"
+            if not is_legacy_size(len(manifest.voters)):
+                return _SIZES
+        sizes = (len(following_committee(parse_link(raw)).voters) for raw in event.links)
+        return "" if all(map(is_legacy_size, sizes)) else _SIZES
     except DecodeError:
         # The operation is void in every version, and its own rule gives the reason.
-        return True
-
-
-def _sizes(event: CellRecorded | RootNamed | AccountImported) -> Iterable[int]:
-    if not isinstance(event, AccountImported):
-        yield len(parse_manifest(event.manifest, verify=lambda *_: True).voters)
-    for raw in event.links:
-        yield len(following_committee(parse_link(raw)).voters)
+        return ""

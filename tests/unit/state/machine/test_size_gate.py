@@ -6,7 +6,7 @@ import pytest
 
 from formation.core.codec import encode
 from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, NodeAdmitted, NodeDismissed, RootNamed
-from formation.core.manifest import found_network
+from formation.core.manifest import FORMAT, Founding, Manifest, Predecessor, SuccessorGenesis, found_network
 from formation.state.consensus.membership import CommitteeState, Handover
 from formation.state.log.block import NO_HASH
 from formation.state.log.committee import Committee
@@ -115,6 +115,13 @@ THREE = found_network(
 ).to_cbor()
 
 
+def successor() -> bytes:
+    """Return a recovered cluster's manifest. It has one voter, but 0.1.0 cannot parse it."""
+    before = Predecessor(ancestors=(bytes(32),), last_height=1, height=2, root=bytes(32))
+    genesis = SuccessorGenesis(FORMAT, "next", 1, signed_values.MANIFEST.voters[:1], before)
+    return Manifest(genesis, Founding(genesis).sign(signed_values.KEYS[0]).signatures).to_cbor()
+
+
 @pytest.mark.parametrize(
     ("event", "void_after_upgrade"),
     [
@@ -122,6 +129,8 @@ THREE = found_network(
         (CellRecorded(manifest=FOUR, servers=(), links=(link_to(3),)), ""),
         (RootNamed(manifest=THREE, servers=(), links=()), ""),
         (RootNamed(manifest=FOUR, servers=(), links=(link_to(2),)), ""),
+        (CellRecorded(manifest=successor(), servers=(), links=()), ""),
+        (RootNamed(manifest=successor(), servers=(), links=()), ""),
         (AccountImported(links=(link_to(3),), checkpoint=b"x", item=b"x"), "this cluster has no root cell"),
     ],
 )
