@@ -93,3 +93,13 @@ def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Mach
     assert [node["name"] for node in b.json("node", "list")] == ["b"]
     wait_for(lambda: b.json("status")["peers"] == [], what="b to stop listing its former peers")
     b("doctor")
+
+
+def test_the_inviter_loses_its_rights_although_the_cluster_cannot_be_asked(machines: Machines) -> None:
+    a, b = map(machines.new, "ab")
+    a("init")
+    a.start()
+    b("join", a.invite(), "--trust-inviter")
+    assert "did:key:" in b.config.read_text()
+    b("cluster", "leave", "--yes", "--force")
+    assert "did:key:" not in b.config.read_text()

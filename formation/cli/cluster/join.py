@@ -34,6 +34,7 @@ from formation.cli.actions.setup import (
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
+from formation.core.files.departure import INVITERS_FILE_NAME
 from formation.core.units import format_duration
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ def join(
     welcome, setup = ask(is_dry_run=True), Setup(cli)
     try:
         setup.make_keys(directory, key)
+        if trust_inviter and token.account is not None:
+            _stage_inviter(setup, directory / INVITERS_FILE_NAME, token.account)
         _stage_files(cli, setup, token, welcome, chosen, existing=existing, network_key=network_key)
     except BaseException:
         setup.roll_back()
@@ -223,6 +226,16 @@ def _ask(token: JoinToken, key: KeyPair, name: str, *, shows_key: bool, is_dry_r
         if group.subgroup(KeyboardInterrupt):
             raise KeyboardInterrupt from None
         raise
+
+
+def _stage_inviter(setup: Setup, path: Path, account_key: bytes) -> None:
+    """Note the account, so that `formation cluster leave` can take its rights back."""
+    from formation.core.config import FILE_SIZE_MAX_BYTES
+    from formation.core.files.user_file import read_user_text
+    from formation.core.ids import account_id_of
+
+    noted = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="remove the file") if exists(path) else ""
+    setup.stage("inviter", path, "".join(f"{each}\n" for each in sorted({*noted.split(), account_id_of(account_key)})))
 
 
 def _stage_files(

@@ -23,7 +23,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.node.cordon import drain
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
-from formation.core.files.departure import DEPARTURE_FILE_NAME
+from formation.core.files.departure import DEPARTURE_FILE_NAME, INVITERS_FILE_NAME
 from formation.core.units import format_names, parse_duration_s
 
 EXAMPLES = (
@@ -32,7 +32,18 @@ EXAMPLES = (
     "formation cluster leave --force     the cluster is gone, or this is its only node",
 )
 # What belongs to one cluster and one node key. The data directory may also hold the user's own files, which stay.
-_NODE_ENTRIES = ("node.key", "state", "recovered", "vms", "images", "contexts", "net", "peers.cbor", "api.pem")
+_NODE_ENTRIES = (
+    "node.key",
+    "state",
+    "recovered",
+    "vms",
+    "images",
+    "contexts",
+    "net",
+    "peers.cbor",
+    "api.pem",
+    INVITERS_FILE_NAME,
+)
 _ARCHIVES_NAME = "former"
 _CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")
 # A node notices a departure within a second, and then stops within eight.
@@ -49,8 +60,6 @@ class Departure:
     archive_name: str
     manifest: str
     network_key: str
-    inviter_account: str
-    """An account that `join --trust-inviter` may have made an admin."""
 
 
 @command(group, "leave", examples=EXAMPLES, output=False)
@@ -129,7 +138,7 @@ def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None
             hint = "start the node, so that it can hand over its VMs and its vote; --force leaves without telling the cluster"
             raise UnavailableError(exc.message, hint=hint) from exc
         key = cli.setting("node.network_key") and str(cli.path("node.network_key").absolute())
-        return {"data_dir": str(data_dir), "manifest": str(manifest.absolute()), "network_key": key, "inviter_account": ""}
+        return {"data_dir": str(data_dir), "manifest": str(manifest.absolute()), "network_key": key}
     return node
 
 
@@ -193,9 +202,7 @@ def _begin_departure(data_dir: Path, node: dict[str, Any]) -> Departure:
     name = stamp = time.strftime("%Y-%m-%d-%H%M%S")
     while (data_dir / _ARCHIVES_NAME / name).exists():
         name = f"{stamp}-{os.urandom(2).hex()}"
-    departure = Departure(
-        archive_name=name, manifest=node["manifest"], network_key=node["network_key"], inviter_account=node["inviter_account"]
-    )
+    departure = Departure(archive_name=name, manifest=node["manifest"], network_key=node["network_key"])
     replace_durably(path, json.dumps(asdict(departure)).encode(), mode=0o600)
     return departure
 
@@ -229,7 +236,8 @@ def _set_aside(cli: Cli, data_dir: Path, departure: Departure, *, is_configured:
                 unset.append("node.manifest")
     if is_configured and cli.config_file.exists():
         _copy_once(cli.config_file, archive / "config.toml")
-        _forget_cluster(cli.config_file, unset, departure.inviter_account)
+        noted = archive / INVITERS_FILE_NAME
+        _forget_cluster(cli.config_file, unset, set(noted.read_text(errors="replace").split() if noted.exists() else ()))
     sync_directory(data_dir)
     (data_dir / DEPARTURE_FILE_NAME).unlink()
     return archive
@@ -256,15 +264,15 @@ def _copy_once(path: Path, copy: Path) -> None:
         replace_durably(copy, path.read_bytes(), mode=0o600)
 
 
-def _forget_cluster(config: Path, unset: list[str], inviter_account: str) -> None:
+def _forget_cluster(config: Path, unset: list[str], inviters: set[str]) -> None:
     """Remove the settings that belong to the cluster, and the inviter's rights on this machine."""
     from formation.core.config import load_file, with_settings
     from formation.core.files.atomic_write import replace_durably
 
     had = load_file(config)
     changes: dict[str, Any] = dict.fromkeys(key for key in unset if key in had)
-    if inviter_account in had.get("node.admins", ()):
-        changes["node.admins"] = [account for account in had["node.admins"] if account != inviter_account] or None
+    if inviters.intersection(had.get("node.admins", ())):
+        changes["node.admins"] = [account for account in had["node.admins"] if account not in inviters] or None
     if changes:
         edited = with_settings(config.read_text(encoding="utf-8"), changes, where=str(config))
         replace_durably(config, edited.encode(), mode=config.stat().st_mode & 0o777)

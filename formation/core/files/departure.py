@@ -1,6 +1,11 @@
-"""The file by which `formation cluster leave` tells the node to stop, and from which it resumes after an interruption."""
+"""The files from which `formation cluster leave` learns what to undo."""
 
 from __future__ import annotations
 
 DEPARTURE_FILE_NAME = "leaving.json"
-"""In the data directory. While it exists, the node does not run."""
+"""In the data directory. While it exists, the node does not run, and the command resumes from it after an interruption."""
+INVITERS_FILE_NAME = "inviters"
+"""In the data directory: the accounts that `formation join --trust-inviter` made admins, one per line.
+
+The cluster cannot be asked for them: it forgets the invitation at a dismissal or a recovery, and it may be gone.
+"""

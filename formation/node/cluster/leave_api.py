@@ -51,7 +51,6 @@ class LeaveApi:
         except (msgspec.ValidationError, UnicodeError) as exc:
             raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
         reads, settings = self._reads, self._reads.settings
-        inviter = reads.state.view.invitation_of(reads.node_id)
         if not (body.dry_run and body.force):
             await self._check_possible()
         if not body.dry_run:
@@ -62,7 +61,6 @@ class LeaveApi:
             "cluster": reads.manifest.name,
             "is_voter": reads.state.status().is_voter,
             "may_write": reads.state.status().may_write,
-            "inviter_account": "" if inviter is None else inviter.account,
             "sole_images": sorted({image.name for image in reads.state.view.images() if image.holders == (reads.node_id,)}),
             "data_dir": str(settings.data_dir),
             "manifest": str(settings.manifest),
