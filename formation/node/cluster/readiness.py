@@ -5,7 +5,7 @@ voter therefore reports how far it has caught up, and which voters it is connect
 could also fail right after the change.
 
 A relayed connection does not count towards a quorum: it is limited in time and volume, and fails together with its relay,
-which is usually one of the voters.
+which is usually one of the voters. Before a working voter is removed, those that stay therefore report their connections too.
 """
 
 from __future__ import annotations
@@ -93,16 +93,16 @@ async def fetch_report(reads: NodeQueries, node_id: NodeId) -> Report | None:
         return None
 
 
-async def fetch_reports(reads: NodeQueries, seats: Sequence[Seat]) -> dict[str, Report | None]:
-    """Ask each of the seats that does not vote yet for its report."""
+async def fetch_reports(reads: NodeQueries, node_ids: Collection[str]) -> dict[str, Report | None]:
+    """Ask each of these other nodes for its report."""
     reports: dict[str, Report | None] = {}
 
     async def fetch(node_id: NodeId) -> None:
         reports[node_id] = await fetch_report(reads, node_id)
 
     async with trio.open_nursery() as nursery:
-        for node_id in {node_id_of(seat.public_key) for seat in seats} - set(reads.state.view.voter_ids()):
-            nursery.start_soon(fetch, node_id)
+        for node_id in node_ids:
+            nursery.start_soon(fetch, NodeId(node_id))
     return reports
 
 
@@ -119,12 +119,39 @@ async def find_obstacle(reads: NodeQueries, seats: Sequence[Seat], *, may_be_old
     """
     state = reads.state.replica.state
     epoch, time_ms = state.committee.committee.epoch, state.time_ms
-    reports = await fetch_reports(reads, seats)
+    seated: set[str] = {node_id_of(seat.public_key) for seat in seats}
+    reports = await fetch_reports(reads, seated - set(reads.state.view.voter_ids()))
     connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
     for node_id in reports if may_be_older else ():
         if reports[node_id] is None and node_id in connected:
             reports[node_id] = Report(name="", epoch=epoch, time_ms=time_ms, direct=reads.state.view.voter_ids())
-    return judge(seats, online=online_voters(reads), connected=connected, reports=reports, epoch=epoch, time_ms=time_ms)
+    online = online_voters(reads)
+    obstacle = judge(seats, online=online, connected=connected, reports=reports, epoch=epoch, time_ms=time_ms)
+    if obstacle is not None or online <= seated:
+        return obstacle
+    return await _find_relayed(reads, seats, staying=online & seated, new=reports)
+
+
+async def _find_relayed(
+    reads: NodeQueries, seats: Sequence[Seat], *, staying: set[str], new: Mapping[str, Report | None]
+) -> Obstacle | None:
+    """Return an obstacle if too few voters could form a quorum without a relay, which may be the voter that leaves."""
+    needed, reports = quorum_size(len(seats)), await fetch_reports(reads, staying - {reads.node_id})
+    # A voter without a report may run 0.1.0, and must not block the change.
+    direct: dict[str, Collection[str]] = {voter: staying if each is None else each.direct for voter, each in reports.items()}
+    direct[reads.node_id] = direct_peers(reads)
+    isolated = set()
+    for voter in staying:
+        new_count = sum(report is not None and voter in report.direct for report in new.values())
+        if len(staying.intersection(direct[voter]) | {voter}) + new_count < needed:
+            isolated.add(voter)
+    if len(staying - isolated) + len(new) >= needed:
+        return None
+    names = ", ".join(sorted(seat.name for seat in seats if node_id_of(seat.public_key) in isolated))
+    return Obstacle(
+        f"after the change, these voters would have too few direct connections to form a quorum: {names}",
+        "open the peer port of one of them (formation net check shows how), or first add a voter that they can reach",
+    )
 
 
 def judge(

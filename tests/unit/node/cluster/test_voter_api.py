@@ -20,6 +20,7 @@ from formation.core.event import AccountKeyRotated, CommitteeProposed, Event, No
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, issue_statement, redeem_statement
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, Motion, NodeLeft, VoterApproved
+from formation.node.cluster import readiness
 from formation.node.cluster.proposer import BUSY_POLL_S
 from formation.state.change_feed import Level
 from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS
@@ -245,6 +246,43 @@ async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Pa
         await nodes[0].state.append_intent(rotation, level=Level.FINAL)
         await carry(nodes.motion(3), old)
         await nodes.stay(range(3))
+
+
+async def test_a_motion_with_a_false_height_does_not_outlast_a_later_change(
+    tmp_path: Path, jumping_clock: trio.abc.Clock
+) -> None:
+    """The client cannot check the height that a voter gives it to sign. Here n0 named one that lay ahead."""
+    async with cluster(tmp_path, 3, 1, administered=[1, 2, 3]) as nodes:
+        await nodes.admit(3)
+        await nodes.do(1, USER, action="propose", add=["n3"])
+        await nodes.become(range(4))
+        await nodes.do(1, USER, action="propose", remove=["n3"])
+        await nodes.become(range(3))
+        await nodes.level()
+        motion = nodes.motion(3)
+        kept = nodes.sign(verb=MOTION_VERB, body=encode(motion), created_ms=now_ms() - 3_600_000).signed.raw
+        await nodes.write(0, VoterApproved(motion=motion, at_ms=now_ms(), intent=kept), APPROVAL_OBJECT_ID)
+        await nodes.stay(range(3))
+        assert (await nodes.pending())[0]["by"] == ["n0"]
+
+
+async def test_the_relay_between_the_remaining_voters_keeps_its_vote(
+    tmp_path: Path, jumping_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """n1 and n2 are behind NAT, and reach each other only through n0."""
+    async with cluster(tmp_path, 3, 0) as nodes:
+        behind_nat, real = {nodes.id(1), nodes.id(2)}, readiness.direct_peers
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                readiness, "direct_peers", lambda reads: real(reads) - (behind_nat if reads.node_id in behind_nat else set())
+            )
+            assert (await nodes.post(0, action="propose", remove=["n1"], dry_run=True)).status == 200
+            refused = await nodes.post(0, action="propose", remove=["n0"])
+            assert refused.error() == (409, "conflict")
+            assert "n1, n2" in refused.json()["detail"]
+            await nodes.do(0, action="propose", remove=["n0"], force=True)
+            await nodes.stay(range(3))
+        await nodes.become([1, 2])
 
 
 async def test_approvals_expire_and_are_bounded(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
