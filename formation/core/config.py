@@ -9,14 +9,13 @@ import difflib
 import os
 import re
 import reprlib
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from formation.core.errors import UsageError
-from formation.core.files.user_file import MissingFileError, read_user_toml
+from formation.core.files.user_file import MissingFileError, read_user_toml, try_parse_toml
 from formation.core.private_ranges import DEFAULT_MESH_RANGE
 
 # A real configuration file has a few hundred bytes.
@@ -388,7 +387,7 @@ def with_settings(text: str, changes: Mapping[str, Any], *, where: str) -> str:
     Raises:
       UsageError: the file's layout is too unusual to edit.
     """
-    wanted = tomllib.loads(text)
+    wanted = try_parse_toml(text) or {}
     table = wanted.setdefault("node", {})
     lines = text.removesuffix("\n").split("\n") if text else []
     headers = [index for index, line in enumerate(lines) if re.match(r"\s*\[\s*node\s*\]", line)]
@@ -402,7 +401,7 @@ def with_settings(text: str, changes: Mapping[str, Any], *, where: str) -> str:
             lines[first:end] = [] if value is None else [f"{key} = {_toml_value(value)}"]
             table.pop(key) if value is None else table.update({key: value})
     edited = "\n".join(lines) + "\n"
-    if _parsed(edited) != wanted:
+    if try_parse_toml(edited) != wanted:
         raise UsageError(f"cannot edit {where}", hint="write the node's settings as NAME = VALUE lines below a [node] line")
     return edited
 
@@ -413,19 +412,12 @@ def _span_of(lines: list[str], key: str, start: int) -> tuple[int, int]:
     while first < len(lines) and not lines[first].lstrip().startswith("["):
         # A value may continue on further lines.
         ends = range(first + 1, len(lines) + 1)
-        end = next((end for end in ends if _parsed("\n".join(lines[first:end]) + "\n") is not None), first + 1)
-        found = _parsed("\n".join(lines[first:end]) + "\n")
+        end = next((end for end in ends if try_parse_toml("\n".join(lines[first:end]) + "\n") is not None), first + 1)
+        found = try_parse_toml("\n".join(lines[first:end]) + "\n")
         if found and key in found:
             return first, end
         first, after_last = end, end if found else after_last
     return after_last, after_last
-
-
-def _parsed(text: str) -> dict[str, Any] | None:
-    try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
-        return None
 
 
 def check_socket_path(path: Path) -> Path:

@@ -12,6 +12,9 @@ DIRECT_READ = re.compile(
     r"""\.read_(text|bytes)\(|(?<![\w.])open\(|\.open\((["']r[bt]?["'])?(, )?(encoding.*)?\)|stdin\.(buffer|read)|tomllib"""
 )
 MAY_READ = {
+    "cli/actions/setup.py": "the bytes of a file that it would replace, to compare them",
+    "cli/cluster/join.py": "the token on standard input",
+    "cli/cluster/leave.py": "its own progress file, and the bytes of files that it copies",
     "cli/framework/passphrase.py": "the terminal",
     "cli/demo/local_network.py": "its nodes' logs, and /proc",
     "cli/demo/machines.py": "the configuration that its own init or join wrote",

@@ -103,6 +103,16 @@ def read_user_toml(path: Path, *, size_max_bytes: int, hint: str) -> dict[str, A
         raise UsageError(f"{path}: invalid TOML: {exc}", hint=_lookalike_hint(text, str(exc)) or hint) from exc
 
 
+def try_parse_toml(text: str) -> dict[str, Any] | None:
+    """Parse TOML text; None if it is invalid."""
+    import tomllib
+
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError):
+        return None
+
+
 def _lookalike_hint(text: str, message: str) -> str:
     found = re.search(r"\(at line (\d+), column \d+\)$", message)
     line = text.split("\n")[int(found[1]) - 1] if found else ""
