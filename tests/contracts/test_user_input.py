@@ -13,7 +13,6 @@ DIRECT_READ = re.compile(
 )
 MAY_READ = {
     "cli/actions/setup.py": "the bytes of a file that it would replace, to compare them",
-    "cli/cluster/join.py": "the token on standard input",
     "cli/cluster/leave.py": "its own progress file, and the bytes of files that it copies",
     "cli/framework/passphrase.py": "the terminal",
     "cli/demo/local_network.py": "its nodes' logs, and /proc",

@@ -116,12 +116,13 @@ def join(
 def _token_text(cli: Cli, words: list[str]) -> str:
     """Return the token. A token that was pasted with line breaks may arrive as several arguments."""
     from formation.cli.framework.passphrase import ask_secret, has_terminal
+    from formation.core.files.user_file import read_user_text
     from formation.core.model.join_token import TEXT_LENGTH_MAX
 
     if words not in ([], ["-"]):
         return " ".join(words)
     if sys.stdin is not None and not sys.stdin.isatty():
-        text = sys.stdin.buffer.read(TEXT_LENGTH_MAX + 1).decode(errors="replace") if words else ""
+        text = read_user_text(None, size_max_bytes=TEXT_LENGTH_MAX, hint="give only the token") if words else ""
     else:
         text = ask_secret("Token (not shown): ") if cli.may_ask and has_terminal() else ""
     if not text.strip():

@@ -16,6 +16,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.actions.setup import Setup
 from formation.cli.cluster.network import group
 from formation.cli.cluster.voter import change_voters, show_proposal
 from formation.cli.framework.command import command
@@ -237,7 +238,7 @@ def _set_aside(cli: Cli, data_dir: Path, departure: Departure, *, is_configured:
     if is_configured and cli.config_file.exists():
         _copy_once(cli.config_file, archive / "config.toml")
         noted = archive / INVITERS_FILE_NAME
-        _forget_cluster(cli.config_file, unset, set(noted.read_text(errors="replace").split() if noted.exists() else ()))
+        _forget_cluster(cli, unset, set(noted.read_text(errors="replace").split() if noted.exists() else ()))
     sync_directory(data_dir)
     (data_dir / DEPARTURE_FILE_NAME).unlink()
     return archive
@@ -264,15 +265,17 @@ def _copy_once(path: Path, copy: Path) -> None:
         replace_durably(copy, path.read_bytes(), mode=0o600)
 
 
-def _forget_cluster(config: Path, unset: list[str], inviters: set[str]) -> None:
+def _forget_cluster(cli: Cli, unset: list[str], inviters: set[str]) -> None:
     """Remove the settings that belong to the cluster, and the inviter's rights on this machine."""
-    from formation.core.config import load_file, with_settings
-    from formation.core.files.atomic_write import replace_durably
+    from formation.core.config import FILE_SIZE_MAX_BYTES, load_file, with_settings
+    from formation.core.files.user_file import read_user_text
 
+    config = cli.config_file
     had = load_file(config)
     changes: dict[str, Any] = dict.fromkeys(key for key in unset if key in had)
     if inviters.intersection(had.get("node.admins", ())):
         changes["node.admins"] = [account for account in had["node.admins"] if account not in inviters] or None
     if changes:
-        edited = with_settings(config.read_text(encoding="utf-8"), changes, where=str(config))
-        replace_durably(config, edited.encode(), mode=config.stat().st_mode & 0o777)
+        text, setup = read_user_text(config, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="shorten the file"), Setup(cli)
+        setup.stage("configuration", config, with_settings(text, changes, where=str(config)))
+        setup.commit()
