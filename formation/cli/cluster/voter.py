@@ -154,7 +154,11 @@ def dismiss(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="
 
     One voter's decision is enough.
     """
-    _show(cli, cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node}))
+    voters = cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node})
+    _show(cli, voters)
+    for seat in voters["seats"]:
+        if seat["name"] == node or seat["node_id"].startswith(node):
+            cli.out.warn(f"{seat['name']} still votes and writes. To end that: formation voter remove {seat['node_id']}")
 
 
 def _remove(cli: Cli, request: dict[str, Any], *, dismiss: bool) -> int:

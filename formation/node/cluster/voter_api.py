@@ -259,9 +259,16 @@ class VoterApi:
     async def _propose_directly(self, motions: Sequence[Motion], *, is_withdrawal: bool) -> None:
         if len(motions) > 1 and not is_withdrawal:
             check_approvals_usable(self._reads)
-        if motions or is_withdrawal:
+        reads, state = self._reads, self._reads.state.replica.state
+        held = (state.approvals.held.get((reads.node_id, motion.change_id)) for motion in motions)
+        is_recorded = is_withdrawal and any(each is not None and not each.motion.is_withdrawn for each in held)
+        has_proposed = public_key_of_node(reads.node_id) in state.committee.proposed()
+        if (motions or is_withdrawal) and (has_proposed or not is_recorded):
             seats = self._seats if is_withdrawal else seats_after(self._seats, motions[0])
-            await write_final(self._reads, CommitteeProposed(voters=seats), f"epoch/{self._reads.state.status().epoch + 1}")
+            await write_final(reads, CommitteeProposed(voters=seats), f"epoch/{reads.state.status().epoch + 1}")
+        if is_recorded:
+            # The approval stays, and counts again once the older member is upgraded, so this must not look like a success.
+            check_approvals_usable(reads)
 
     def _read_intent(self, text: str) -> VoterApproved:
         reads = self._reads

@@ -403,6 +403,18 @@ async def test_an_older_member_is_named_and_leaves_only_the_released_sizes(
         assert not nodes[0].state.replica.state.approvals.changed
 
 
+async def test_a_withdrawal_that_cannot_be_recorded_names_the_older_member(
+    tmp_path: Path, jumping_clock: trio.abc.Clock
+) -> None:
+    async with cluster(tmp_path, 2, 1) as nodes:
+        await nodes.admit(2)
+        await nodes.do(0, action="propose", add=["n2"])
+        await nodes.advertise(2, version="0.1.0")
+        assert "older: n2" in (await nodes.post(0, action="withdraw", nodes=["n2"])).json()["detail"]
+        await nodes.do(0, action="dismiss", node="n2")
+        assert await nodes.pending() == []
+
+
 async def test_a_change_that_was_proposed_before_the_upgrade_can_be_finished(
     tmp_path: Path, jumping_clock: trio.abc.Clock
 ) -> None:
