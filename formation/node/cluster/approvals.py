@@ -9,7 +9,7 @@ decision wins, so a voter's operator can withdraw.
 3. It, or one of its admins, invited the node as a voter.
 4. *The third voter.* In a committee of two, the voter that joined as the other's invited voter approves the other's invited
    third voter. Two voters tolerate no fault, so this weakens no guarantee.
-5. *A resignation.* All voters approve a voter's wish to be removed, unless the cluster would then tolerate fewer Byzantine
+5. *A resignation.* All voters approve a voter's request to be removed, unless the cluster would then tolerate fewer Byzantine
    voters. The voter could as well switch itself off, which is worse for availability, but keeps that bound.
 """
 

@@ -23,7 +23,7 @@ from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
 from formation.state.machine.invitations import Invitation, Status
 
-# Requests per minute; a join takes two. Those without a valid signature are counted apart, so that strangers cannot use up the
+# Requests per minute; a join takes two. Those without a valid signature are counted apart, so that outsiders cannot use up the
 # budget of invited machines. Telling them apart costs one signature check, which is less than opening the stream.
 REQUEST_COUNT_MAX, REQUEST_PER_INVITATION_MAX = 1200, 60
 INVALID_COUNT_MAX, INVALID_PER_PEER_MAX = 120, 20

@@ -68,7 +68,7 @@ def check_voter(reads: NodeQueries) -> None:
 
 
 def now_ms(reads: NodeQueries) -> int:
-    """Return the time by which approvals expire. Spine time alone stands still in an idle cluster."""
+    """Return the time by which approvals expire. Spine time does not advance in an idle cluster."""
     return max(reads.clock.now_ns() // NS_PER_MS, reads.state.replica.state.time_ms)
 
 

@@ -198,7 +198,7 @@ class RecoveryApi:
             before = self._state.replica.state.height
             for node_id in sorted(survey.survivors.keys() - fetched):
                 await self._catch_up_with_member(node_id)
-            # Any stranger can connect as a follower, so one that fails or stalls must not stop the recovery.
+            # Anyone can connect as a follower, so one that fails or stalls must not stop the recovery.
             for node_id in sorted(survey.peers.keys() - survey.members - fetched):
                 with trio.move_on_at(followers_end_s), suppress(FormationError, trio.TooSlowError):
                     await self._state.fetch_from(node_id)

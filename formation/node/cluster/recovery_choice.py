@@ -62,7 +62,13 @@ class Survey:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether this node or a survivor reaches a quorum. Excluded voters count, so that excluding is no override."""
+        """Whether this node or a survivor reaches a quorum.
+
+        Excluded voters count, so that excluding cannot split a working cluster. The exception is the other of two voters: it
+        can block its own removal, and cannot carry on alone.
+        """
+        if len(self.voters) == 2 and self.voters - self.excluded == {self.own_id}:
+            return False
         own = {node_id for node_id, answer in self.answers.items() if answer.manifest.network_id == self.manifest.network_id}
         reached = self.voters & (own | self.mute | {self.own_id})
         return len(reached) >= self.quorum_size or any(answer.report.has_quorum for answer in self.survivors.values())

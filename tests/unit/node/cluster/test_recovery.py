@@ -342,6 +342,17 @@ async def test_a_follower_founds_only_if_no_member_survives(tmp_path, autojump_c
         assert nodes.value(3, "kept") == b"v"
 
 
+async def test_one_of_two_voters_can_exclude_the_other_while_it_responds(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=2) as nodes:
+        await nodes.put("kept")
+        assert "a quorum of its voters is reachable" in await nodes.refusal(0)
+        await nodes.recover(0, exclude=["n1"])
+        await nodes.put("new")
+        assert nodes.value(0, "kept") == b"v"
+        assert nodes.value(1, "new") is None
+        assert not nodes[0].state.view.may_write(nodes.keys[1].node_id)
+
+
 async def test_only_the_local_operator_may_recover(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         api, admin = nodes.api(0), Caller(is_operator=True, is_admin=True)
