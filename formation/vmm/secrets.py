@@ -73,7 +73,9 @@ class SecretStore:
         """Digest -> the account of those secrets, once read."""
         self._copying: set[str] = set()
         self._shared: dict[str, set[NodeId]] = {}
-        """Digest -> the nodes that accepted a copy from this process."""
+        """Digest -> the nodes that accepted a copy from this process since the restrictions last changed."""
+        self._restrictions: dict[str, set[tuple[str, ...]]] = {}
+        """Digest -> the restrictions of the VMs with those secrets, as last seen."""
         self._retry_at_s: dict[tuple[str, NodeId], float] = {}
         """(digest, node) -> the time on trio's clock before which a failed copy is not repeated."""
         self._used: set[str] = set()
@@ -163,6 +165,11 @@ class SecretStore:
                 return {}
         # Any account can put this digest into a spec, together with nodes of its choice.
         own = [vm for vm in vms if vm.owner == self._owners[digest]]
+        if (restrictions := {vm.spec.only_on for vm in own}) != self._restrictions.get(digest):
+            # A node that was excluded in between has deleted its copy.
+            self._restrictions[digest] = restrictions
+            self._shared.pop(digest, None)
+            self._others.pop(digest, None)
         has_them = {self._node_id, *self._shared.get(digest, ())}
         named = {NodeId(node_id): vm for vm in own for node_id in vm.spec.only_on if self._view().may_write(node_id)}
         lacking = {node_id: vm for node_id, vm in named.items() if node_id not in has_them}
@@ -208,6 +215,7 @@ class SecretStore:
             self._peers.stop_providing(secrets_key(digest))
             self._others.pop(digest, None)
             self._owners.pop(digest, None)
+            self._restrictions.pop(digest, None)
             log.info("secrets.dropped", digest=digest)
 
     # ---- other nodes

@@ -94,6 +94,16 @@ async def test_an_excluded_node_hands_its_secrets_over_before_it_deletes_them(tm
         await eventually(lambda: with_secrets(nodes) == {FIRST})
 
 
+async def test_a_node_that_is_named_again_gets_the_secrets_again(tmp_path: Path, jumping_clock: Clock) -> None:
+    """It deleted its copy in between, so the other node must not delete the last one."""
+    async with upgraded(tmp_path, hosts=ALL) as nodes:
+        await nodes.client(ENTRY).post("/v1/secrets", DATA)
+        vm_id = await create(nodes, secrets=DIGEST, desired=Desired.STOPPED)
+        for named in ({ENTRY, FIRST}, {ENTRY}, {FIRST}):
+            assert (await submit(nodes, VmRestricted(only_on=ids(nodes, *named)), vm_id)).status == 202
+            await eventually(lambda named=named: with_secrets(nodes) == named)
+
+
 async def test_guest_data_passes_only_through_named_nodes(tmp_path: Path, jumping_clock: Clock) -> None:
     """The holder refuses even a node that has the owner's permit and skips its own check."""
     async with upgraded(tmp_path, hosts=frozenset({FIRST})) as nodes:
