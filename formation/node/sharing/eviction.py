@@ -70,13 +70,12 @@ async def evict(reads: NodeQueries, vm: VmRecord, *, stop: bool) -> EvictionResu
         )
     # Fail before a migration if the eviction could not be stored afterwards.
     add(policy)
-    with trio.CancelScope(shield=True):
-        if not stop and vm_id not in policy.evicted:
-            try:
-                holder = await _migrate(reads, vm_id)
-            except FormationError as exc:
-                return result("unmovable", holder, exc.message)
-        await vmm.update_policy(add)
+    if not stop and vm_id not in policy.evicted:
+        try:
+            holder = await _migrate(reads, vm_id)
+        except FormationError as exc:
+            return result("unmovable", holder, exc.message)
+    await vmm.update_policy(add)
     log.info("vm.evicted", vm_id=vm_id, holder=holder)
     if holder != reads.node_id:
         return result("moved", holder)
