@@ -124,6 +124,11 @@ class Retention:
         detached = frozenset(self._hypervisor.volumes(vm_id)) - entry.volumes.wanted
         await self.catalog.put(vm_id, msgspec.structs.replace(entry, detached=detached))
 
+    def is_first_boot(self, record: VmRecord) -> bool:
+        """Whether a VM has not run under its placement yet. A change that is applied after a failed start also sets `has`."""
+        status = record.status
+        return status.has is None or not (status.boot_ms or record.vm_id in self._hypervisor.inventory())
+
     def notice(self, record: VmRecord) -> str:
         """Return the notice that the VM started with empty disks in this generation; empty if it did not."""
         entry = self.catalog.get(record.vm_id)
@@ -132,7 +137,8 @@ class Retention:
     def _set_to_resume(self, record: VmRecord) -> str:
         recovery, placement = record.spec.recovery, record.placement
         assert placement is not None
-        is_recovering = record.status.has is None and placement.why != HANDED_OVER and not placement.why.startswith(FAILED_OVER)
+        has_moved = placement.why == HANDED_OVER or placement.why.startswith(FAILED_OVER)
+        is_recovering = self.is_first_boot(record) and not has_moved
         if recovery is not None and recovery.disk_id and recovery.node_id == self._node_id and is_recovering:
             origin = self.origins.get(recovery.disk_id)
             if origin is None or not self._may_attach(origin, record, signer=recovery.signer):
@@ -168,7 +174,7 @@ class Retention:
         if is_disposable(record.spec):
             # A replica that its service needs again has new disks by design.
             return ""
-        if record.status.has is not None:
+        if not self.is_first_boot(record):
             return "its disks were missing on its node; see formation disk list"
         return "" if record.spec.recovery is None else "its owner recovered it; see formation disk list"
 

@@ -19,7 +19,7 @@ from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord, VmSpec
 from formation.core.units import MIB
 from formation.vmm.allocator.limits import EVICTED_BY, NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
-from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
+from formation.vmm.allocator.scoring import NOTHING, larger
 from formation.vmm.disks.catalog import DiskCatalog
 from formation.vmm.disks.retained import disk_sizes_gib
 from formation.vmm.ledger import Ledger
@@ -61,6 +61,9 @@ class Admission:
     def granted(self, record: VmRecord) -> Resources:
         """Return what a VM may use without another check. This survives a reboot of the host, because the status does."""
         runtime = self._runtime(record)
+        if runtime.granted is not None and runtime.granted.vcpus:
+            # Until the boot, the status may show a size that was set while the VM was stopped, and never checked.
+            return runtime.granted
         is_confirmed = record.status.has is not None and record.status.phase not in _UNCONFIRMED_PHASES
         if runtime.vm is not None or runtime.granted is not None or (is_confirmed and record.vm_id in self._ledger):
             return self._reservations.held(record)
@@ -117,10 +120,13 @@ class Admission:
         return msgspec.structs.replace(spec.resources, disk_gib=sizes.total())
 
     def release_surplus(self, record: VmRecord, has: Resources) -> None:
-        """Release what a VM has neither now nor in its spec, after it has shrunk."""
+        """Release what a VM has neither now nor in its spec, after it has shrunk or stopped."""
         runtime = self._runtime(record)
-        if runtime.granted is not None:
-            kept = larger(has, record.spec.resources) if runtime.granted.vcpus else disk_only(has)
+        if runtime.granted is not None and runtime.vm is None:
+            # The grant may include memory, if the certified status did not show the stop yet.
+            runtime.granted = msgspec.structs.replace(NOTHING, disk_gib=min(runtime.granted.disk_gib, has.disk_gib))
+        elif runtime.granted is not None:
+            kept = larger(has, record.spec.resources)
             runtime.granted = msgspec.structs.replace(
                 runtime.granted,
                 vcpus=min(runtime.granted.vcpus, kept.vcpus),

@@ -157,7 +157,7 @@ class Provisioner:
                 self._hypervisor, record.vm_id, spec, fitted_revision=since, removed=entry.snapshots.removed, reserve=reserve
             )
         await retention.note_deleted(record.vm_id)
-        if spec.source and record.status.has is None:
+        if spec.source and retention.is_first_boot(record):
             await self._copy_source(record)
         secrets = await self._find_secrets(record) if spec.secrets else None
         request = boot_request(
@@ -202,7 +202,7 @@ class Provisioner:
         spec, retention = record.spec, self._observer.retention
         if self.is_to_be_restored(record):
             return self._hypervisor.snapshot_path(record.vm_id, spec.restore)
-        if record.status.has is not None:
+        if not retention.is_first_boot(record):
             return None
         if spec.recovery is not None and spec.recovery.disk_id in retention.origins:
             return retention.folders.path(spec.recovery.disk_id)

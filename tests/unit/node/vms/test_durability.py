@@ -32,6 +32,7 @@ from formation.core.event import (
 )
 from formation.core.failover import EMPTY_DISKS
 from formation.core.grants import Role
+from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, FailoverPolicy, VolumeSpec, WhenCutOff
 from formation.node.api.doctor import node_checks
@@ -147,6 +148,20 @@ async def test_a_vm_with_failover_shuts_down_gracefully_before_its_lease_ends(tm
         nodes.partition(home)
         assert await process.wait_exit() == POWERED_OFF
         assert trio.current_time() < process.runs_until_s
+
+
+async def test_a_failover_waits_for_a_node_that_allows_the_account(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=AFTER_S)
+        home = nodes.holder(vm_id)
+        for index in others(home):
+            await nodes[index].vmm.update_policy(lambda _: SharingPolicy(others=Limits(memory_mib=1)))
+        await nodes.cut_power(home)
+        await trio.sleep(3 * AFTER_S)
+        assert nodes.holder(vm_id) == home
+        await nodes[others(home)[0]].vmm.update_policy(lambda _: SharingPolicy())
+        await eventually(lambda: nodes.holder(vm_id) == others(home)[0])
+        await nodes.settle(vm_id)
 
 
 async def test_time_without_a_quorum_does_not_count_towards_failover(tmp_path, autojump_clock):
