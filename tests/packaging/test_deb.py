@@ -31,6 +31,17 @@ _BOOT_ID = "formation vm exec web -- cat /proc/sys/kernel/random/boot_id"
 # The docs name images that a reader would have. Here those words become the names of VMs of the hello image.
 _OF_HELLO = {"vm create ": "vm create hello "}
 _UPGRADE = {"./formation_NEW_ARCH.deb": "--reinstall ./dist/formation_*.deb"}
+# A second node on the machine, outside the package's service.
+_PEER_CONFIG = "FORMATION_CONFIG=/srv/peer/config.toml"
+_PEER = f"{_PEER_CONFIG} FORMATION_HOST=/srv/peer/node.sock formation"
+_START_PEER = f"systemd-run --collect --unit peer --service-type notify --setenv {_PEER_CONFIG} formation node"
+_PEER_SETTINGS = """[node]
+name = "peer"
+data_dir = "/srv/peer/data"
+api_socket = "/srv/peer/node.sock"
+listen = ["/ip4/127.0.0.1/tcp/4710"]
+mesh = "off"
+"""
 
 _typed: set[Block] = set()
 
@@ -196,7 +207,7 @@ def test_a_guest_outlives_its_node(serving: Booted, how: str) -> None:
 def test_state_and_guest_files_can_be_backed_up(serving: Booted) -> None:
     # Retry, because a checkpoint is rejected within seconds of an automatic one.
     serving.wait_until("formation state checkpoint")
-    serving.type(block("formation state export", {"VM:/srv/data": "web:/www"}))
+    serving.type("formation state export last.cborseq", "formation vm cp web:/www ./data")
     serving.type("formation state verify last.cborseq", "cmp data/index.html examples/hello/www/index.html")
 
 
@@ -205,13 +216,38 @@ def test_the_node_is_active_and_enabled_after_a_reinstall(debian: Booted) -> Non
     debian.type("apt-get install ./dist/*.deb", "systemctl is-active formation", "systemctl is-enabled formation")
 
 
-def test_a_node_leaves_and_starts_a_private_cluster(serving: Booted) -> None:
-    """No guest remains, the package does not start a disabled node, and the node accepts the key that the docs generate."""
-    guests = "grep -s '^qemu' /proc/[0-9]*/comm || true"
+def test_the_service_recovers_from_a_lost_quorum(serving: Booted) -> None:
+    """The node restarts itself within its unit. Its guest keeps running, and its socket stays open to the group."""
     serving.wait_until(_BOOT_ID)
+    boot_id = serving.type(_BOOT_ID)
+    serving.type("mkdir /srv/peer", f"echo '{_PEER_SETTINGS}' > /srv/peer/config.toml")
+    serving.type(f"formation cluster invite --voter | {_PEER} join - --witness", _START_PEER)
+    serving.wait_until("formation status | grep '2 of 2 voters online'")
+    serving.wait_until(f"{_PEER} status | grep '2 of 2 voters online'")
+    serving.type("systemctl stop peer")
+    serving.wait_until("formation cluster recover --yes")
+    assert "1 of 1 voters online" in serving.type(_ANSWERS)
+    serving.wait_until("systemctl is-active formation && su - member -c 'test -w /run/formation/node.sock'")
+    serving.wait_until(_BOOT_ID)
+    assert serving.type(_BOOT_ID) == boot_id
+
+
+def test_the_service_leaves_and_joins_another_cluster(serving: Booted) -> None:
+    """No guest remains, and its disks are kept."""
+    guests = "grep -s '^qemu' /proc/[0-9]*/comm || true"
     assert serving.type(guests)
-    serving.type(block("systemctl disable"))
-    serving.wait_until(f'test -z "$({guests})"')
+    serving.type("formation cluster leave --force --yes", "test -d /var/lib/formation/former/*/vms")
+    serving.wait_until(f'test -z "$({guests})" && ! systemctl is-active formation')
+    serving.type(f"{_PEER} cluster leave --force --yes", f"{_PEER} init", _START_PEER)
+    serving.type(f"{_PEER} cluster invite | formation join -", "systemctl start formation", _ANSWERS)
+    serving.wait_until("formation value put greeting hello")
+    serving.type("formation cluster leave --yes", "systemctl stop peer")
+    serving.wait_until("! systemctl is-active formation")
+
+
+def test_a_node_starts_a_private_cluster(serving: Booted) -> None:
+    """The package does not start a disabled node, and the node accepts the key that the docs generate."""
+    serving.type("systemctl disable formation")
     serving.type("formation init", "dpkg-reconfigure formation", "! systemctl is-active formation")
     serving.type("cd /etc/formation", block("(echo /key"), "echo \"network_key = '$PWD/network.key'\" >> config.toml")
     serving.type("systemctl enable --now formation", _ANSWERS)
