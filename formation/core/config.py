@@ -59,7 +59,7 @@ SETTINGS: dict[str, Setting] = {
     "node.listen": Setting(list, "multiaddrs to listen on"),
     "node.bootstrap": Setting(
         list,
-        "members of the cluster to connect to, in addition to the manifest's addresses: /ip4/192.0.2.1/tcp/4700/p2p/NODE_ID, …",
+        "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID",
         may_be_empty=True,
     ),
     "node.allow_peers": Setting(

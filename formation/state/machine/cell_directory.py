@@ -192,7 +192,7 @@ def load_record(value: list[Any]) -> CellRecord:
             servers=load_seats(servers),
             charged=charged,
         )
-    except (TypeError, ValueError) as exc:
+    except (AttributeError, TypeError, ValueError) as exc:
         raise DecodeError("invalid cell record: the root cell may run a different version") from exc
 
 
