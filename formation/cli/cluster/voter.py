@@ -20,7 +20,7 @@ group = root_group("voter")
 # An approved change takes about a second; several go through one after another.
 _CHANGE_WAIT_S = 60.0
 # How long to wait for a new voter that is still connecting or catching up.
-_OBSTACLE_WAIT_S = 15.0
+_OBSTACLE_WAIT_S = 30.0
 _POLL_S = 0.2
 _NODE_ID_PREFIX = "12D3KooW"
 

@@ -25,12 +25,12 @@ from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.manifest import Draft, read_draft
 
-CATCH_UP_TIMEOUT_S = 30.0
+CATCH_UP_TIMEOUT_S = 60.0
 PAGE_TIMEOUT_S = 20.0
 WORKER = "worker"
 """The node that does not vote."""
 # A sync round can overtake the gossip on a busy machine, which is harmless but not what the step shows.
-GOSSIP_ATTEMPT_COUNT = 3
+GOSSIP_ATTEMPT_COUNT = 8
 _PAGE_SIZE_MAX_BYTES = 64 * 1024
 _STEP_TEXT_WIDTH = 64
 _PROGRAMS = ("qemu-system-x86_64", "mke2fs", "apt-get", "dpkg-deb", "as")

@@ -32,7 +32,8 @@ PROTOCOL = "/formation/invite/1"
 REQUEST_SIZE_MAX_BYTES = 1024
 # Forwarded requests per minute. Each costs a signature check.
 FORWARDED_COUNT_MAX, FORWARDED_PER_NODE_MAX = 600, 120
-FINAL_TIMEOUT_S = 10.0
+# An invitation often follows another one, and then waits for the handover to the committee that includes that voter.
+FINAL_TIMEOUT_S = 20.0
 FORWARD_TIMEOUT_S = FINAL_TIMEOUT_S + 5.0
 
 

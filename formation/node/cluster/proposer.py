@@ -32,7 +32,7 @@ REVIEW_PROTOCOL = "/formation/review/1"
 """A voter sends its height. The other reaches it, records what it approves, and returns its own height."""
 _HEIGHT_SIZE_MAX_BYTES = 9
 # A review is one or two writes. A voter that takes longer still approves, only after the command has returned.
-REVIEW_TIMEOUT_S = 8.0
+REVIEW_TIMEOUT_S = 20.0
 # Shorter than the client's timeout. A stored write still takes effect after it.
 FINAL_TIMEOUT_S = 20.0
 # While a change waits for a new voter or a handover, neither of which is an event.
