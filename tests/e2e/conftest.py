@@ -15,11 +15,14 @@ from typing import Any
 import pytest
 
 from formation.cli.demo.local_network import LocalCluster, LocalNode, local_network
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.manifest import read_draft
 
 ROOT = Path(__file__).parents[2]
 # Creating a VM under emulation takes 5 s on an idle machine, but CI shares its two cores.
 CREATE_TIMEOUT_S = 180
+# A node waits 6 s for missing writes before it refuses a request. After a start on a busy machine, it can need longer.
+CATCH_UP_ATTEMPT_COUNT = 10
 
 
 def missing_tools() -> list[str]:
@@ -47,6 +50,15 @@ def qemu_only() -> Iterator[None]:
         yield
 
 
+def run_when_caught_up(run: Callable[[], subprocess.CompletedProcess[str]]) -> subprocess.CompletedProcess[str]:
+    """Run a command, and repeat it while its node refuses it for being behind the cluster."""
+    for _ in range(CATCH_UP_ATTEMPT_COUNT):
+        result = run()
+        if result.returncode != UnavailableError.exit_status or "still catching up with the cluster" not in result.stderr:
+            break
+    return result
+
+
 class Commands:
     """Runs `formation` commands against one cluster."""
 
@@ -66,6 +78,13 @@ class Commands:
     def __call__(
         self, *arguments: str, node: LocalNode | None = None, status: int | None = 0, timeout_s: float = CREATE_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
+        result = run_when_caught_up(lambda: self._run(arguments, node, timeout_s))
+        if status is not None:
+            assert result.returncode == status, f"{arguments}\n{result.stdout}\n{result.stderr}\n{self.logs()}"
+        assert "Traceback" not in result.stderr, result.stderr
+        return result
+
+    def _run(self, arguments: tuple[str, ...], node: LocalNode | None, timeout_s: float) -> subprocess.CompletedProcess[str]:
         process = self.start(*arguments, node=node)
         try:
             out, err = process.communicate(timeout=timeout_s)
@@ -73,11 +92,7 @@ class Commands:
             process.kill()
             out, err = process.communicate()
             raise AssertionError(f"formation {arguments} did not end in {timeout_s} s\n{out}\n{err}\n{self.logs()}") from None
-        result = subprocess.CompletedProcess(arguments, process.returncode, out, err)
-        if status is not None:
-            assert result.returncode == status, f"{arguments}\n{out}\n{err}\n{self.logs()}"
-        assert "Traceback" not in err, err
-        return result
+        return subprocess.CompletedProcess(arguments, process.returncode, out, err)
 
     def json(self, *arguments: str, node: LocalNode | None = None) -> Any:
         return json.loads(self(*arguments, "-o", "json", node=node).stdout)
@@ -87,11 +102,19 @@ class Commands:
 
 
 def wait_for(condition: Callable[[], bool], *, what: str, timeout_s: float = 60.0) -> None:
-    """Poll until the condition holds."""
+    """Poll until the condition holds. A retryable error, such as that of a node that is behind, counts as not yet."""
     deadline = time.monotonic() + timeout_s
-    while not condition():
+    while True:
+        error = None
+        try:
+            if condition():
+                return
+        except FormationError as exc:
+            if not exc.retryable:
+                raise
+            error = exc
         if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")
+            raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}") from error
         time.sleep(0.2)
 
 

@@ -19,7 +19,7 @@ from formation.core.errors import FormationError
 from formation.core.event import ValuePut
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 TRUST = ("--trust-inviter",)
 WRITER_COUNT = 3
@@ -139,6 +139,8 @@ def test_growing_to_seven_and_shrinking_to_three_loses_nothing(machines: Machine
         voters.append(machines.join(f"n{len(voters) + 1}", is_voter=True, options=TRUST, inviter=inviter))
         machines.wait_joined(voters[-1], is_voter=True)
         wait_for_voters(voters)
+        # A removal is refused while too few of the remaining voters are connected to each other.
+        cluster.wait_until_meshed(voters, timeout_s=120)
         load.use(voters)
 
     with load.running():

@@ -19,7 +19,7 @@ from tests.e2e.machines import addresses, machines
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
-_TOKEN = re.compile(r"^\S{100,}$", re.MULTILINE)
+_TOKEN = re.compile(r"^fmjoin1_\S+$", re.MULTILINE)
 # Lines that the test skips, each with its reason.
 _SET_UP = "./bootstrap "  # It made the environment in which this runs.
 _SHELL_IN_GUEST = "formation exec -it "  # Needs a person at a terminal.

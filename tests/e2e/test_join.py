@@ -3,27 +3,40 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
+from formation.cli.demo.local_network import with_free_port
+from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.manifest import TrustedCommittee, read_manifest
 from formation.core.model.join_token import Member, format_token, parse_token
-from tests.e2e.conftest import wait_for
+from tests.e2e.conftest import run_when_caught_up, wait_for
 from tests.e2e.nat_lab import HARD, NatLab, public_ip, why_not
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 PROGRAM = (sys.executable, "-m", "formation")
 NETWORK_KEY = f"/key/swarm/psk/1.0.0/\n/base16/\n{'5a' * 32}\n"
+# A port is unbound until its node starts, so it could be chosen twice.
+_used_addresses: set[str] = set()
+
+
+def unused_address() -> str:
+    """Return a loopback address outside the ephemeral ports, which any outgoing connection could take."""
+    with ExitStack() as stack:
+        while (address := with_free_port("/ip4/127.0.0.1/tcp/0", stack)) in _used_addresses:
+            pass
+    _used_addresses.add(address)
+    return address
 
 
 class Machine:
@@ -46,8 +59,7 @@ class Machine:
 
     def move(self) -> None:
         """Listen on another loopback port from the next start on."""
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            before, self.address = self.address, f"/ip4/127.0.0.1/tcp/{free.getsockname()[1]}"
+        before, self.address = self.address, unused_address()
         text = self.config.read_text()
         self.config.write_text(text.replace(before, self.address) if before else f'{text}listen = ["{self.address}"]\n')
 
@@ -55,7 +67,8 @@ class Machine:
         self.config.write_text(f"{self.config.read_text()}{line}\n")
 
     def __call__(self, *arguments: str, status: int | None = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        done = subprocess.run((*self._command, *arguments), input=stdin, capture_output=True, text=True, check=False)
+        command = (*self._command, *arguments)
+        done = run_when_caught_up(lambda: subprocess.run(command, input=stdin, capture_output=True, text=True, check=False))
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done
 
@@ -65,7 +78,8 @@ class Machine:
     def start(self) -> None:
         with (self.folder / "log").open("ab") as log:
             self._node = subprocess.Popen((*self._command, "node"), stdout=log, stderr=log)
-        wait_for((self.folder / "s").exists, what=f"the start of {self.name}", timeout_s=120)
+        client = Client(str(self.folder / "s"))
+        wait_for(lambda: bool(client.get("/v1/status")), what=f"the start of {self.name}", timeout_s=120)
 
     def stop(self) -> None:
         if self._node is not None:
@@ -168,6 +182,9 @@ def test_a_private_cluster_admits_one_machine_per_token(machines: Machines) -> N
     (loser.folder / "data/state").rmdir()
     loser("join", second)
     assert read_manifest(loser.manifest).network_id == read_manifest(a.manifest).network_id
+    # A running node renames and removes files.
+    a.stop()
+    winner.stop()
     stored = b"".join(data for machine in machines for data in machine.files().values() if data)
     seed = parse_token(token).seed
     assert not any(secret in stored for secret in (token.encode(), seed, seed.hex().encode()))

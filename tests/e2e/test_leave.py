@@ -14,7 +14,7 @@ from tests.e2e.conftest import wait_for
 from tests.e2e.test_join import Machine, Machines, machines
 
 __all__ = ["machines"]
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 
 def make_bare(machine: Machine) -> None:
@@ -28,11 +28,14 @@ def make_bare(machine: Machine) -> None:
         machine._command = ("unshare", "--mount", sys.executable, "-m", "tests.e2e.as_user", *machine._command)
 
 
-def wait_for_voters(machine: Machine, names: str) -> None:
-    def is_so() -> bool:
-        return sorted(seat["name"] for seat in machine.json("voter", "list")["seats"] if seat["online"]) == sorted(names)
+def wait_for_voters(*voters: Machine) -> None:
+    """Wait until each of these machines sees exactly these voters online."""
+    names = sorted(voter.name for voter in voters)
 
-    wait_for(is_so, what=f"the voters {names}", timeout_s=120)
+    def online_on(machine: Machine) -> list[str]:
+        return sorted(seat["name"] for seat in machine.json("voter", "list")["seats"] if seat["online"])
+
+    wait_for(lambda: all(online_on(voter) == names for voter in voters), what=f"the voters {names}", timeout_s=120)
 
 
 def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Machines) -> None:
@@ -45,12 +48,13 @@ def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Mach
     w("join", a.invite("--voter"), "--witness")
     with ThreadPoolExecutor() as pool:
         list(pool.map(Machine.start, (b, w)))
-    wait_for_voters(w, "abw")
+    wait_for_voters(a, b, w)
     status = w("status")
     assert "1 failure, 0 Byzantine voters" in status.stdout
     assert "cannot run VMs" not in status.stderr
     # The others depend on the test machine.
-    assert {each["name"] for each in w.json("doctor") if each["mark"] != "ok"} <= {"clock", "disk", "memory", "reach"}
+    excused = {"clock", "disk", "memory", "reach"}
+    wait_for(lambda: all(each["mark"] == "ok" or each["name"] in excused for each in w.json("doctor")), what="a clean doctor")
 
     old_id = a.json("status")["node"]["id"]
     assert "--yes" in a("cluster", "leave", status=2).stderr
@@ -72,11 +76,11 @@ def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Mach
     assert "formation voter approve a" in w("voter", "list").stderr
     w("voter", "approve", "a")
     w("voter", "approve", "a")
-    wait_for_voters(a, "abw")
+    wait_for_voters(a, b, w)
     assert a.json("status")["node"]["id"] != old_id
 
     w.stop()
-    wait_for_voters(a, "ab")
+    wait_for_voters(a, b)
     assert "now 0 failures" in a("status").stdout
     assert "only 1 of the 2 voters" in a("voter", "remove", "b", status=6).stderr
     a("voter", "remove", "w", status=EXIT_PENDING)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -43,7 +44,8 @@ def test_a_vm_runs_its_owners_image_only_on_the_named_nodes(formation: Commands,
 
     def nodes_with_secrets() -> set[str]:
         digest = vm["spec"]["secrets"].removeprefix("sha256:")
-        return {node.name for node in formation.network.nodes if any(node.folder.rglob(digest))}
+        # Unlike `rglob`, `os.walk` skips a directory that the node removes meanwhile.
+        return {node.name for node in formation.network.nodes for _, _, files in os.walk(node.folder) if digest in files}
 
     assert nodes_with_secrets() == {first.name}
     assert "restricted to" in formation("vm", "migrate", "db", "--to", other.name, status=6).stderr

@@ -25,6 +25,8 @@ from formation.state.change_feed import Level
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, advertised, eventually, now_ms, running
 
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
 INVITATION, NEW, THIEF = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103))
 
 

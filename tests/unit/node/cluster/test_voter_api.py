@@ -28,6 +28,8 @@ from formation.state.machine.approvals import APPROVAL_COUNT_MAX, LIFETIME_MS
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, now_ms
 
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
 
 class Cluster(Nodes):
     """Nodes that advertise the current version."""

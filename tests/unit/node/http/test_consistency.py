@@ -22,7 +22,7 @@ from formation.state.sync.barrier import READ_WAIT_AGAIN_S, READ_WAIT_S
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, eventually, now_ms, requested, running
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 LAG_S = 0.3
 KEY = f"{USER.account_id}/key"
