@@ -21,7 +21,8 @@ SAMPLE = re.compile(rf"(?P<name>[a-z_]+)(?:\{{(?P<labels>{_PAIR}(?:,{_PAIR})*)\}
 LABEL = re.compile(r'([a-z_]+)="((?:[^"\\]|\\.)*)"')
 # Prometheus requires base units, so no name may end with one of these.
 NOT_BASE_UNITS = ("_ms", "_milliseconds", "_minutes", "_kib", "_mib", "_kilobytes", "_percent", "_ns", "_s")
-SERIES_COUNT_MAX = 400
+# Most series are per peer-to-peer protocol, about 20 for each.
+SERIES_COUNT_MAX = 600
 
 
 def parse(text: str) -> dict[str, dict[str, float]]:
