@@ -83,6 +83,9 @@ def values_of(kind: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             return NUMBERS
         case msgspec.inspect.IntType(ge=low, le=high):
             return st.integers(low, high)
+        case msgspec.inspect.StrType(pattern=str(pattern), max_length=high):
+            # Each pattern ends with a repetition, so a shortened match is still a match.
+            return st.from_regex(pattern, fullmatch=True).map(lambda text: text[:high])
         case msgspec.inspect.StrType(min_length=low, max_length=high):
             return st.text(min_size=low or 0, max_size=min(high or 20, 20))
         case msgspec.inspect.BytesType(min_length=low, max_length=high):
