@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.actions.setup import Setup
+from formation.cli.actions.setup import NODE_KEY_NAME, Setup
 from formation.cli.cluster.network import group
 from formation.cli.cluster.voter import change_voters, show_proposal
 from formation.cli.framework.command import command
@@ -34,7 +34,7 @@ EXAMPLES = (
 )
 # What belongs to one cluster and one node key. The data directory may also hold the user's own files, which stay.
 _NODE_ENTRIES = (
-    "node.key",
+    NODE_KEY_NAME,
     "state",
     "recovered",
     "vms",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.cli.actions.setup import NODE_KEY_NAME
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -22,7 +23,6 @@ group = root_group("cluster")
 
 _MODE = 0o644
 _MS_PER_S = 1000
-_NODE_KEY_NAME = "node.key"
 
 DataDir = Annotated[
     Path | None, typer.Option("--data-dir", metavar="DIR", help="The node's data directory, which contains its key.")
@@ -182,7 +182,7 @@ def _voter(text: str) -> Voter:
 
 
 def _key_path(cli: Cli, data_dir: Path | None) -> Path:
-    return (data_dir or cli.path("node.data_dir")).expanduser() / _NODE_KEY_NAME
+    return (data_dir or cli.path("node.data_dir")).expanduser() / NODE_KEY_NAME
 
 
 def _write(path: Path, text: str) -> None:
