@@ -1,0 +1,122 @@
+"""Records of disk copies and backups in the replicated state.
+
+A *point* is the content of all of a VM's disks at one moment, as a tree of encrypted objects. A VM's points form its *backup
+set*, which outlives the VM. The *runner* is the node that has the VM's placement, and a *holder* is a node that stores a point.
+A point at a holder other than the runner is a *copy*. A holder that also has the set's keys is a *standby*.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+OBJECT_ID_SIZE_BYTES = 32
+# Each copy is whole, so more of them cost more than they protect.
+COPY_COUNT_MAX = 6
+# Each point is one ordered operation.
+COPY_EVERY_S_MIN = 5
+COPY_EVERY_S_MAX = 86_400
+COPY_EVERY_S_DEFAULT = 60
+# Every node keeps the records of all points in memory.
+HOURLY_COUNT_MAX = 72
+DAILY_COUNT_MAX = 90
+KEEP_DELETED_S_MAX = 366 * 86_400
+KEEP_DELETED_S_DEFAULT = 7 * 86_400
+
+ObjectId = Annotated[bytes, msgspec.Meta(min_length=OBJECT_ID_SIZE_BYTES, max_length=OBJECT_ID_SIZE_BYTES)]
+"""The SHA-256 of an object's stored bytes."""
+
+
+class CopyPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """How a VM's disks are copied, and how long its points are kept."""
+
+    count: Annotated[int, msgspec.Meta(ge=0, le=COPY_COUNT_MAX)] = 1
+    """The number of other nodes that hold the points; 0: points are taken only on request."""
+    every_s: Annotated[int, msgspec.Meta(ge=COPY_EVERY_S_MIN, le=COPY_EVERY_S_MAX)] = COPY_EVERY_S_DEFAULT
+    hourly: Annotated[int, msgspec.Meta(ge=0, le=HOURLY_COUNT_MAX)] = 24
+    """The number of hours of which one point is kept."""
+    daily: Annotated[int, msgspec.Meta(ge=0, le=DAILY_COUNT_MAX)] = 7
+    """The number of days of which one point is kept."""
+    keep_deleted_s: Annotated[int, msgspec.Meta(ge=0, le=KEEP_DELETED_S_MAX)] = KEEP_DELETED_S_DEFAULT
+    """How long the points outlive the VM."""
+
+
+class PointRef(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Identifies a point."""
+
+    set_id: Annotated[str, msgspec.Meta(max_length=32)]
+    number: Annotated[int, msgspec.Meta(ge=1, le=(1 << 48) - 1)]
+
+
+class Point(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A completed point: at least one holder has signed that all of its objects are on its disk."""
+
+    number: int
+    """Assigned in the final order, from 1, and never reused within the set."""
+    fence: tuple[int, int]
+    """The fence of the placement under which it was taken."""
+    root: ObjectId
+    taken_ms: int
+    """When the disks had this content, by the runner's clock. It is never later than `recorded_ms`."""
+    recorded_ms: int
+    """In consensus time, which decides retention."""
+    size_bytes: int
+    """The stored size of all of its objects, including those that other points share."""
+    image: str
+    """The digest of the image that the VM ran."""
+    holders: tuple[str, ...]
+    """NodeIds. Empty if every holder has since reported the point lost."""
+    is_verified: bool = False
+    """Whether a standby has decrypted it and found it whole."""
+    name: str = ""
+    """Set by the owner. A named point is kept until the owner removes it."""
+
+
+class SealedKeys(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A set's keyring, encrypted to one of the owner's keys."""
+
+    recipient: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    """An Ed25519 public key: the account's signing key or its recovery key."""
+    box: Annotated[bytes, msgspec.Meta(max_length=2048)]
+
+
+class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The points of one VM, or of one imported file."""
+
+    set_id: str
+    """The VM's id, or an id of the same form for an import."""
+    owner: str
+    """AccountId."""
+    name: str
+    """The VM's last name."""
+    only_on: tuple[str, ...] = ()
+    """The VM's last restriction. No other node may have the keys."""
+    policy: CopyPolicy = CopyPolicy()
+    """The VM's last policy."""
+    sealed_keys: tuple[SealedKeys, ...] = ()
+    holders: tuple[str, ...] = ()
+    """The nodes that are to hold the points. The runner chooses them."""
+    points: tuple[Point, ...] = ()
+    """Oldest first."""
+    head: PointRef | None = None
+    """The point from which the VM starts on a node that lacks its disks. It may be in another set of the same owner."""
+    deleted_ms: int = 0
+    """When the VM was deleted, in consensus time; 0: it exists."""
+
+    def point(self, number: int) -> Point | None:
+        """Return the point with this number, if it is kept."""
+        return next((point for point in self.points if point.number == number), None)
+
+
+class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the runner reports about copying. It reports only changes, so that an idle VM writes nothing."""
+
+    behind_since_ms: int = 0
+    """When the disks last equalled a copy, if that is more than two intervals ago; 0: the newest copy is current."""
+    problem: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    """Why there are fewer current copies than the policy asks for; empty: there are enough."""
+    activity: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    """`reading`, `sending` or `restoring`, during a long transfer."""
+    done_bytes: int = 0
+    total_bytes: int = 0

@@ -1,0 +1,1 @@
+"""Copies of disks on other nodes: taking, holding, repairing and restoring points."""
