@@ -260,6 +260,7 @@ def assemble(
         host_devices=host_devices,
         names=names,
         announcer=announcer,
+        key=key,
     )
     # Read `state.view` on each call, because loading the state replaces it.
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))

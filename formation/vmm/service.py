@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from formation.core.clock import Clock
+from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmFitted
 from formation.core.ids import NodeId
@@ -44,6 +45,8 @@ from formation.vmm.allocator.scoring import (
     free_of,
     larger,
 )
+from formation.vmm.copies.context import COPIES_FOLDER, CopyContext
+from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.devices.shares import labels_of_shares
@@ -94,6 +97,7 @@ class VmmService:
       is_live: whether another node is reachable from this one.
       rng: for the jitter of sweeps.
       names, announcer: tell which VMs are published, and announce which may get traffic. None: no VM is published.
+      key: the node's key. Without it, other nodes reject this node's receipts for copies.
 
     Raises:
       UnreadableFileError: a node-wide file in `data_dir` cannot be read.
@@ -116,6 +120,7 @@ class VmmService:
         host_devices: HostDevices | None = None,
         names: Names | None = None,
         announcer: Announcer | None = None,
+        key: KeyPair | None = None,
     ) -> None:
         self.secrets = SecretStore(folder=data_dir / SECRETS_FOLDER, node_id=node_id, view=lambda: state.view, peers=streams)
         """The secrets that owners uploaded for their VMs."""
@@ -152,6 +157,27 @@ class VmmService:
             own_sharing=self._current_sharing,
         )
         """What VMs hold, by node and by account."""
+        self.copies = Copies(
+            CopyContext(
+                node_id=node_id,
+                key=key or KeyPair.generate(),
+                folder=data_dir / COPIES_FOLDER,
+                state=state,
+                streams=streams,
+                pack=pack,
+                hypervisor=hypervisor,
+                ledger=self._ledger,
+                secrets=self.secrets,
+                runtimes=self._runtimes,
+                clock=clock,
+                rng=rng,
+                is_live=is_live,
+                sharing=self._current_sharing,
+                free=self._free,
+                schedule=self._workers.schedule,
+            )
+        )
+        """The copies and backups of disks."""
         self._admission = Admission(
             node_id=node_id,
             reservations=self.reservations,
@@ -308,6 +334,7 @@ class VmmService:
                 nursery.start_soon(self._scaler.run)
                 nursery.start_soon(self._places.watch_holders)
                 nursery.start_soon(self._observer.retention.run)
+                nursery.start_soon(self.copies.run)
                 task_status.started(None)
                 while True:
                     await self._sweep()
@@ -395,7 +422,6 @@ class VmmService:
     def host_report(self) -> dict[str, Any]:
         """Describe this host's hypervisor, accelerator, capacity and GPUs."""
         can = self._hypervisor.capabilities
-        free = free_of(self.capacity, self.reservations.promises().get(self._node_id, NOTHING))
         return {
             "hypervisor": can.name,
             "version": can.version,
@@ -404,7 +430,7 @@ class VmmService:
             "hint": can.hint,
             "cordon": self._places.cordon,
             "capacity": msgspec.to_builtins(self.capacity),
-            "free": msgspec.to_builtins(free),
+            "free": msgspec.to_builtins(self._free(self._node_id)),
             "gpus": self._host_devices.report() if self._host_devices is not None else [],
         }
 
@@ -527,6 +553,11 @@ class VmmService:
         if vm.is_paused:
             raise ConflictError(f"cannot run commands in {vm_id}: it is paused", hint="resume it with: formation vm resume")
         return vm.agent
+
+    def _free(self, node_id: NodeId) -> Resources:
+        node = self._state.view.node(node_id)
+        capacity = self.capacity if node_id == self._node_id else NOTHING if node is None else node.capacity
+        return free_of(capacity, self.reservations.promises().get(node_id, NOTHING))
 
     def _running_vm(self, vm_id: str) -> BootedVm | None:
         runtime = self._runtimes.get(vm_id)

@@ -1,0 +1,49 @@
+"""What the parts of the copy service need from the rest of the node."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from formation.core.clock import Clock
+from formation.core.crypto.keys import KeyPair
+from formation.core.ids import NodeId
+from formation.core.model.sharing import Sharing
+from formation.core.spec import Resources
+from formation.vmm.dependencies import Pack, State, Streams
+from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.ledger import Ledger
+from formation.vmm.runtime_state import RuntimeState
+from formation.vmm.secrets import SecretStore
+
+COPIES_FOLDER = "copies"
+"""Subdirectory of the VM manager's data directory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyContext:
+    """The node's identity and services. The functions may be called only once the node is built."""
+
+    node_id: NodeId
+    key: KeyPair
+    folder: Path
+    """The directory of the object stores. It may not exist yet."""
+    state: State
+    streams: Streams
+    pack: Pack
+    hypervisor: Hypervisor
+    ledger: Ledger
+    secrets: SecretStore
+    runtimes: Mapping[str, RuntimeState]
+    clock: Clock
+    rng: random.Random
+    is_live: Callable[[NodeId], bool]
+    """Whether another node is a member and is reachable."""
+    sharing: Callable[[], Sharing]
+    """This node's current sharing policy, which may not be published yet."""
+    free: Callable[[NodeId], Resources]
+    """A node's capacity less what its VMs have reserved."""
+    schedule: Callable[[str], None]
+    """Request a reconciliation of a VM."""
