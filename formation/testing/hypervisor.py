@@ -6,14 +6,17 @@ Processes, disks and logs live in a `FakeHost`, so they survive a node restart a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 import trio
 from trio.testing import memory_stream_pair
 
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.spec import PortMap, Snapshot
@@ -24,6 +27,7 @@ from formation.vmm.guest.console import LOG_SEGMENT_SIZE_MAX_BYTES, MARK, Consol
 from formation.vmm.guest.exit_reason import POWERED_OFF
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
+from formation.vmm.hypervisor.capture import Capture, UnchangedDisk, make_token, marks_of
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
@@ -70,7 +74,38 @@ class FakeHost:
     snapshots: dict[Path, FakeSnapshot] = field(default_factory=dict)
     """By `VM_ID/NAME`."""
     data: dict[str, list[str]] = field(default_factory=dict)
-    """VM id -> what tests wrote to its disks. It follows the disks through migration and retention."""
+    """VM id -> what tests wrote to its disks. It follows the disks through migration, retention and points."""
+
+    def disk_content(self, vm_id: str, name: str) -> bytes:
+        """Return the bytes of a disk's file: its name, its size and the test's data, as JSON. `move_in` reads them."""
+        return msgspec.json.encode((name, self.disks[vm_id][name], self.data.get(vm_id, [])))
+
+
+@dataclass(frozen=True, slots=True)
+class FakeDisk:
+    """A `DiskSource` in memory."""
+
+    name: str
+    content: bytes
+    is_incremental: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """See `DiskSource`."""
+        return len(self.content)
+
+    @property
+    def mark(self) -> str:
+        """Identifies the content in a token."""
+        return sha256(self.content).hexdigest()[:24]
+
+    def blocks(self) -> Iterator[int]:
+        """See `DiskSource`."""
+        return iter(range(-(-self.size_bytes // BLOCK_SIZE_BYTES)))
+
+    def read(self, block: int) -> bytes:
+        """See `DiskSource`."""
+        return self.content[block * BLOCK_SIZE_BYTES : (block + 1) * BLOCK_SIZE_BYTES]
 
 
 class FakeVm:
@@ -332,7 +367,9 @@ class FakeHypervisor:
         self.capabilities = capabilities
         self.is_ready_at_once = is_ready_at_once
         self.faults: dict[str, list[FormationError]] = {}
-        """Call name (`adopt`, `boot`, `receive`, `lease`, `remove`, `keep`, `room`) -> errors that its next calls raise."""
+        """Call name (`adopt`, `boot`, `receive`, `lease`, `remove`, `keep`, `room`, `capture`) -> errors of its next calls."""
+        self.pause_ms = 0
+        """What captures of running VMs report."""
         self.arriving: dict[str, FakeVm] = {}
         """The processes that were created for incoming migrations."""
         self._clock = clock
@@ -421,12 +458,12 @@ class FakeHypervisor:
 
     async def move_out(self, vm_id: str, target: Path) -> None:
         """See `Hypervisor`. The directory is real: each disk file holds its size and the test's data, as JSON."""
-        disks, data = self.world.disks.get(vm_id, {}), self.world.data.get(vm_id, [])
+        files = {disk_file(name): self.world.disk_content(vm_id, name) for name in self.world.disks.get(vm_id, {})}
         await trio.lowlevel.checkpoint()
         self._clear(vm_id)
         target.mkdir()
-        for name, size_gib in disks.items():
-            (target / disk_file(name)).write_bytes(msgspec.json.encode((name, size_gib, data)))
+        for name, content in files.items():
+            (target / name).write_bytes(content)
 
     async def move_in(self, vm_id: str, source: Path) -> None:
         """See `Hypervisor`."""
@@ -451,6 +488,21 @@ class FakeHypervisor:
         await trio.lowlevel.checkpoint()
         assert vm_id not in self.world.processes or name not in self.world.processes[vm_id].plugged, "pull it out first"
         self.world.disks.get(vm_id, {}).pop(name, None)
+
+    @asynccontextmanager
+    async def capture(self, vm_id: str, *, since: str) -> AsyncIterator[Capture]:
+        """See `Hypervisor`. The disks have the content of the files of `move_out`, so `move_in` accepts a restored point."""
+        await trio.lowlevel.checkpoint()
+        self._fault("capture")
+        if vm_id not in self.world.disks:
+            raise NotFoundError(f"{vm_id} has no disks on this node", hint="start it with: formation vm start")
+        disks = [FakeDisk(name, self.world.disk_content(vm_id, name)) for name in (ROOT_DISK, *self.volumes(vm_id))]
+        yield Capture(
+            disks=[UnchangedDisk(name=d.name, size_bytes=d.size_bytes) if d.mark in marks_of(since) else d for d in disks],
+            taken_ms=self._clock.now_ns() // NS_PER_MS,
+            pause_ms=self.pause_ms if vm_id in self.world.processes else 0,
+            token=make_token(disk.mark for disk in disks),
+        )
 
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """See `Hypervisor`."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -32,6 +33,7 @@ from formation.p2p.transport import ByteStream, TaskStatus
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import Console
 from formation.vmm.host.numa import CpuShare
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature, HostUsage, Share, Size, Volume
 
 # The default stop timeout of 10 s, then syncing a busy disk and delivering the log. A VM's own stop timeout is added to it.
@@ -353,6 +355,21 @@ class Hypervisor(Protocol):
         """Delete the file of a detached volume. Idempotent. Raises `HostError`."""
         ...
 
+    def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """Hold the present content of all disks of a running, paused or stopped VM, for reading.
+
+        The guest never waits for the reader. An operation that conflicts with the capture ends it, and reads then fail.
+
+        Args:
+          since: the token of an earlier capture. The disks whose changes since then are known are incremental.
+
+        Raises:
+          NotFoundError: the VM has no disks on this node.
+          CaptureInterruptedError: the VM is starting, stopping or moving; also raised by reads.
+          HostError: the hypervisor or the node's disk failed; also raised by reads.
+        """
+        ...
+
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """Return the VM's snapshots on this node, sorted by name. Blocks."""
         ...
@@ -443,6 +460,10 @@ class MissingHypervisor:
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """Do nothing."""
+
+    def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """Raise `NotFoundError`."""
+        raise NotFoundError(f"{vm_id} has no disks on this node", hint="find its node with: formation vm list --all")
 
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """Return nothing."""

@@ -8,7 +8,7 @@ always controlled by the driver of its process, whatever the settings say now.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +17,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.spec import Snapshot
 from formation.p2p.transport import ByteStream, TaskStatus
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import SPEC_FILE, VmDirectory
@@ -126,6 +127,10 @@ class MixedHypervisor:
     async def move_out(self, vm_id: str, target: Path) -> None:
         """See `Hypervisor`."""
         await self._drivers[self._kind_in_control(vm_id)].move_out(vm_id, target)
+
+    def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor`."""
+        return self._drivers[self._kind_in_control(vm_id)].capture(vm_id, since=since)
 
     async def bring_disks(self, vm_id: str, name: str, *, of: str) -> None:
         """Replace a VM's disks. A VM that starts from another one's snapshot is new, although it then has disks."""

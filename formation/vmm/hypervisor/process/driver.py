@@ -9,7 +9,8 @@ connections; if the node exits, they close and the process keeps running.
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -23,10 +24,13 @@ from formation.core.files.starvation import StarvedError
 from formation.core.spec import Snapshot
 from formation.p2p.transport import TaskStatus
 from formation.vmm.guest.console import FileLog
-from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
+from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, Quota
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
+from formation.vmm.hypervisor.process.disk_files import open_idle_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
+from formation.vmm.hypervisor.process.layout import DISK_FILE
 from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.snapshots import (
     bring_disks,
@@ -37,7 +41,7 @@ from formation.vmm.hypervisor.process.snapshots import (
     snapshot_path,
 )
 from formation.vmm.hypervisor.process.vm import VmProcess
-from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, VmDirectory, VmState, vm_ids_in
+from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, SPEC_FILE, VmDirectory, VmState, vm_ids_in
 from formation.vmm.sandbox.confine import Sandbox
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
 
@@ -67,6 +71,7 @@ class ProcessHypervisor(Generic[V]):
         self._clock = clock
         self._quota = quota
         self._vms: dict[str, V] = {}
+        self._starting: set[str] = set()
         self._nursery: trio.Nursery | None = None
 
     def _arguments(self, folder: VmDirectory, request: BootRequest) -> tuple[str, ...]:
@@ -109,6 +114,7 @@ class ProcessHypervisor(Generic[V]):
         folder = VmDirectory(self._root, request.vm_id)
         made_folder = not folder.path.exists()
         made_disks: tuple[Path, ...] = ()
+        self._starting.add(request.vm_id)
         try:
             await trio.to_thread.run_sync(folder.make)
             await self._end_strays(folder)
@@ -147,6 +153,8 @@ class ProcessHypervisor(Generic[V]):
                 finally:
                     await trio.to_thread.run_sync(partial(folder.drop_attempt, made_disks=made_disks, made_folder=made_folder))
             raise
+        finally:
+            self._starting.discard(request.vm_id)
         return vm
 
     async def adopt_vm(self, vm_id: str) -> V | None:
@@ -225,6 +233,33 @@ class ProcessHypervisor(Generic[V]):
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """See `Hypervisor`."""
         await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).drop_volume, name)
+
+    def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor`."""
+        folder, vm = VmDirectory(self._root, vm_id), self._vms.get(vm_id)
+        if vm_id in self._starting or folder.is_marked(ARRIVING_FILE):
+            raise CaptureInterruptedError(f"{vm_id} is starting")
+        if vm is not None and not vm.has_ended:
+            return vm.capture(marks_of(since))
+        return self._capture_stopped(folder, marks_of(since))
+
+    @asynccontextmanager
+    async def _capture_stopped(self, folder: VmDirectory, since: frozenset[str]) -> AsyncIterator[Capture]:
+        if not (folder.path / DISK_FILE).exists():
+            raise NotFoundError(f"{folder.vm_id} has no disks on this node", hint="start it with: formation vm start")
+        with ExitStack() as stack:
+            names = (ROOT_DISK, *folder.volume_names())
+            files = await trio.to_thread.run_sync(open_idle_disks, folder.path, names, since, stack)
+            # A boot may have begun meanwhile, or a restarted node may not have adopted the process yet.
+            has_process = folder.is_marked(SPEC_FILE) and await trio.to_thread.run_sync(_has_process, folder.path)
+            if has_process or folder.vm_id in self._starting:
+                raise CaptureInterruptedError(f"{folder.vm_id} is starting")
+            yield Capture(
+                disks=[file.changes(since) for file in files],
+                taken_ms=self._clock.now_ns() // NS_PER_MS,
+                pause_ms=0,
+                token=make_token(file.mark for file in files),
+            )
 
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """See `Hypervisor`."""
@@ -325,3 +360,10 @@ class ProcessHypervisor(Generic[V]):
                 process.close()
         if not await trio.to_thread.run_sync(end_group, folder.path):
             log.warning("vm.group_stays", vm_id=folder.vm_id)
+
+
+def _has_process(folder: Path) -> bool:
+    processes = find_processes_in(folder)
+    for process in processes:
+        process.close()
+    return bool(processes)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import select
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import ClassVar
 
 import msgspec
@@ -27,6 +28,7 @@ from formation.vmm.guest.exit_reason import describe_exit, last_line
 from formation.vmm.guest.readiness import Readiness
 from formation.vmm.host.cpus import bind_threads
 from formation.vmm.host.numa import CpuShare
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
@@ -73,6 +75,7 @@ class VmProcess:
         self._process = process
         self._state = state
         self._can = can
+        self._clock = clock
         self._readiness = Readiness(
             folder.vm_id, started_ms=state.started_ms, boot_ms=state.boot_ms, clock=clock, keep=self._keep_boot_ms
         )
@@ -96,6 +99,10 @@ class VmProcess:
     async def let_run(self) -> None:
         """Start or resume the guest, unless it is running or marked paused. Raises `HostError`."""
         raise NotImplementedError
+
+    def capture(self, since: frozenset[str]) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor.capture`; `since` holds the marks of the earlier token."""
+        raise HostError(f"{self.program_name} cannot capture the disks of a running VM", hint="stop the VM first")
 
     async def _connect(self, readers: trio.Nursery, helpers: trio.Nursery, folder_fd: int) -> None:
         """Open the connections, set `_serial` and `_agent`, and start their tasks.

@@ -1,0 +1,152 @@
+"""Reads the files of disks that no guest is writing to.
+
+A file's *stamp* is its inode number, size and change times. The kernel updates the times before it changes the content, but
+only in clock ticks. So a stamp is trusted only after it has stayed the same for longer than a tick: any later write then
+changes it. It is checked again after every read, so a writer that starts meanwhile causes an error and never a torn result.
+
+A rootless hypervisor can replace the entries of its VM's directory, so only regular files are opened, and links are not
+followed. All functions block.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from hashlib import blake2b
+from pathlib import Path
+
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.core.errors import HostError
+from formation.core.files.starvation import raise_if_starved
+from formation.vmm.hypervisor.capture import CaptureInterruptedError, UnchangedDisk
+from formation.vmm.hypervisor.process.layout import disk_file
+
+# Linux ticks at least every 10 ms.
+_TICK_S = 0.025
+# For a file system that stores whole seconds, or even ones.
+_COARSE_TICK_S = 2.1
+_NS_PER_S = 1_000_000_000
+
+
+@contextmanager
+def read_errors(name: str) -> Iterator[None]:
+    """Turn a failure to read or copy a disk into `HostError`."""
+    try:
+        yield
+    except OSError as exc:
+        raise_if_starved(exc)
+        hint = "free space on the node's disk" if exc.errno in (errno.ENOSPC, errno.EDQUOT) else "see dmesg on the node"
+        raise HostError(f"cannot capture disk {name}: {exc.strerror or exc}", hint=hint) from exc
+
+
+def blocks_in_use(fd: int, size_bytes: int) -> Iterator[int]:
+    """Yield the numbers of a file's blocks that are not entirely holes, in ascending order. Raises `OSError`."""
+    block = 0
+    while block * BLOCK_SIZE_BYTES < size_bytes:
+        try:
+            start = os.lseek(fd, block * BLOCK_SIZE_BYTES, os.SEEK_DATA)
+            end = min(os.lseek(fd, start, os.SEEK_HOLE), size_bytes)
+        except OSError as exc:
+            if exc.errno == errno.ENXIO:
+                return
+            raise
+        first = start // BLOCK_SIZE_BYTES
+        block = max(-(-end // BLOCK_SIZE_BYTES), first + 1)
+        if start < size_bytes:
+            yield from range(first, block)
+
+
+class DiskFile:
+    """An open disk file, as a `DiskSource` of the content that it had when it was opened. Takes ownership of `fd`."""
+
+    is_incremental = False
+
+    def __init__(self, name: str, fd: int) -> None:
+        self.name = name
+        self.fd = fd
+        self._status = os.fstat(fd)
+        self.size_bytes = self._status.st_size
+        self.mark = self.current_mark()
+        """The stamp when the file was opened, as a mark for a capture's token."""
+
+    @classmethod
+    def open(cls, folder: Path, name: str) -> DiskFile:
+        """Open a disk in a VM's directory. Raises `HostError`."""
+        with read_errors(name):
+            fd = os.open(folder / disk_file(name), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            if not stat.S_ISREG(os.fstat(fd).st_mode):
+                os.close(fd)
+                raise HostError(f"disk {name} is not a regular file", hint=f"inspect {folder}")
+            return cls(name, fd)
+
+    def close(self) -> None:
+        """Close the file; later reads raise `HostError`."""
+        fd, self.fd = self.fd, -1
+        os.close(fd)
+
+    @property
+    def tick_s(self) -> float:
+        """A time after which a write is certain to change the stamp."""
+        return _TICK_S if self._status.st_ctime_ns % _NS_PER_S else _COARSE_TICK_S
+
+    def current_mark(self) -> str:
+        """Return the present stamp as a mark."""
+        with read_errors(self.name):
+            now = os.fstat(self.fd)
+        stamp = f"{self.name} {now.st_ino} {now.st_size} {now.st_mtime_ns} {now.st_ctime_ns}"
+        return "file-" + blake2b(os.fsencode(stamp), digest_size=12).hexdigest()
+
+    def check_unchanged(self) -> None:
+        """Raise `CaptureInterruptedError` if the file has changed, or was replaced or removed."""
+        if self.current_mark() != self.mark:
+            raise CaptureInterruptedError(f"disk {self.name} changed while it was being read")
+
+    def blocks(self) -> Iterator[int]:
+        """See `DiskSource`."""
+        with read_errors(self.name):
+            yield from blocks_in_use(self.fd, self.size_bytes)
+        self.check_unchanged()
+
+    def read(self, block: int) -> bytes:
+        """See `DiskSource`."""
+        with read_errors(self.name):
+            data = os.pread(self.fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)
+        self.check_unchanged()
+        return data
+
+    def changes(self, since: frozenset[str]) -> DiskSource:
+        """Return this disk, or an empty source if these marks show that it has not changed."""
+        return UnchangedDisk(name=self.name, size_bytes=self.size_bytes) if self.mark in since else self
+
+
+def open_disks(folder: Path, names: Iterable[str], stack: ExitStack) -> list[DiskFile]:
+    """Open disks until `stack` closes. Raises `HostError`."""
+    files = []
+    for name in names:
+        files.append(DiskFile.open(folder, name))
+        stack.callback(files[-1].close)
+    return files
+
+
+def settle(files: Sequence[DiskFile], since: frozenset[str]) -> None:
+    """Wait until any further write would change the files' stamps. The marks in `since` have settled before."""
+    fresh = [file for file in files if file.mark not in since]
+    for file in fresh:
+        # Otherwise a power cut could keep the stamp and lose the content.
+        with read_errors(file.name):
+            os.fsync(file.fd)
+    if fresh:
+        time.sleep(max(file.tick_s for file in fresh))
+
+
+def open_idle_disks(folder: Path, names: Iterable[str], since: frozenset[str], stack: ExitStack) -> list[DiskFile]:
+    """Open disks that nothing should be writing to, until `stack` closes. Raises `HostError`."""
+    files = open_disks(folder, names, stack)
+    settle(files, since)
+    for file in files:
+        file.check_unchanged()
+    return files
