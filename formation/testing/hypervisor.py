@@ -489,6 +489,23 @@ class FakeHypervisor:
         assert vm_id not in self.world.processes or name not in self.world.processes[vm_id].plugged, "pull it out first"
         self.world.disks.get(vm_id, {}).pop(name, None)
 
+    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
+        """See `Hypervisor`. The file is as in `move_out`."""
+        await trio.lowlevel.checkpoint()
+        self._fault("move_volume")
+        target.write_bytes(self.world.disk_content(vm_id, name))
+        await self.drop_volume(vm_id, name)
+
+    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
+        """See `Hypervisor`. The data in the file is added to the VM's."""
+        await trio.lowlevel.checkpoint()
+        self._fault("move_volume")
+        assert name not in self.volumes(vm_id)
+        _, size_gib, data = msgspec.json.decode(source.read_bytes())
+        self.world.disks.setdefault(vm_id, {})[name] = size_gib
+        self.world.data[vm_id] = list(dict.fromkeys((*self.world.data.get(vm_id, ()), *data)))
+        source.unlink()
+
     @asynccontextmanager
     async def capture(self, vm_id: str, *, since: str) -> AsyncIterator[Capture]:
         """See `Hypervisor`. The disks have the content of the files of `move_out`, so `move_in` accepts a restored point."""

@@ -355,6 +355,14 @@ class Hypervisor(Protocol):
         """Delete the file of a detached volume. Idempotent. Raises `HostError`."""
         ...
 
+    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
+        """Sync the file of a detached volume and rename it to `target`, on the same file system. Raises `HostError`."""
+        ...
+
+    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
+        """Make a file one of the VM's volumes, by renaming it. The VM must not have that volume. Raises `HostError`."""
+        ...
+
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Hold the present content of all disks of a running, paused or stopped VM, for reading.
 
@@ -459,6 +467,12 @@ class MissingHypervisor:
         return ()
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
+        """Do nothing."""
+
+    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
+        """Do nothing."""
+
+    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
         """Do nothing."""
 
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:

@@ -151,6 +151,14 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         await self._preferred.drop_volume(vm_id, name)
 
+    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
+        """See `Hypervisor`."""
+        await self._preferred.move_volume_out(vm_id, name, target)
+
+    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
+        """See `Hypervisor`."""
+        await self._preferred.move_volume_in(vm_id, name, source)
+
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """See `Hypervisor`."""
         return self._preferred.snapshots(vm_id)

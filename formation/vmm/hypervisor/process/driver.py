@@ -234,6 +234,14 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).drop_volume, name)
 
+    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
+        """See `Hypervisor`."""
+        await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).move_volume_to, name, target)
+
+    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
+        """See `Hypervisor`."""
+        await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).move_volume_from, name, source)
+
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""
         folder, vm = VmDirectory(self._root, vm_id), self._vms.get(vm_id)

@@ -196,6 +196,27 @@ class VmDirectory:
         except OSError as exc:
             raise HostError(f"cannot remove volume {name}: {exc.strerror}", hint="see the node's log") from exc
 
+    def move_volume_to(self, name: str, target: Path) -> None:
+        """Sync a volume's file and rename it to `target`. Raises `HostError`."""
+        path = self.volume_path(name)
+        with disk_errors(path):
+            sync_file(path)
+            os.chown(path, os.geteuid(), os.getegid())
+            path.rename(target)
+            sync_directory(target.parent)
+            sync_directory(self.path)
+
+    def move_volume_from(self, name: str, source: Path) -> None:
+        """Rename `source` to the file of a volume that the VM lacks. Raises `HostError`."""
+        path = self.volume_path(name)
+        with disk_errors(path):
+            self.make()
+            if path.exists():
+                raise FileExistsError(errno.EEXIST, "the VM already has this volume")
+            source.rename(path)
+            for folder in (self.path, self.path.parent, source.parent):
+                sync_directory(folder)
+
     def mark(self, name: str) -> None:
         """Create a marker such as `PAUSED_FILE`, which survives a node restart. Raises `HostError`."""
         try:
