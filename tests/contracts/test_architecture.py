@@ -74,7 +74,8 @@ IMPORTERS = {
     "hypercorn": ("node/http/connection", "node/run"),
     "httpcore": (),
     "httpx": ("client/transport", "client/node", "pack/oci/registry", "vmm/hypervisor/cloud_hypervisor/api"),
-    "zstandard": ("pack/oci/blob", "pack/pull/protocol"),
+    "blake3": ("backup/cipher",),
+    "zstandard": ("backup/cipher", "pack/oci/blob", "pack/pull/protocol"),
     "prometheus_client": ("node/observability/prometheus",),
     "pathspec": ("pack/formfile/ignore_pattern",),
 }

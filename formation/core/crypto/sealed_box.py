@@ -6,6 +6,8 @@ Curve25519".
 
 from __future__ import annotations
 
+import hashlib
+
 from nacl import bindings
 from nacl.exceptions import CryptoError
 
@@ -24,6 +26,22 @@ def seal(data: bytes, node_id: str) -> bytes:
         )
     except CryptoError as exc:
         raise UsageError(f"{node_id} is not the id of any node", hint="check it: formation node list -o wide") from exc
+    return sealed
+
+
+def seal_deterministically(secret: bytes, public_key: bytes) -> bytes:
+    """Like `seal`, to an Ed25519 key, with an ephemeral key derived from the inputs. Raises UsageError for an unusable key.
+
+    Anyone can test a guess of `secret` against the result, so it must contain a random key.
+    """
+    seed = hashlib.blake2b(public_key + secret, digest_size=32, person=b"formation seal").digest()
+    ephemeral_public, ephemeral_secret = bindings.crypto_box_seed_keypair(seed)
+    try:
+        recipient = bindings.crypto_sign_ed25519_pk_to_curve25519(public_key)
+        nonce = hashlib.blake2b(ephemeral_public + recipient, digest_size=bindings.crypto_box_NONCEBYTES).digest()
+        sealed: bytes = ephemeral_public + bindings.crypto_box(secret, nonce, recipient, ephemeral_secret)
+    except CryptoError as exc:
+        raise UsageError(f"{public_key.hex()} is not a valid Ed25519 key") from exc
     return sealed
 
 

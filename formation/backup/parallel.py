@@ -1,0 +1,39 @@
+"""A bounded, ordered map over threads. Hashing, compression and file I/O release the GIL."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TypeVar
+
+# More threads would take cores from the guests, and outrun most disks.
+THREAD_COUNT_MAX = 4
+# Enough to keep the threads busy while one of them waits for the disk.
+_QUEUED_COUNT_MAX = 32
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@contextmanager
+def map_in_threads(function: Callable[[T], R], items: Iterable[T]) -> Iterator[Iterator[R]]:
+    """Provide the results in order. When the block ends, no call is running and no further one starts."""
+    # The additional thread uses the core of one that waits for the disk.
+    pool = ThreadPoolExecutor(min(THREAD_COUNT_MAX, len(os.sched_getaffinity(0)) + 1), thread_name_prefix="backup")
+
+    def results() -> Iterator[R]:
+        queued: deque[Future[R]] = deque()
+        for item in items:
+            queued.append(pool.submit(function, item))
+            if len(queued) >= _QUEUED_COUNT_MAX:
+                yield queued.popleft().result()
+        while queued:
+            yield queued.popleft().result()
+
+    try:
+        yield results()
+    finally:
+        pool.shutdown(cancel_futures=True)

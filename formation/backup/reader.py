@@ -1,0 +1,166 @@
+"""Reads, verifies and restores points. Their writer may have been hostile, even though it had the keys."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from formation.backup.cipher import Cipher
+from formation.backup.index import Disk, Entry, decrypt_root, read_page
+from formation.backup.keyring import Keyring
+from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, Position, decode_header
+from formation.backup.parallel import map_in_threads
+from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.store import ObjectStore, start_writeback, storage_errors, write_at
+from formation.backup.writer import Progress
+from formation.core.errors import DecodeError, NotFoundError
+from formation.core.files.atomic_write import sync_directory
+
+_LEAF_SIZE_BYTES = SLOT_COUNT * BLOCK_SIZE_BYTES
+
+
+class PointDisk(NamedTuple):
+    """A disk of a point."""
+
+    name: str
+    """Letters, digits, `-` and `_`, so it is safe in a file name."""
+    size_bytes: int
+
+
+class PointManifest(NamedTuple):
+    """What a point's root says."""
+
+    disks: tuple[PointDisk, ...]
+    """Sorted by name."""
+    attachment: bytes
+    size_bytes: int
+    """As `WrittenPoint.size_bytes`. `verify_point` confirms it."""
+
+
+class _Leaf(NamedTuple):
+    position: Position
+    entry: Entry
+    base: Entry | None
+
+
+def read_manifest(root_data: bytes, keyring: Keyring) -> PointManifest:
+    """Decrypt a root object. Raises `DecodeError`, which is a `MissingKeyError` if the keyring lacks its key."""
+    root = decrypt_root(Cipher(keyring), root_data)
+    size_bytes = len(root_data) + sum(disk.top.size_bytes for disk in root.disks if disk.top)
+    return PointManifest(tuple(PointDisk(disk.name, disk.size_bytes) for disk in root.disks), root.attachment, size_bytes)
+
+
+def verify_object(data: bytes, keyring: Keyring) -> None:
+    """Check that the keyring authenticates and decrypts one object of any kind, or raise `DecodeError`."""
+    Cipher(keyring).decrypt(data, decode_header(data).position)
+
+
+def restore_disk(
+    store: ObjectStore, keyring: Keyring, root: bytes, name: str, target: Path, progress: Progress | None = None
+) -> None:
+    """Write one disk of a point as a sparse file. `target` is replaced only when the file is complete and durable.
+
+    Raises:
+      NotFoundError: the point has no such disk, or the store lacks an object.
+      DecodeError: the point is invalid.
+      HostError: the file cannot be written (`DiskFullError`).
+    """
+    cipher = Cipher(keyring)
+    disk = decrypt_root(cipher, store.get(root)).disk(name)
+    if disk is None:
+        raise NotFoundError(f"the backup has no disk named {name!r}")
+    partial = target.with_name(f".{target.name}.partial")
+    with storage_errors("restore a disk to", target):
+        partial.unlink(missing_ok=True)
+        fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            _DiskReader(store, cipher, disk).copy_to(fd, progress or (lambda _done, _total: None))
+            partial.replace(target)
+        finally:
+            os.close(fd)
+            partial.unlink(missing_ok=True)
+        sync_directory(target.parent)
+
+
+def verify_point(
+    store: ObjectStore, keyring: Keyring, root: bytes, *, base: bytes | None = None, progress: Progress | None = None
+) -> None:
+    """Check that a point can be restored, by decrypting everything that it does not share with the verified point `base`.
+
+    Raises:
+      NotFoundError: the store lacks an object.
+      DecodeError: the point is invalid, or the keyring is out of date (`MissingKeyError`).
+    """
+    cipher = Cipher(keyring)
+    disks = decrypt_root(cipher, store.get(root)).disks
+    old = None if base is None else decrypt_root(cipher, store.get(base))
+    start_bytes, total_bytes = 0, sum(disk.size_bytes for disk in disks)
+    for disk in disks:
+        old_disk = old.disk(disk.name) if old else None
+        # What was within a larger disk may be beyond the end of this one.
+        old_top = old_disk.top if old_disk and old_disk.size_bytes <= disk.size_bytes else None
+        reader = _DiskReader(store, cipher, disk)
+        with map_in_threads(reader.verify_leaf, reader.leaves(TOP, disk.top, old_top)) as offsets:
+            for offset in offsets:
+                if progress is not None:
+                    progress(start_bytes + offset, total_bytes)
+        start_bytes += disk.size_bytes
+
+
+class _DiskReader:
+    def __init__(self, store: ObjectStore, cipher: Cipher, disk: Disk) -> None:
+        self._store, self._cipher, self._disk = store, cipher, disk
+
+    def leaves(self, position: Position, entry: Entry | None, base: Entry | None) -> Iterator[_Leaf]:
+        """Yield the leaves below a page that differ from the base."""
+        if entry is None or entry == base:
+            return
+        if position.level == LEAF_LEVEL:
+            yield _Leaf(position, entry, base)
+            return
+        old = read_page(self._store, self._cipher, position, base)
+        for slot, child in read_page(self._store, self._cipher, position, entry).items():
+            yield from self.leaves(position.child(slot), child, old.get(slot))
+
+    def verify_leaf(self, leaf: _Leaf) -> int:
+        for _ in self._blocks(leaf):
+            pass
+        return self._end_of(leaf)
+
+    def copy_to(self, fd: int, progress: Progress) -> None:
+        def copy_leaf(leaf: _Leaf) -> int:
+            for offset, content in self._blocks(leaf):
+                write_at(fd, content, offset)
+            start_writeback(fd, leaf.position.number * _LEAF_SIZE_BYTES, _LEAF_SIZE_BYTES)
+            return self._end_of(leaf)
+
+        size_bytes = self._disk.size_bytes
+        os.ftruncate(fd, size_bytes)
+        with map_in_threads(copy_leaf, self.leaves(TOP, self._disk.top, None)) as offsets:
+            for offset in offsets:
+                progress(offset, size_bytes)
+        os.fsync(fd)
+        progress(size_bytes, size_bytes)
+
+    def _end_of(self, leaf: _Leaf) -> int:
+        return min((leaf.position.number + 1) * _LEAF_SIZE_BYTES, self._disk.size_bytes)
+
+    def _blocks(self, leaf: _Leaf) -> Iterator[tuple[int, bytes]]:
+        """Yield the offset and the verified content of each block that differs from the base."""
+        old = read_page(self._store, self._cipher, leaf.position, leaf.base)
+        for slot, entry in read_page(self._store, self._cipher, leaf.position, leaf.entry).items():
+            if entry == old.get(slot):
+                continue
+            offset = (leaf.position.number << SLOT_BITS | slot) * BLOCK_SIZE_BYTES
+            data = self._store.get(entry.object_id)
+            _, content = self._cipher.decrypt(data, BLOCK)
+            # A false digest would make a later point skip a changed block.
+            found = (len(data), len(content), self._cipher.digest(content, entry.key_id))
+            if found != (entry.size_bytes, BLOCK_SIZE_BYTES, entry.digest):
+                raise DecodeError(f"backup of disk {self._disk.name}: the block at byte {offset} does not match the index")
+            rest_bytes = self._disk.size_bytes - offset
+            if rest_bytes <= 0 or any(content[rest_bytes:]):
+                raise DecodeError(f"backup of disk {self._disk.name}: there is data beyond the end of the disk")
+            yield offset, content[:rest_bytes]

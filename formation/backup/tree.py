@@ -1,0 +1,115 @@
+"""Traversals of points that need no keys.
+
+A page is valid at one position only, so trees are compared position by position, and memory does not grow with their size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple, Protocol
+
+from formation.backup.objects import BLOCK, LEAF_LEVEL, ROOT, Position, decode_header
+from formation.core.errors import DecodeError, NotFoundError
+
+# How many ids `walk` remembers in order to omit repeated blocks: about 2 MiB.
+_RECENT_COUNT_MAX = 16_384
+
+
+class Objects(Protocol):
+    """The part of `ObjectStore` that traversals use."""
+
+    def has(self, object_id: bytes) -> bool:
+        """Whether the object is stored."""
+        ...
+
+    def get(self, object_id: bytes) -> bytes:
+        """Return the object, or raise `NotFoundError`."""
+        ...
+
+
+class _Visit(NamedTuple):
+    object_id: bytes
+    position: Position
+    complete: Collection[bytes]
+    """The objects at this position in the complete trees."""
+
+
+class MissingCursor:
+    """Finds the absent objects of a tree. It continues where it stopped, so a whole fetch reads each page once."""
+
+    def __init__(self, objects: Objects, root: bytes, complete: Collection[bytes], *, index_only: bool) -> None:
+        self._objects = objects
+        self._index_only = index_only
+        self._stack = [] if root in complete and objects.has(root) else [_Visit(root, ROOT, complete)]
+
+    def next(self, limit: int) -> list[bytes]:
+        """Return up to `limit` absent ids, starting with those of the previous call that are still absent."""
+        absent: list[_Visit] = []
+        ids: dict[bytes, None] = {}
+        # The second bound applies when a disk repeats one block.
+        while self._stack and len(ids) < limit and len(absent) < limit + _RECENT_COUNT_MAX:
+            visit = self._stack.pop()
+            if not (self._objects.has(visit.object_id) if visit.position == BLOCK else self._expand(visit)):
+                absent.append(visit)
+                ids[visit.object_id] = None
+        self._stack.extend(reversed(absent))
+        return list(ids)
+
+    def _expand(self, visit: _Visit) -> bool:
+        """Schedule a page's children. Returns whether the page is stored."""
+        try:
+            children = decode_header(self._objects.get(visit.object_id), visit.position).children
+        except NotFoundError:
+            return False
+        if visit.position.level == LEAF_LEVEL and self._index_only:
+            return True
+        complete = _children_by_position(self._objects, visit.complete, visit.position)
+        for slot, child in reversed(children.items()):
+            position = visit.position.child(slot)
+            others = complete.get(position, ())
+            if child not in others:
+                self._stack.append(_Visit(child, position, () if position == BLOCK else others))
+        return True
+
+
+def walk(objects: Objects, root: bytes, *, index_only: bool) -> Iterator[bytes]:
+    """Implement `ObjectStore.walk`."""
+    recent: set[bytes] = set()
+    stack = [(root, ROOT)]
+    while stack:
+        object_id, position = stack.pop()
+        if object_id in recent:
+            continue
+        if len(recent) >= _RECENT_COUNT_MAX:
+            recent.clear()
+        recent.add(object_id)
+        yield object_id
+        if position != BLOCK:
+            children = decode_header(objects.get(object_id), position).children
+            if position.level != LEAF_LEVEL or not index_only:
+                stack.extend((child, position.child(slot)) for slot, child in reversed(children.items()))
+
+
+def mark(objects: Objects, roots: Iterable[bytes], keep: Callable[[bytes], None], *, index_only: bool) -> None:
+    """Call `keep` with every id that the roots reach. Absent and malformed pages end their branch."""
+
+    def visit(ids: Collection[bytes], position: Position) -> None:
+        for object_id in ids:
+            keep(object_id)
+        if position != BLOCK and not (index_only and position.level == LEAF_LEVEL):
+            for child_position, children in _children_by_position(objects, ids, position).items():
+                visit(children, child_position)
+
+    visit(set(roots), ROOT)
+
+
+def _children_by_position(objects: Objects, pages: Iterable[bytes], position: Position) -> dict[Position, set[bytes]]:
+    found: dict[Position, set[bytes]] = {}
+    for page in pages:
+        try:
+            children = decode_header(objects.get(page), position).children
+        except (NotFoundError, DecodeError):
+            continue
+        for slot, child in children.items():
+            found.setdefault(position.child(slot), set()).add(child)
+    return found

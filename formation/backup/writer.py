@@ -1,0 +1,202 @@
+"""Writes a point: compares the disks with the index of the base point, and stores the blocks and pages that differ.
+
+Threads process one leaf page each. Their results arrive in order, and the pages above are completed from left to right, so only
+one path of the tree is in memory.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from formation.backup.cipher import Cipher
+from formation.backup.index import Disk, Entry, Root, decrypt_root, encrypt_page, encrypt_root, read_page
+from formation.backup.keyring import Keyring
+from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, TOP_LEVEL, Position
+from formation.backup.parallel import map_in_threads
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.store import ObjectStore
+from formation.core.errors import ConflictError, HostError
+
+Progress = Callable[[int, int], None]
+"""Takes (done_bytes, total_bytes), in the caller's thread. It may raise to cancel."""
+
+_ZEROS = bytes(BLOCK_SIZE_BYTES)
+
+
+class WrittenPoint(NamedTuple):
+    """The result of `write_point`."""
+
+    root: bytes
+    size_bytes: int
+    """The stored size of the whole tree. Equal blocks count each time, so a holder never needs more."""
+    new_bytes: int
+    """The part of `size_bytes` that differs from the base."""
+
+
+class _Leaf(NamedTuple):
+    number: int
+    entry: Entry | None
+
+
+def write_point(
+    store: ObjectStore,
+    keyring: Keyring,
+    disks: Sequence[DiskSource],
+    *,
+    base: bytes | None,
+    attachment: bytes,
+    progress: Progress | None = None,
+    repair: bool = False,
+) -> WrittenPoint:
+    """Store the disks as a point, durably. The root is `base` if nothing changed, even after a key rotation.
+
+    Args:
+      base: a root whose index is in the store.
+      progress: receives the position within the disks and their total size.
+      repair: also store the unchanged blocks that are read and that the store lacks, under their original keys. With disks
+        that are not incremental, the store then has the whole point.
+
+    Raises:
+      NotFoundError, DecodeError: the base's index is incomplete or unreadable. Capture the whole disks and pass no base.
+      ConflictError: an incremental disk does not continue a disk of the base. The remedy is the same.
+      HostError: a disk cannot be read, or the store cannot be written (`DiskFullError`).
+    """
+    cipher = Cipher(keyring)
+    # Reject invalid names and sizes before hours of reading.
+    encrypt_root(cipher, Root(tuple(Disk(disk.name, disk.size_bytes, None) for disk in disks), attachment))
+    base_data = b"" if base is None else store.get(base)
+    old = decrypt_root(cipher, base_data) if base_data else Root((), b"")
+    writers = [_DiskWriter(store, cipher, disk, old.disk(disk.name), repair=repair) for disk in disks]
+    total_bytes = sum(disk.size_bytes for disk in disks)
+    start_bytes = 0
+
+    def report(offset: int) -> None:
+        if progress is not None:
+            progress(start_bytes + offset, total_bytes)
+
+    written = []
+    for writer in writers:
+        written.append(writer.write(report))
+        start_bytes += written[-1].size_bytes
+    report(0)
+    new = Root(tuple(sorted(written, key=lambda disk: disk.name)), attachment)
+    data = base_data if base_data and new == old else encrypt_root(cipher, new)
+    root = store.put(data)
+    store.sync()
+    size_bytes = len(data) + sum(disk.top.size_bytes for disk in new.disks if disk.top)
+    return WrittenPoint(root, size_bytes, 0 if root == base else len(data) + sum(writer.new_bytes for writer in writers))
+
+
+class _BaseIndex:
+    """Looks up pages of the base in ascending order, keeping one page per level."""
+
+    def __init__(self, store: ObjectStore, cipher: Cipher, top: Entry | None) -> None:
+        self._store, self._cipher, self._top = store, cipher, top
+        self._path: dict[int, tuple[int, dict[int, Entry]]] = {}
+
+    def entry(self, position: Position) -> Entry | None:
+        if position.level == TOP_LEVEL:
+            return self._top
+        return self.page(Position(position.level + 1, position.number >> SLOT_BITS)).get(position.number % SLOT_COUNT)
+
+    def page(self, position: Position) -> dict[int, Entry]:
+        cached = self._path.get(position.level)
+        if cached is None or cached[0] != position.number:
+            cached = (position.number, read_page(self._store, self._cipher, position, self.entry(position)))
+            self._path[position.level] = cached
+        return cached[1]
+
+
+class _DiskWriter:
+    def __init__(self, store: ObjectStore, cipher: Cipher, source: DiskSource, base: Disk | None, *, repair: bool) -> None:
+        if source.is_incremental and (base is None or base.size_bytes > source.size_bytes):
+            raise ConflictError(f"cannot copy only the changes of disk {source.name}: the base point does not have that disk")
+        self._store, self._cipher, self._source, self._repair = store, cipher, source, repair
+        self._base_top = base.top if base else None
+        self._lock = threading.Lock()
+        self.new_bytes = 0
+
+    def write(self, report: Callable[[int], None]) -> Disk:
+        def reported(leaves: Iterator[_Leaf]) -> Iterator[_Leaf]:
+            for leaf in leaves:
+                report(min((leaf.number + 1) * SLOT_COUNT * BLOCK_SIZE_BYTES, self._source.size_bytes))
+                yield leaf
+
+        report(0)
+        with map_in_threads(self._write_leaf, self._leaves_to_read()) as leaves:
+            top = self._write_page(TOP, reported(leaves), _BaseIndex(self._store, self._cipher, self._base_top))
+        return Disk(self._source.name, self._source.size_bytes, top)
+
+    def _leaves_to_read(self) -> Iterator[tuple[Position, Entry | None, list[int]]]:
+        base = _BaseIndex(self._store, self._cipher, self._base_top)
+        for number, blocks in itertools.groupby(self._checked_blocks(), lambda block: block >> SLOT_BITS):
+            position = Position(LEAF_LEVEL, number)
+            yield position, base.entry(position), list(blocks)
+
+    def _checked_blocks(self) -> Iterator[int]:
+        previous = -1
+        for block in self._source.blocks():
+            if block <= previous or block * BLOCK_SIZE_BYTES >= self._source.size_bytes:
+                raise HostError(f"cannot read disk {self._source.name}: block {block} is out of order or beyond its end")
+            previous = block
+            yield block
+
+    def _write_page(self, position: Position, leaves: Iterator[_Leaf], base: _BaseIndex) -> Entry | None:
+        """Complete a page from the leaves below it."""
+        if position.level == LEAF_LEVEL:
+            return next(leaves).entry
+        old_entry, old = base.entry(position), base.page(position)
+        new: dict[int, Entry | None] = dict(old) if self._source.is_incremental else {}
+        shift = SLOT_BITS * (position.level - 1 - LEAF_LEVEL)
+        for slot, group in itertools.groupby(leaves, lambda leaf: (leaf.number >> shift) % SLOT_COUNT):
+            new[slot] = self._write_page(position.child(slot), group, base)
+        return self._store_page(position, new, old, old_entry)
+
+    def _write_leaf(self, task: tuple[Position, Entry | None, list[int]]) -> _Leaf:
+        position, old_entry, blocks = task
+        old = read_page(self._store, self._cipher, position, old_entry)
+        new: dict[int, Entry | None] = dict(old) if self._source.is_incremental else {}
+        for block in blocks:
+            new[block % SLOT_COUNT] = self._write_block(block, old.get(block % SLOT_COUNT))
+        return _Leaf(position.number, self._store_page(position, new, old, old_entry))
+
+    def _write_block(self, block: int, old: Entry | None) -> Entry | None:
+        content = self._source.read(block)
+        if len(content) != min(BLOCK_SIZE_BYTES, self._source.size_bytes - block * BLOCK_SIZE_BYTES):
+            raise HostError(f"cannot read disk {self._source.name}: block {block} has {len(content)} bytes")
+        # Padding keeps the last block valid when the disk grows.
+        content = content.ljust(BLOCK_SIZE_BYTES, b"\0")
+        if content == _ZEROS:
+            return None
+        key_id = old.key_id if old else self._cipher.newest_key_id
+        digest = self._cipher.digest(content, key_id)
+        if old and digest == old.digest:
+            if not self._repair or self._store.has(old.object_id):
+                return old
+        elif key_id != self._cipher.newest_key_id:
+            key_id = self._cipher.newest_key_id
+            digest = self._cipher.digest(content, key_id)
+        data = self._cipher.encrypt(BLOCK, {}, content, key_id)
+        entry = Entry(self._store.put(data), len(data), key_id, digest)
+        if entry != old:
+            self._count(data)
+        return entry
+
+    def _store_page(
+        self, position: Position, new: dict[int, Entry | None], old: dict[int, Entry], old_entry: Entry | None
+    ) -> Entry | None:
+        entries = {slot: entry for slot, entry in new.items() if entry}
+        if entries == old:
+            return old_entry
+        if not entries:
+            return None
+        data = encrypt_page(self._cipher, position, entries)
+        self._count(data)
+        return Entry(self._store.put(data), len(data) + sum(entry.size_bytes for entry in entries.values()))
+
+    def _count(self, data: bytes) -> None:
+        with self._lock:
+            self.new_bytes += len(data)
