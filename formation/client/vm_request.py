@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from formation.core.event import VmDesired, VmRequested, VmUpdated
+    from formation.core.model.copies import CopyPolicy, PointRef
     from formation.core.model.process import ProcessSpec
     from formation.core.spec import VmSpec, WhenCutOff
 
@@ -16,7 +17,13 @@ _SUFFIX_LENGTH = 4
 
 
 def request_event(
-    *, process: ProcessSpec | None = None, when_cut_off: WhenCutOff | None = None, only_on: Sequence[str] = (), **fields: Any
+    *,
+    process: ProcessSpec | None = None,
+    when_cut_off: WhenCutOff | None = None,
+    only_on: Sequence[str] = (),
+    copies: CopyPolicy | None = None,
+    from_point: PointRef | None = None,
+    **fields: Any,
 ) -> VmRequested:
     """Build the oldest event type that can carry this request for a VM.
 
@@ -26,6 +33,8 @@ def request_event(
       process: overrides of the image's service; one that overrides nothing counts as None.
       when_cut_off: None if the owner did not choose.
       only_on: ids of the nodes to which the VM is restricted.
+      copies: None if the owner did not choose.
+      from_point: the backup point to start from, if any.
       fields: the fields of `VmRequested`.
     """
     from formation.core.event import VmRequested, VmSubmitted
@@ -33,9 +42,11 @@ def request_event(
 
     if process == ProcessSpec():
         process = None
-    if process is None and when_cut_off is None and not only_on and not _has_newline(fields.get("env")):
+    if (process, when_cut_off, copies, from_point) == (None,) * 4 and not only_on and not _has_newline(fields.get("env")):
         return VmRequested(**fields)
-    return VmSubmitted(**fields, process=process, when_cut_off=when_cut_off, only_on=tuple(only_on))
+    return VmSubmitted(
+        **fields, process=process, when_cut_off=when_cut_off, only_on=tuple(only_on), copies=copies, from_point=from_point
+    )
 
 
 def update_event(*, process: ProcessSpec | None = None, **fields: Any) -> VmUpdated:
@@ -61,7 +72,7 @@ def request_like(spec: VmSpec, **changes: Any) -> VmRequested:
     from formation.core.event import VmSubmitted
 
     fields = {name: getattr(spec, name) for name in VmSubmitted.__struct_fields__}
-    return request_event(**fields | {"generation": 0} | changes)
+    return request_event(**fields | {"generation": 0, "from_point": None} | changes)
 
 
 def request_of(image: Mapping[str, Any], **wanted: Any) -> VmRequested:

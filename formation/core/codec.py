@@ -55,6 +55,7 @@ class Context(StrEnum):
     INTENT = "intent"
     MANIFEST = "manifest"
     INVITATION = "invitation"
+    RECEIPT = "receipt"
 
 
 Verify = Callable[[bytes, bytes, bytes], bool]

@@ -15,6 +15,7 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.health import HealthCheck, check_health
 from formation.core.ids import check_digest, check_label, is_vm_id
+from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef
 from formation.core.model.gpu import check_gpus
 from formation.core.model.guest_path import check_guest_path
 from formation.core.model.process import ProcessSpec, check_process
@@ -214,13 +215,15 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     health: HealthCheck | None = None
     """The VM is ready once this check passes. If it turns unhealthy, `restart` applies. None: no check."""
     failover_s: int = FAILOVER_S_DEFAULT
-    """Seconds after the loss of its node until another node starts it with empty disks; 0: failover is off."""
+    """Seconds after the loss of its node until another node starts it, from its newest copy if any; 0: failover is off."""
     when_cut_off: WhenCutOff | None = None
     """None: the owner did not choose, and `policy_of` derives the default."""
     next_failover: FailoverPolicy | None = None
     """A requested policy that takes effect when the lease holder confirms it."""
     recovery: Recovery | None = None
     """The most recent recovery."""
+    copies: CopyPolicy | None = None
+    """None: the owner never chose, and no points are taken automatically."""
     process: ProcessSpec | None = None
     """None: the service runs as its image specifies."""
     restart: Restart = Restart.ON_FAILURE
@@ -242,6 +245,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The service's policy. None if and only if the VM is not a replica."""
     source: str = ""
     """`VM_ID/SNAPSHOT` of the same owner to clone the disks from; empty: new disks."""
+    from_point: PointRef | None = None
+    """The backup point from which the VM was created. Nodes restore the head of the VM's set, which starts as this point."""
     secrets: str = ""
     """The salted digest of the VM's secrets; empty: none."""
     desired: Desired = Desired.RUNNING
@@ -296,6 +301,7 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Recent vCPU usage of a running replica. None: not measured yet."""
     cpu_peak_percent: int | None = None
     """Peak vCPU usage within the service's scale-in cooldown."""
+    copy: CopyStatus = CopyStatus()
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -447,6 +453,10 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
                 hint="use VM_ID/SNAPSHOT, or run formation vm clone",
             )
         check_label(begun_with, what="source: snapshot name")
+    if spec.from_point is not None and (spec.source or not is_vm_id(spec.from_point.set_id)):
+        raise UsageError(
+            "from_point: not a valid backup point, or combined with a snapshot source", hint="use formation backup restore"
+        )
     if spec.secrets:
         check_digest(spec.secrets)
     if len(spec.snapshots) > SNAPSHOT_COUNT_MAX:

@@ -7,6 +7,7 @@ harmless, and each service's periodic sweep covers lost ones.
 |---|---|
 | a VM was requested, started or stopped (certified), or that intent became void | the VM and the mesh |
 | a VM was claimed, changed or deleted, or its placement transferred (final) | the VM and the mesh |
+| a VM's backup set or copy policy changed (final) | the VM |
 | a VM's networks, owner or IPv4 address changed (final), or a node's record changed | the mesh |
 | an ingress claim, or a handle or name that entitles to one, changed | the mesh |
 | a node's record changed, or a node connected or disconnected | unplaced VMs |
@@ -23,7 +24,8 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.event import ImageDropped, ImageHeld, RecordKind, Topic
+from formation.core.event import EVENT_TYPES, ImageDropped, ImageHeld, RecordKind, Topic, VmCopiesSet
+from formation.core.event.copies import BackupEvent
 from formation.core.ids import NodeId, VmId, is_vm_id
 from formation.net.mesh import MeshService
 from formation.node.liveness import GRACE_S
@@ -33,12 +35,14 @@ from formation.vmm.service import VmmService
 
 # Changes by the owner. Status reports come from the lease holder and trigger nothing.
 _CERTIFIED_VERBS = frozenset({"vm.requested", "vm.submitted", "vm.desired"})
+_BACKUP_VERBS = frozenset(event.verb for event in EVENT_TYPES if issubclass(event, BackupEvent | VmCopiesSet))
 # Changes decided by consensus. Renewals matter only to the lease holder, which already waits for them.
 _FINAL_VERBS = frozenset(
     {
         *("vm.deleted", "vm.claimed", "claim.released", "claim.transferred"),
         *("vm.resized", "vm.updated", "vm.reconfigured", "vm.scaled", "volume.added", "volume.grown", "volume.removed"),
         *("snapshot.wished", "snapshot.removed", "vm.failover_set", "vm.failover_confirmed", "vm.recovered"),
+        *("vm.recovered_from_point", *_BACKUP_VERBS),
     }
 )
 # Changes that affect the packet filter but not the VM itself. A new owner also means different networks.
@@ -98,7 +102,8 @@ class Dispatch:
         vm_id = vm_to_reconcile(change)
         is_attached = change.verb in _MESH_VERBS and change.level is Level.FINAL
         is_published = change.object_id.startswith(_INGRESS_PREFIXES)
-        if vm_id is not None or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
+        is_moved = vm_id is not None and change.verb not in _BACKUP_VERBS
+        if is_moved or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
             self._mesh.reconcile_nowait()
         if vm_id is not None:
             await self._vmm.reconcile_vm(vm_id)

@@ -19,6 +19,7 @@ from formation.core.event import RecordKind
 from formation.core.event.sharing import SHARING_WRITER
 from formation.core.grants import Role
 from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
+from formation.core.model.copies import BackupSet
 from formation.core.model.image_tag import KEY_PREFIX, ImageTag, read_tag
 from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.spec import (
@@ -210,6 +211,22 @@ class View:
         """Return a VM's current or most recent placement."""
         cell = self._state.final_cell(RecordKind.VM, vm_id)
         return None if cell is None else self._placement(vm_id, cell)
+
+    def backup_set(self, set_id: str, level: Level = Level.CERTIFIED) -> BackupSet | None:
+        """Return a backup set. Only ordered operations change sets, so all levels give the same result."""
+        return self._state.backups.get(set_id)
+
+    def backup_sets(self, level: Level = Level.CERTIFIED) -> tuple[BackupSet, ...]:
+        """Return all backup sets, sorted by id, including those of deleted VMs."""
+        return self._state.backups.all()
+
+    def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
+        """Whether a backup set has expired or was removed. False if it is merely unknown."""
+        return self._state.backups.is_removed(set_id)
+
+    def account_keys(self, account: str) -> tuple[bytes, ...]:
+        """Return an account's signing key, followed by its recovery key if it has one."""
+        return self._state.accounts.keys_of(account)
 
     def ipv4_address(self, owner_id: str) -> IPv4Address | None:
         """Return the IPv4 mesh address of a VM or node, from the final state; None if it has none."""

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from formation.core.event import Event
 from formation.core.ids import Digest, NodeId
+from formation.core.model.copies import BackupSet
 from formation.core.model.sharing import Sharing
 from formation.core.spec import ImageRecord, NodeRecord, Placement, VmRecord
 from formation.p2p.router.rpc import RequestHandler
@@ -39,6 +40,22 @@ class StateView(Protocol):
 
     def deleted_at(self, node_id: str) -> tuple[str, ...]:
         """Return the deleted VMs that this node held last, and has not yet reported as gone."""
+        ...
+
+    def backup_set(self, set_id: str, level: Level = Level.CERTIFIED) -> BackupSet | None:
+        """Return a backup set. Only ordered operations change sets, so all levels give the same result."""
+        ...
+
+    def backup_sets(self, level: Level = Level.CERTIFIED) -> tuple[BackupSet, ...]:
+        """Return all backup sets, sorted by id, including those of deleted VMs."""
+        ...
+
+    def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
+        """Whether a backup set has expired or was removed. False if it is merely unknown."""
+        ...
+
+    def account_keys(self, account: str) -> tuple[bytes, ...]:
+        """Return an account's signing key, followed by its recovery key if it has one."""
         ...
 
     def ipv4_address(self, owner_id: str) -> IPv4Address | None:

@@ -44,6 +44,19 @@ from formation.core.event.base import (
     TtlMs,
     Writer,
 )
+from formation.core.event.copies import (
+    BackupImported,
+    BackupSetRemoved,
+    CopiesPlanned,
+    CopyReported,
+    HoldersChosen,
+    KeysSealed,
+    PointNamed,
+    PointRecorded,
+    PointRemoved,
+    PointsHeld,
+    PointsLost,
+)
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, InvitationRevoked
 from formation.core.event.sharing import NodeSharingSet
 from formation.core.event.state import (
@@ -93,6 +106,7 @@ from formation.core.event.vm_status import (
 from formation.core.event.voters import NodeLeft, VoterApproved
 from formation.core.grants import Role
 from formation.core.health import HealthCheck
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.scaling import Scaling
@@ -221,6 +235,9 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     process: ProcessSpec | None = None
     when_cut_off: WhenCutOff | None = None
     only_on: tuple[str, ...] = ()
+    copies: CopyPolicy | None = None
+    from_point: PointRef | None = None
+    """A backup point of the same owner to start from."""
 
 
 class VmDesired(Event, frozen=True, kw_only=True):
@@ -423,6 +440,26 @@ class VmRecovered(Event, frozen=True, kw_only=True):
     """The retained disks on that node to start from; empty: new disks."""
 
 
+class VmRecoveredFromPoint(Event, frozen=True, kw_only=True):
+    """The owner ends a VM's placement, so that it starts again from a backup point. No disk is deleted."""
+
+    verb, topic, record, op_class = "vm.recovered_from_point", Topic.VM, RecordKind.VM, OpClass.ORDERED
+    effect, writer, role, since = Effect.ORDERED, Writer.ACCOUNT, Role.MANAGER, "0.2.0"
+
+    node_id: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """The node that may claim the VM; empty: any node."""
+    point: PointRef
+    """One of the VM's points. Its owner may also name a point of another of its sets."""
+
+
+class VmCopiesSet(VmChange, frozen=True, kw_only=True):
+    """The owner chooses how a VM's disks are copied. Managers may not, because a shorter retention deletes backups."""
+
+    verb, role, is_delegable, since = "vm.copies_set", Role.OWNER, False, "0.2.0"
+
+    policy: CopyPolicy
+
+
 class SnapshotWished(VmChange, frozen=True, kw_only=True):
     """The owner requests a snapshot of a VM."""
 
@@ -514,6 +551,19 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     InvitationRedeemed,
     VoterApproved,
     NodeLeft,
+    VmCopiesSet,
+    VmRecoveredFromPoint,
+    BackupImported,
+    BackupSetRemoved,
+    CopiesPlanned,
+    CopyReported,
+    HoldersChosen,
+    KeysSealed,
+    PointNamed,
+    PointRecorded,
+    PointRemoved,
+    PointsHeld,
+    PointsLost,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

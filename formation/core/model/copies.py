@@ -23,6 +23,7 @@ HOURLY_COUNT_MAX = 72
 DAILY_COUNT_MAX = 90
 KEEP_DELETED_S_MAX = 366 * 86_400
 KEEP_DELETED_S_DEFAULT = 7 * 86_400
+IMPORTED_POINT_NAME = "imported"
 
 ObjectId = Annotated[bytes, msgspec.Meta(min_length=OBJECT_ID_SIZE_BYTES, max_length=OBJECT_ID_SIZE_BYTES)]
 """The SHA-256 of an object's stored bytes."""
@@ -40,6 +41,10 @@ class CopyPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The number of days of which one point is kept."""
     keep_deleted_s: Annotated[int, msgspec.Meta(ge=0, le=KEEP_DELETED_S_MAX)] = KEEP_DELETED_S_DEFAULT
     """How long the points outlive the VM."""
+
+
+NO_COPIES = CopyPolicy(count=0)
+"""The policy of a set whose VM has none."""
 
 
 class PointRef(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -67,10 +72,17 @@ class Point(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The digest of the image that the VM ran."""
     holders: tuple[str, ...]
     """NodeIds. Empty if every holder has since reported the point lost."""
+    runner: str = ""
+    """The NodeId that recorded it; empty for an import."""
     is_verified: bool = False
     """Whether a standby has decrypted it and found it whole."""
     name: str = ""
     """Set by the owner. A named point is kept until the owner removes it."""
+
+    @property
+    def copy_holders(self) -> tuple[str, ...]:
+        """The holders other than the node that recorded the point."""
+        return tuple(node_id for node_id in self.holders if node_id != self.runner)
 
 
 class SealedKeys(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -95,14 +107,26 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     policy: CopyPolicy = CopyPolicy()
     """The VM's last policy."""
     sealed_keys: tuple[SealedKeys, ...] = ()
+    """Oldest first. A recipient may have several boxes, of which some may be rubbish; readers merge those that open."""
+    sealed_by: tuple[str, ...] = ()
+    """For each box, the NodeId that added it; empty for the owner."""
     holders: tuple[str, ...] = ()
     """The nodes that are to hold the points. The runner chooses them."""
     points: tuple[Point, ...] = ()
     """Oldest first."""
+    last_number: int = 0
+    """The highest number that a point has had."""
     head: PointRef | None = None
     """The point from which the VM starts on a node that lacks its disks. It may be in another set of the same owner."""
+    volumes_added: dict[str, int] = {}
+    """For each of the VM's volumes, the spec revision that added it, or 0. An older point's volume of that name is another."""
     deleted_ms: int = 0
-    """When the VM was deleted, in consensus time; 0: it exists."""
+    """When the VM was deleted, in consensus time; 0: it exists. For an import, when it was imported."""
+
+    @property
+    def expires_ms(self) -> int:
+        """When the points that are neither named nor in use are deleted, in consensus time; 0: the VM exists."""
+        return self.deleted_ms and self.deleted_ms + self.policy.keep_deleted_s * 1000
 
     def point(self, number: int) -> Point | None:
         """Return the point with this number, if it is kept."""

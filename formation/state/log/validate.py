@@ -23,6 +23,8 @@ from formation.core.errors import DecodeError, FormationError
 from formation.core.event import (
     EVENT_BY_VERB,
     AccountRegistered,
+    BackupImported,
+    CopyReported,
     Event,
     ImageBuilt,
     NodeAdmitted,
@@ -30,6 +32,8 @@ from formation.core.event import (
     NodeDismissed,
     NodeSharingSet,
     OpClass,
+    PointNamed,
+    PointRecorded,
     RecordKind,
     VmClaimed,
     VmDesired,
@@ -56,6 +60,7 @@ from formation.core.ids import (
 )
 from formation.core.intent import SignedIntent, is_intent_signature_valid, is_timely, parse_intent
 from formation.core.model.gpu import GPU_MODEL_COUNT_MAX, is_gpu_model
+from formation.core.model.restriction import check_only_on
 from formation.core.spec import Resources, VmSpec, VmStatus, check_single_line_env, check_vm_spec
 from formation.state.crdt import INDEX_SIZE_BYTES, REMOVE_PAIR_COUNT_MAX, stamp_of
 from formation.state.log.block import BLOCK_OP_COUNT_MAX, Block, Entry, ValidatedOp, lane_key
@@ -324,6 +329,14 @@ def check_event(event: Event, *, object_id: str, node_id: str, account: str) -> 
             check_label(event.name, what="a node's name")
         case NodeAdmitted() | NodeDismissed():
             public_key_of_node(object_id)
+        case PointRecorded():
+            check_digest(event.image)
+        case PointNamed() if event.name:
+            check_label(event.name, what="a point's name")
+        case BackupImported():
+            check_label(event.name, what="a backup's name")
+            check_digest(event.image)
+            check_only_on(event.only_on)
         case VmLabelled():
             if len(event.remove) * len(event.seen) > REMOVE_PAIR_COUNT_MAX:
                 raise DecodeError(f"removes more than {REMOVE_PAIR_COUNT_MAX} pairs of a label and an addition")
@@ -375,6 +388,8 @@ def written_fields(op: ValidatedOp) -> tuple[str, dict[str, Any]]:
     fields = event_fields(event)
     if not isinstance(event, HolderEvent):
         return SHARING_WRITER if isinstance(event, NodeSharingSet) else "", fields
+    if isinstance(event, CopyReported):
+        return op.node_id, {"copy": fields["status"]}
     kept = {name: value for name, value in fields.items() if name in _STATUS_FIELDS}
     if event.phase is None:
         # An event without a phase must not overwrite the phase's reason or the observed generation.

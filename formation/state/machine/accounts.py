@@ -225,6 +225,10 @@ class Accounts:
         account = self._accounts.get(account_id)
         return b"" if account is None else account.recovery_key
 
+    def keys_of(self, account_id: str) -> tuple[bytes, ...]:
+        """Return the signing key, followed by the recovery key if there is one."""
+        return tuple(filter(None, (self.key_in_force(account_id), self.recovery_key(account_id))))
+
     def delegations(self, account_id: str) -> tuple[tuple[str, Delegation], ...]:
         """Return (node id, delegation) pairs, sorted. Expired ones stay until their slot is needed."""
         account = self._accounts.get(account_id)

@@ -47,10 +47,13 @@ from formation.core.event import (
     VmGone,
     VmLabelled,
     VmRecovered,
+    VmRecoveredFromPoint,
     VmRequested,
+    VmSubmitted,
     Writer,
     event_fields,
 )
+from formation.core.event.copies import BackupEvent
 from formation.core.event.invitation import InvitationEvent
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.event.voters import NodeLeft, VoterApproved
@@ -74,6 +77,9 @@ from formation.state.machine.addresses import Addresses
 from formation.state.machine.approvals import Approvals
 from formation.state.machine.cell_directory import NetworkCells
 from formation.state.machine.claims import Claims
+from formation.state.machine.copies.rules import CopyRules
+from formation.state.machine.copies.sets import BackupSets
+from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.federation import apply_cell_event, import_account
 from formation.state.machine.invitations import Invitations
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
@@ -171,6 +177,7 @@ class State:
             self.objects, writers, committee, self.accounts, network_id=self._network_id, verify=verify
         )
         self.approvals = Approvals(committee, writers)
+        self.backups = BackupSets(self.quotas)
         self._sections = (
             self.accounts,
             self.intents,
@@ -182,9 +189,13 @@ class State:
             self.addresses,
             self.invitations,
             self.approvals,
+            self.backups,
+        )
+        self._copies = CopyRules(
+            self.backups, self.objects, self.claims, self.accounts, writers, time_ms=lambda: self.time_ms, verify=verify
         )
         self._vms = VmRules(
-            self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, lambda: self.time_ms
+            self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, self._copies, lambda: self.time_ms
         )
         # Queries that callers make directly on the state.
         self.admitted, self.dismissed, self.banned = writers.admitted, writers.dismissed, writers.banned
@@ -361,10 +372,11 @@ class State:
         assert event is not None
         cells = self.objects.cells[event.record_key]
         cell = cells.get(op.object_id) or self.objects.find(event.record_key, op.object_id)
+        is_new = cell is None
         if cell is None:
             if event.record_key == VM and not isinstance(event, VmRequested):
                 return "no such vm"
-            if void := self._void_clone(event):
+            if void := self._void_source(event, op.account):
                 return void
             size_bytes = charge_of(event)
             void = self.quotas.charge(op.actor, objects=1, size_bytes=size_bytes)
@@ -392,6 +404,8 @@ class State:
         if owner:
             # Only a transfer changes the owner.
             cell.owner = owner
+        if is_new and isinstance(event, VmSubmitted):
+            self._copies.set_head(op.object_id, event.from_point)
         if isinstance(event, NodeAdvertised):
             self.addresses.assign_node(op.node_id)
         if cell.holders is not None and cell.holders.count > HOLDER_COUNT_MAX:
@@ -401,7 +415,10 @@ class State:
         self.objects.touch(event.record_key, op.object_id, cell)
         return ""
 
-    def _void_clone(self, event: Event | None) -> str:
+    def _void_source(self, event: Event, owner: str) -> str:
+        """Return why a new VM may not get the backup point or the snapshot that it names, or ""."""
+        if isinstance(event, VmSubmitted) and event.from_point is not None:
+            return self.backups.void_source(event.from_point, owner=owner, only_on=event.only_on)
         if not isinstance(event, VmRequested) or not event.source:
             return ""
         return void_clone(self.objects.find(VM, event.source.partition("/")[0]), event.spec.only_on)
@@ -428,6 +445,10 @@ class State:
                 return self._vms.confirm_policy(op, event, fence)
             case VmRecovered():
                 return self._vms.recover(op, event, fence)
+            case VmRecoveredFromPoint():
+                return self._vms.recover_from_point(op, event, fence)
+            case BackupEvent():
+                return self._copies.apply(op, event)
             case VmDeleted():
                 return self._vms.delete(op)
             case VmChange():
@@ -525,9 +546,13 @@ class State:
             held = self.network_cells.get(cell_name(op.object_id)) or self.objects.find(VM, op.object_id)
             if held is not None:
                 owner = self.accounts.owner_of(op.object_id)
-                void = self.quotas.move(owner, to=event.to, objects=1, size_bytes=held.charged)
+                # The backup set must fit as well. Its charge moves when the set follows the VM.
+                backups_bytes = backups_charge_of(self.backups.get(op.object_id))
+                void = self.quotas.move(owner, to=event.to, objects=1, size_bytes=held.charged + backups_bytes)
                 if void:
                     return void
+                self.quotas.refund(event.to, objects=0, size_bytes=backups_bytes)
+                self.quotas.overdraw(owner, size_bytes=backups_bytes)
             if isinstance(held, ObjectState):
                 held.owner = event.to
                 self._vms.hand_over(op, held)
@@ -585,6 +610,7 @@ class State:
         self.addresses.sweep()
         self.invitations.sweep(self.time_ms)
         self.approvals.sweep(self.time_ms)
+        self.backups.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms
         self._dirty.add((_SPINE, ""))
 

@@ -16,6 +16,7 @@ import msgspec
 
 from formation.core.event import VmRecovered
 from formation.core.failover import has_default_policy, is_disposable, policy_of
+from formation.core.model.copies import CopyPolicy
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import Recovery, VmPhase, VmSpec, WhenCutOff
 from formation.state.crdt import Stamp
@@ -79,7 +80,9 @@ def void_claim(cell: ObjectState, spec: VmSpec, claimant: str, *, is_upgraded: C
 
 
 def with_default_policy(before: VmSpec, after: VmSpec, *, is_upgraded: Callable[[], bool]) -> VmSpec:
-    """The changed spec, with the policy that the owner left to the defaults following the change."""
+    """The changed spec, with the policies that the owner left to the defaults following the change."""
+    if len(after.volumes) > len(before.volumes) and after.copies is None and is_upgraded():
+        after = msgspec.structs.replace(after, copies=CopyPolicy())
     has_gained = len(after.volumes) > len(before.volumes) or len(after.snapshots) > len(before.snapshots)
     if has_gained and has_default_policy(after) and is_upgraded():
         return msgspec.structs.replace(after, failover_s=0)
@@ -97,4 +100,4 @@ def with_default_policy(before: VmSpec, after: VmSpec, *, is_upgraded: Callable[
 def recovered_spec(spec: VmSpec, event: VmRecovered, fence: tuple[int, int], *, signer: str) -> VmSpec:
     """The spec after a recovery. The snapshots that `source` and `restore` name stay with the previous disks."""
     recovery = Recovery(fence=fence, signer=signer, node_id=event.node_id, disk_id=event.disk_id)
-    return msgspec.structs.replace(spec, recovery=recovery, source="", restore="")
+    return msgspec.structs.replace(spec, recovery=recovery, source="", from_point=None, restore="")

@@ -109,6 +109,11 @@ class Quotas:
         count, size = self.used(owner)
         self.set(owner, count - objects, size - size_bytes)
 
+    def overdraw(self, owner: str, *, size_bytes: int) -> None:
+        """Charge even beyond the limits, for a change of bounded size that must not fail."""
+        count, size = self.used(owner)
+        self.set(owner, count, size + size_bytes)
+
     def move(self, owner: str, *, to: str, objects: int, size_bytes: int) -> str:
         """Move a charge to another owner, whose quota must allow it."""
         if to == owner:

@@ -16,6 +16,7 @@ from formation.core.event import (
     SnapshotRemoved,
     SnapshotWished,
     VmChange,
+    VmCopiesSet,
     VmFailoverSet,
     VmReconfigured,
     VmRenamed,
@@ -65,7 +66,7 @@ def handed_over(spec: VmSpec) -> VmSpec:
     Those names would now refer to the new owner's resources. A first replica's scaling policy, for example, controls the whole
     service, and could remove its other replicas.
     """
-    return msgspec.structs.replace(spec, source="", secrets="", networks=(), scaling=None, replica=0)
+    return msgspec.structs.replace(spec, source="", from_point=None, secrets="", networks=(), scaling=None, replica=0)
 
 
 def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
@@ -81,6 +82,8 @@ def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
         return check_vm_spec(msgspec.structs.replace(spec, networks=_changed_networks(spec, event)))
     if isinstance(event, VmRestricted):
         return check_vm_spec(msgspec.structs.replace(spec, only_on=event.only_on))
+    if isinstance(event, VmCopiesSet):
+        return msgspec.structs.replace(spec, copies=event.policy)
     if isinstance(event, VmFailoverSet):
         # The holder may be cut off and still obey the old policy. That is harmless only if nobody else may start the VM.
         if not event.policy.failover_s or event.policy == policy_of(spec):

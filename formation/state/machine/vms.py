@@ -15,16 +15,19 @@ from formation.core.event import (
     VmClaimed,
     VmFailoverConfirmed,
     VmRecovered,
+    VmRecoveredFromPoint,
     VmRestricted,
 )
 from formation.core.event.state import ClaimEvent
 from formation.core.failover import HANDED_OVER, lease_ttl_ms
+from formation.core.model.copies import PointRef
 from formation.core.spec import PLACEMENT_TTL_MS
 from formation.state.crdt import Fields
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
+from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.placement_rules import (
@@ -54,10 +57,11 @@ class VmRules:
         quotas: Quotas,
         writers: Writers,
         addresses: Addresses,
+        copies: CopyRules,
         time_ms: Callable[[], int],
     ) -> None:
         self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
-        self._addresses, self._time_ms = addresses, time_ms
+        self._addresses, self._copies, self._time_ms = addresses, copies, time_ms
 
     def placement(self, vm_id: str) -> Lease | None:
         """Return a VM's placement lease, if it has not expired by the spine's time."""
@@ -123,8 +127,18 @@ class VmRules:
         self._end_placement(op.object_id)
         return self._grant(op, cell, why=lease.note, ttl_ms=lease_ttl_ms(event.policy.failover_s), fence=fence)
 
-    def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int]) -> str:
-        """Apply the owner's recovery of a VM, which ends its placement."""
+    def recover_from_point(self, op: ValidatedOp, event: VmRecoveredFromPoint, fence: tuple[int, int]) -> str:
+        """Apply the owner's recovery of a VM from a backup point."""
+        cell = self._objects.find(VM, op.object_id)
+        if cell is None or "" not in cell.fields or cell.is_deleted:
+            return "no such vm"
+        if event.point.set_id != op.object_id and op.account != cell.owner:
+            return "only the owner can restore a vm from another vm's backup"
+        void = self._copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
+        return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
+
+    def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int], *, head: PointRef | None = None) -> str:
+        """Apply the owner's recovery of a VM, which ends its placement and replaces the head of its backup set."""
         cell = self._objects.find(VM, op.object_id)
         if cell is None or "" not in cell.fields or cell.is_deleted:
             return "no such vm"
@@ -136,6 +150,7 @@ class VmRules:
         write_spec(cell.fields[""], before, recovered_spec(before, event, fence, signer=op.account), op.stamp)
         self._end_placement(op.object_id)
         cell.placed = None
+        self._copies.set_head(op.object_id, head)
         _keep_status_of(cell, "")
         self._objects.touch(VM, op.object_id, cell)
         return ""
@@ -175,6 +190,7 @@ class VmRules:
         if after.name != before.name:
             # Withdraw any ownership offer, because its recipient checked the old name for conflicts.
             self._accounts.withdraw(op.object_id)
+        self._copies.follow(op.object_id)
         self._objects.touch(VM, op.object_id, cell)
         return ""
 
@@ -186,6 +202,7 @@ class VmRules:
         if cell.is_deleted:
             return "the vm is deleted"
         cell.is_deleted = True
+        self._copies.outlive(op.object_id)
         self._accounts.disown(op.object_id)
         self._addresses.release(op.object_id)
         self._quotas.refund(cell.owner, objects=1, size_bytes=cell.charged)
@@ -244,6 +261,7 @@ class VmRules:
             spec = read_spec(own)
             after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)
             write_spec(own, spec, after, op.stamp)
+        self._copies.follow(op.object_id)
         self._objects.touch(VM, op.object_id, held)
 
 

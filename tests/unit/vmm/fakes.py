@@ -17,6 +17,7 @@ from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, 
 from formation.core.event.vm_status import HolderEvent
 from formation.core.failover import HANDED_OVER
 from formation.core.ids import Digest, NodeId
+from formation.core.model.copies import BackupSet
 from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.spec import (
     ImageRecord,
@@ -91,6 +92,9 @@ class FakeView:
         self.node_records: dict[str, NodeRecord] = {}
         self.image_records: dict[str, ImageRecord] = {}
         self.shared: dict[str, Sharing] = {}
+        self.backup_records: dict[str, BackupSet] = {}
+        self.removed_backups: set[str] = set()
+        self.keys: dict[str, tuple[bytes, ...]] = {}
         self.deleted: set[str] = set()
         self.dismissed: set[str] = set()
         self.claims = Claims()
@@ -149,6 +153,18 @@ class FakeView:
 
     def deleted_at(self, node_id: str) -> tuple[str, ...]:
         return ()
+
+    def backup_set(self, set_id: str, level: Level = Level.CERTIFIED) -> BackupSet | None:
+        return self.backup_records.get(set_id)
+
+    def backup_sets(self, level: Level = Level.CERTIFIED) -> tuple[BackupSet, ...]:
+        return tuple(self.backup_records[set_id] for set_id in sorted(self.backup_records))
+
+    def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
+        return set_id in self.removed_backups
+
+    def account_keys(self, account: str) -> tuple[bytes, ...]:
+        return self.keys.get(account, ())
 
     def ipv4_address(self, owner_id: str) -> None:
         return None

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from formation.core.codec import sha256
+from formation.core.codec import Verify, sha256, verify_ed25519
 from formation.core.event import (
     ClaimMade,
     ClaimTransferred,
@@ -72,9 +72,9 @@ READY = VmReady(trace_id="t", generation=0, address="here", ports=(), boot_ms=1)
 class Chain:
     """A state that a test advances one height at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, verify: Verify = verify_ed25519) -> None:
         self.tree = StateTree()
-        self.state = State(CommitteeState(seats(4)), genesis_hash=NETWORK_ID, read_item=self.tree.get)
+        self.state = State(CommitteeState(seats(4)), genesis_hash=NETWORK_ID, read_item=self.tree.get, verify=verify)
         self.view = 0
 
     def height(self, *ops: ValidatedOp, after_ms: int = 10) -> list[str]:
@@ -82,7 +82,7 @@ class Chain:
         self.view += 1
         state = self.state
         time_ms = (state.time_ms or NOW_MS) + after_ms
-        hash_ = bytes([self.view]) * 32
+        hash_ = bytes([self.view % 256]) * 32
         state.begin_height(height=state.height + 1, hash_=hash_, time_ms=time_ms, view=self.view, epoch=0)
         return [void for index, op in enumerate(ops) for void in state.apply_block(block_hash(op), (op,), index=index)]
 

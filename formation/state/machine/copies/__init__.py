@@ -1,0 +1,1 @@
+"""Backup sets in the final state: their storage, the rules that change them, and retention."""

@@ -1,0 +1,334 @@
+"""Ordered operations on backup sets. Pure.
+
+No single node can take a completed point away from an honest holder or from the owner:
+
+1. Only the runner adds points, under its current fence and with a member's receipt. Only retention and the owner remove them.
+2. A node is removed from a point's holders only by itself. A change of the planned holders leaves existing points alone.
+3. The state cannot tell a sealed keyring from rubbish, so nodes only add boxes, each within a share of its own. Readers merge
+   all boxes that they can open. Only the owner removes boxes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from formation.core.codec import Verify
+from formation.core.event import (
+    BackupImported,
+    BackupSetRemoved,
+    CopiesPlanned,
+    HoldersChosen,
+    KeysSealed,
+    PointNamed,
+    PointRecorded,
+    PointRemoved,
+    PointsHeld,
+    PointsLost,
+)
+from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set_id, is_receipt_valid
+from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
+from formation.core.model.restriction import permits
+from formation.core.spec import VmSpec
+from formation.state.log.block import ValidatedOp
+from formation.state.machine.accounts import Accounts
+from formation.state.machine.claims import Claims, Lease
+from formation.state.machine.copies.sets import BackupSets, box_charge_of, without_dangling_head
+from formation.state.machine.object_table import VM, ObjectTable
+from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.writers import Writers
+
+# As many as snapshots.
+NAMED_COUNT_MAX = 16
+# Twice the holders of a new point, so that all can be replaced while the former ones still have it.
+POINT_HOLDER_COUNT_MAX = 16
+# A node's share lasts for about 25 rotations of the keyring. The total keeps a set well below the size limit of an item.
+NODE_BOXES_SIZE_MAX_BYTES = 32 * 1024
+BOXES_SIZE_MAX_BYTES = 160 * 1024
+NOT_THE_RUNNER = "not the holder of the placement under this fence"
+NOT_A_HOLDER = "not a holder of this backup set"
+KEYS_FULL = "the backup set has no space for more sealed keys until its owner seals them again"
+
+
+class CopyRules:
+    """Applies these operations to the final state. Methods that apply one return the void reason, if any."""
+
+    def __init__(
+        self,
+        sets: BackupSets,
+        objects: ObjectTable,
+        claims: Claims,
+        accounts: Accounts,
+        writers: Writers,
+        *,
+        time_ms: Callable[[], int],
+        verify: Verify,
+    ) -> None:
+        self.sets = sets
+        self._objects, self._claims, self._accounts, self._writers = objects, claims, accounts, writers
+        self._time_ms, self._verify = time_ms, verify
+
+    def apply(self, op: ValidatedOp, event: BackupEvent) -> str:
+        """Apply an event of a backup set."""
+        if isinstance(event, CopiesPlanned | PointRecorded):
+            lease = self._lease(op.object_id)
+            if lease is None or (lease.owner, lease.fence) != (op.node_id, event.fence):
+                return NOT_THE_RUNNER
+        if isinstance(event, CopiesPlanned):
+            return self._plan(op, event)
+        if isinstance(event, BackupImported):
+            return self._import(op, event)
+        backups = self.sets.get(op.object_id)
+        if backups is None:
+            return "no such backup set"
+        if op.account and op.account != backups.owner:
+            return "the backup set belongs to another account"
+        match event:
+            case PointRecorded():
+                return self._record(backups, event, op.node_id)
+            case PointsHeld():
+                return self._hold(backups, event.numbers, op.node_id)
+            case PointsLost():
+                return self._lose(backups, event.numbers, op.node_id)
+            case HoldersChosen():
+                return self._choose(backups, event.holders, op.node_id)
+            case KeysSealed():
+                return self._seal(backups, event, op)
+            case PointNamed():
+                return self._name(backups, event)
+            case PointRemoved():
+                return self._remove_point(backups, event.number)
+            case BackupSetRemoved():
+                return self._remove(backups, {point.number for point in backups.points})
+        raise AssertionError(f"no handler for the backup operation {op.verb}")
+
+    # ── changes of the VM ───────────────────────────────────────────────────────────────────────────────────────
+
+    def follow(self, vm_id: str) -> None:
+        """Update a VM's set, if it has one, after a change of the VM's spec or owner."""
+        before = self.sets.get(vm_id)
+        after = None if before is None else self._of_vm(vm_id)
+        if before is None or after is None or after == before:
+            return
+        if after.owner != before.owner and after.head is not None and after.head.set_id != vm_id:
+            # That point stays with the previous owner.
+            after = replace(after, head=None)
+        self.sets.force(after if after.policy == before.policy else self.sets.pruned(after, self._time_ms()))
+
+    def set_head(self, vm_id: str, head: PointRef | None) -> None:
+        """Set the point from which a VM starts. The caller has checked it with `BackupSets.void_source`."""
+        if head is not None or self.sets.get(vm_id) is not None:
+            backups = self._of_vm(vm_id)
+            assert backups is not None
+            # An owner who chooses another point wants the volumes that it has.
+            added = backups.volumes_added if head == backups.head else dict.fromkeys(backups.volumes_added, 0)
+            self.sets.force(replace(backups, head=head, volumes_added=added))
+
+    def outlive(self, vm_id: str) -> None:
+        """Start the time for which a set outlives its deleted VM."""
+        if (backups := self.sets.get(vm_id)) is not None:
+            head = backups.head if backups.head is not None and backups.head.set_id == vm_id else None
+            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self._time_ms())))
+            self.sets.expire(vm_id, self._time_ms())
+
+    def _of_vm(self, vm_id: str) -> BackupSet | None:
+        """Return a VM's set, or a new one, with the VM's present settings; None if there is no such VM."""
+        cell = self._objects.find(VM, vm_id)
+        if cell is None or cell.is_deleted or "" not in cell.fields:
+            return None
+        spec: VmSpec = read_spec(cell.fields[""])
+        known = self.sets.get(vm_id)
+        added = {v.name: 0 if known is None else known.volumes_added.get(v.name, spec.revision) for v in spec.volumes}
+        backups = known or BackupSet(set_id=vm_id, owner=cell.owner, name=spec.name)
+        policy = spec.copies or NO_COPIES
+        return replace(backups, owner=cell.owner, name=spec.name, only_on=spec.only_on, policy=policy, volumes_added=added)
+
+    # ── nodes ───────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def _lease(self, set_id: str) -> Lease | None:
+        return self._claims.holder("placement", set_id, self._time_ms())
+
+    def _is_runner(self, set_id: str, node_id: str) -> bool:
+        return (lease := self._lease(set_id)) is not None and lease.owner == node_id
+
+    def _is_member(self, node_id: str) -> bool:
+        return not node_id.startswith("did:key:") and self._writers.may_hold(node_id)
+
+    def _members(self, node_ids: Iterable[str]) -> tuple[str, ...]:
+        return tuple(filter(self._is_member, dict.fromkeys(node_ids)))
+
+    def _plan(self, op: ValidatedOp, event: CopiesPlanned) -> str:
+        backups = self._of_vm(op.object_id)
+        if backups is None:
+            return "no such vm"
+        return self._put_with_keys(replace(backups, holders=self._members(event.holders)), event.sealed_keys, op.node_id)
+
+    def _record(self, backups: BackupSet, event: PointRecorded, runner: str) -> str:
+        if not backups.sealed_keys:
+            return "the set's keys are not sealed to its owner yet"
+        receipts = [receipt for receipt in event.receipts if self._is_valid(receipt, backups.set_id, event.root)]
+        if not receipts:
+            return "no member has signed a receipt for this point"
+        holders = self._members(receipt.node_id for receipt in receipts)
+        is_verified = any(r.is_verified and r.node_id != runner and permits(backups.only_on, r.node_id) for r in receipts)
+        now_ms, newest = self._time_ms(), backups.points[-1] if backups.points else None
+        if newest is not None and (newest.root, newest.fence) == (event.root, event.fence):
+            # A retry, or the same content at further holders.
+            point = replace(self._with_holders(newest, holders), is_verified=newest.is_verified or is_verified)
+            points = (*backups.points[:-1], point)
+        else:
+            point = Point(
+                number=backups.last_number + 1,
+                fence=event.fence,
+                root=event.root,
+                taken_ms=min(event.taken_ms, now_ms),
+                recorded_ms=now_ms,
+                size_bytes=event.size_bytes,
+                image=event.image,
+                holders=holders,
+                runner=runner,
+                is_verified=is_verified,
+            )
+            points = (*backups.points, point)
+        head, last_number = PointRef(backups.set_id, point.number), max(point.number, backups.last_number)
+        return self.sets.put(self.sets.pruned(replace(backups, points=points, head=head, last_number=last_number), now_ms))
+
+    def _is_valid(self, receipt: Receipt, set_id: str, root: bytes) -> bool:
+        return self._is_member(receipt.node_id) and is_receipt_valid(receipt, set_id, root, verify=self._verify)
+
+    def _with_holders(self, point: Point, added: Sequence[str]) -> Point:
+        holders = tuple(dict.fromkeys((*point.holders, *added)))
+        if len(holders) > POINT_HOLDER_COUNT_MAX:
+            holders = self._members(holders)[:POINT_HOLDER_COUNT_MAX]
+        return replace(point, holders=holders)
+
+    def _hold(self, backups: BackupSet, numbers: Sequence[int], node_id: str) -> str:
+        wanted = set(numbers)
+        if not _is_holder(backups, node_id) and not self._is_runner(backups.set_id, node_id):
+            return NOT_A_HOLDER
+        points = tuple(self._with_holders(point, [node_id]) if point.number in wanted else point for point in backups.points)
+        self.sets.force(replace(backups, points=points))
+        return ""
+
+    def _lose(self, backups: BackupSet, numbers: Sequence[int], node_id: str) -> str:
+        lost = {point.number for point in backups.points if node_id in point.holders}.intersection(numbers)
+        if lost:
+            points = tuple(
+                replace(point, holders=tuple(each for each in point.holders if each != node_id))
+                if point.number in lost
+                else point
+                for point in backups.points
+            )
+            self.sets.force(replace(backups, points=points))
+        return ""
+
+    def _choose(self, backups: BackupSet, holders: Sequence[str], node_id: str) -> str:
+        if self._lease(backups.set_id) is not None:
+            return "the vm's runner chooses the holders"
+        if not _is_holder(backups, node_id):
+            return NOT_A_HOLDER
+        self.sets.force(replace(backups, holders=self._members(holders)))
+        return ""
+
+    # ── keys ────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def _seal(self, backups: BackupSet, event: KeysSealed, op: ValidatedOp) -> str:
+        if op.account:
+            if event.replaces and self._accounts.key_in_force(op.account) not in {box.recipient for box in event.sealed_keys}:
+                return "boxes can only be replaced by one for the account's signing key"
+            replaced = set(event.replaces)
+            kept = [pair for pair in _boxes(backups) if box_id(pair[0]) not in replaced]
+            backups = replace(backups, sealed_keys=tuple(box for box, _ in kept), sealed_by=tuple(by for _, by in kept))
+            return self._put_with_keys(backups, event.sealed_keys, "")
+        if event.replaces:
+            return "only the owner can remove sealed keys"
+        if not _is_holder(backups, op.node_id) and not self._is_runner(backups.set_id, op.node_id):
+            return NOT_A_HOLDER
+        return self._put_with_keys(backups, event.sealed_keys, op.node_id)
+
+    def _put_with_keys(self, backups: BackupSet, boxes: Sequence[SealedKeys], node_id: str) -> str:
+        """Store a set with further boxes from a node, or from the owner if `node_id` is empty."""
+        new = tuple(box for box in dict.fromkeys(boxes) if box not in backups.sealed_keys)
+        if any(box.recipient not in self._accounts.keys_of(backups.owner) for box in new):
+            return "the keys are sealed to a key that is not the owner's"
+        after = replace(backups, sealed_keys=backups.sealed_keys + new, sealed_by=backups.sealed_by + (node_id,) * len(new))
+        # The owner's share is not part of the total, so that nodes cannot use it up.
+        own_bytes = sum(box_charge_of(box) for box, by in _boxes(after) if by == node_id)
+        nodes_bytes = sum(box_charge_of(box) for box, by in _boxes(after) if by)
+        if new and (own_bytes > NODE_BOXES_SIZE_MAX_BYTES or (node_id and nodes_bytes > BOXES_SIZE_MAX_BYTES)):
+            return KEYS_FULL
+        return self.sets.put(after)
+
+    # ── the owner ───────────────────────────────────────────────────────────────────────────────────────────────
+
+    def _name(self, backups: BackupSet, event: PointNamed) -> str:
+        if backups.point(event.number) is None:
+            return f"no backup point {event.number}"
+        others = [point.name for point in backups.points if point.name and point.number != event.number]
+        if event.name in others:
+            return f"another point is already named {event.name}"
+        if event.name and len(others) >= NAMED_COUNT_MAX:
+            return f"a backup set has at most {NAMED_COUNT_MAX} named points; remove one first"
+        points = tuple(replace(point, name=event.name) if point.number == event.number else point for point in backups.points)
+        return self.sets.put(replace(backups, points=points))
+
+    def _remove_point(self, backups: BackupSet, number: int) -> str:
+        if backups.point(number) is None:
+            return f"no backup point {number}"
+        if not backups.deleted_ms and backups.head == PointRef(backups.set_id, number):
+            return f"{backups.name} would restart from point {number} after a failure; take a newer one, or remove all points"
+        return self._remove(backups, {number})
+
+    def _remove(self, backups: BackupSet, numbers: set[int]) -> str:
+        """Remove points. The set of a VM that still exists stays, so that its keys and point numbers remain valid."""
+        if needed := numbers & self.sets.borrowed(backups):
+            return f"another vm or a volume would start from point {min(needed)}; delete that first"
+        points = tuple(point for point in backups.points if point.number not in numbers)
+        self.sets.force(without_dangling_head(replace(backups, points=points)))
+        self.sets.expire(backups.set_id, self._time_ms())
+        return ""
+
+    def _import(self, op: ValidatedOp, event: BackupImported) -> str:
+        set_id, now_ms, holder = op.object_id, self._time_ms(), event.receipt.node_id
+        if set_id != import_set_id(op.account, event.root):
+            return "the id of an imported set is derived from its owner and root"
+        if not self._is_valid(event.receipt, set_id, event.root):
+            return "no member has signed a receipt for this point"
+        if not event.sealed_keys:
+            return "an import needs keys that are sealed to its owner"
+        if (known := self.sets.get(set_id)) is not None:
+            # Importing the file again brings back a point that its holders have lost.
+            point = self._with_holders(known.points[0], [holder])
+            point = replace(point, name=point.name or IMPORTED_POINT_NAME)
+            return self._put_with_keys(replace(known, name=event.name, points=(point,)), event.sealed_keys, "")
+        point = Point(
+            number=1,
+            fence=(0, 0),
+            root=event.root,
+            taken_ms=min(event.taken_ms, now_ms),
+            recorded_ms=now_ms,
+            size_bytes=event.size_bytes,
+            image=event.image,
+            holders=(holder,),
+            name=IMPORTED_POINT_NAME,
+        )
+        backups = BackupSet(
+            set_id=set_id,
+            owner=op.account,
+            name=event.name,
+            only_on=event.only_on,
+            holders=(holder,),
+            points=(point,),
+            last_number=1,
+            deleted_ms=max(1, now_ms),
+        )
+        return self._put_with_keys(backups, event.sealed_keys, "")
+
+
+def _is_holder(backups: BackupSet, node_id: str) -> bool:
+    return node_id in backups.holders or any(node_id in point.holders for point in backups.points)
+
+
+def _boxes(backups: BackupSet) -> list[tuple[SealedKeys, str]]:
+    return list(zip(backups.sealed_keys, backups.sealed_by, strict=True))
