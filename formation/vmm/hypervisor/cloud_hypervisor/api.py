@@ -10,7 +10,9 @@ from __future__ import annotations
 import array
 import os
 import socket
-from collections.abc import Callable, Sequence
+import subprocess
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -28,6 +30,8 @@ COMMAND_DEADLINE_S = 10.0
 # The largest response, `vm.info`, has about 10 KB.
 RESPONSE_SIZE_MAX_BYTES = 1024 * 1024
 _CONNECT_RETRY_S = 0.02
+# Sends a request if its input ends without a line, and keeps the connection open until the hypervisor has acted on it.
+_SEND_AT_EOF = 'read -r _ || { printf "PUT /api/v1/%s HTTP/1.1\\r\\nHost: localhost\\r\\n\\r\\n" "$1"; read -r _ <&1; }'
 
 
 class BusyError(HostError):
@@ -44,6 +48,7 @@ class VmmApi:
     """The API of process `pid`. Requests wait for the socket at `path` to appear, unless `has_ended` returns True."""
 
     def __init__(self, path: str, *, pid: int, has_ended: Callable[[], bool]) -> None:
+        self._path = path
         self._name, self._pid, self._has_ended = os.path.basename(path), pid, has_ended
         # There is no TLS here; `verify=False` only avoids loading the CA bundle for each VM.
         self._transport = httpx.AsyncHTTPTransport(uds=path, verify=False, limits=httpx.Limits(max_keepalive_connections=0))
@@ -66,6 +71,30 @@ class VmmApi:
           HostError: the request was rejected or timed out, or the process has exited.
         """
         return await self._call("PUT", operation, value, deadline_s or COMMAND_DEADLINE_S, fds)
+
+    @asynccontextmanager
+    async def put_if_killed(self, operation: str) -> AsyncIterator[None]:
+        """Have a small process send this command if the node's process dies within the context. Raises `HostError`."""
+        try:
+            with trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+                await sock.connect(self._path)
+                check_peer(sock, self._name, pid=self._pid)
+                os.set_blocking(sock.fileno(), True)
+                command = ("/bin/sh", "-c", _SEND_AT_EOF, "sh", operation)
+                process = await trio.lowlevel.open_process(
+                    command, stdin=subprocess.PIPE, stdout=sock.fileno(), stderr=subprocess.DEVNULL, start_new_session=True
+                )
+        except OSError as exc:
+            raise_if_starved(exc)
+            raise HostError(f"cannot prepare {operation}: {exc.strerror}", hint="see the VM's log") from exc
+        try:
+            yield
+        finally:
+            process.kill()
+            with trio.CancelScope(shield=True):
+                await process.wait()
+                assert process.stdin is not None
+                await process.stdin.aclose()
 
     async def _call(self, method: str, operation: str, value: Any, deadline_s: float, fds: Sequence[int] = ()) -> Any:
         url, extensions = f"http://localhost/api/v1/{operation}", {"trace": partial(self._on_trace, fds)}

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,9 @@ from formation.net.linux.namespace import open_tap
 from formation.net.mesh import MeshNic
 from formation.vmm.guest.console import CHUNK_PAUSE_S
 from formation.vmm.host.cpus import find_threads
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.cloud_hypervisor.api import BusyError, GoneError, VmmApi
+from formation.vmm.hypervisor.cloud_hypervisor.capture import Capturer
 from formation.vmm.hypervisor.cloud_hypervisor.config import (
     AGENT_PORT,
     API_SOCKET,
@@ -131,6 +133,7 @@ class CloudHypervisorVm(MutableVm):
         self._input: trio.lowlevel.FdStream | None = None
         self._has_panicked = False
         self._was_rejected = False
+        self._capturer = Capturer(folder, clock, self._paused_for_capture)
 
     @property
     def _control(self) -> VmmApi:
@@ -150,6 +153,23 @@ class CloudHypervisorVm(MutableVm):
 
     async def _pause_vcpus(self) -> None:
         await self._control.put("vm.pause")
+
+    async def _begin_capture(self, since: frozenset[str], stack: contextlib.ExitStack) -> Capture:
+        return await self._capturer.begin(since, stack)
+
+    @contextlib.asynccontextmanager
+    async def _paused_for_capture(self) -> AsyncIterator[None]:
+        if self._is_paused:
+            yield
+            return
+        async with self._control.put_if_killed("vm.resume"):
+            try:
+                with trio.CancelScope(shield=True):
+                    await self._pause_vcpus()
+                yield
+            finally:
+                await self._go_on()
+                self.agent.refresh_nowait()
 
     async def _vcpu_threads(self) -> Mapping[int, int]:
         # vCPU threads exist only after boot; the hypervisor then pins them by `affinity`.

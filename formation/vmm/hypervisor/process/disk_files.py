@@ -1,11 +1,11 @@
-"""Reads the files of disks that no guest is writing to.
+"""Reads and hashes disk files for captures and migrations.
 
 A file's *stamp* is its inode number, size and change times. The kernel updates the times before it changes the content, but
 only in clock ticks. So a stamp is trusted only after it has stayed the same for longer than a tick: any later write then
 changes it. It is checked again after every read, so a writer that starts meanwhile causes an error and never a torn result.
 
 A rootless hypervisor can replace the entries of its VM's directory, so only regular files are opened, and links are not
-followed. All functions block.
+followed. All functions block, unless they are async.
 """
 
 from __future__ import annotations
@@ -14,14 +14,18 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from hashlib import blake2b
+from hashlib import blake2b, sha256
 from pathlib import Path
+
+import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
+from formation.core.units import MIB, format_size
 from formation.vmm.hypervisor.capture import CaptureInterruptedError, UnchangedDisk
 from formation.vmm.hypervisor.process.layout import disk_file
 
@@ -30,6 +34,15 @@ _TICK_S = 0.025
 # For a file system that stores whole seconds, or even ones.
 _COARSE_TICK_S = 2.1
 _NS_PER_S = 1_000_000_000
+# A capture gives up rather than take the last of the space, in which guests' sparse disks grow.
+SCRATCH_RESERVE_BYTES = 128 * MIB
+# A busy guest writes more during each flush. One that is this quick leaves too little to hold the guest up.
+_FLUSH_QUICK_S = 0.02
+_FLUSH_COUNT_MAX = 4
+# Beyond this, memory bandwidth limits hashing.
+_HASH_THREAD_COUNT_MAX = 4
+_HASH_BATCH_BLOCK_COUNT = 32
+ZERO_BLOCK = bytes(BLOCK_SIZE_BYTES)
 
 
 @contextmanager
@@ -58,6 +71,53 @@ def blocks_in_use(fd: int, size_bytes: int) -> Iterator[int]:
         block = max(-(-end // BLOCK_SIZE_BYTES), first + 1)
         if start < size_bytes:
             yield from range(first, block)
+
+
+def block_digest(data: bytes) -> bytes | None:
+    """Return a block's SHA-256; None if it is all zeros."""
+    return None if ZERO_BLOCK.startswith(data) else sha256(data).digest()
+
+
+def hash_blocks(fd: int, blocks: Sequence[int]) -> Iterator[tuple[int, bytes, bytes | None]]:
+    """Yield each block's number, content and `block_digest`. Run it in a trio thread, which it lets be cancelled."""
+
+    def read(block: int) -> tuple[int, bytes, bytes | None]:
+        data = os.pread(fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)
+        return block, data, block_digest(data)
+
+    with ThreadPoolExecutor(min(_HASH_THREAD_COUNT_MAX, os.cpu_count() or 1)) as pool:
+        for first in range(0, len(blocks), _HASH_BATCH_BLOCK_COUNT):
+            trio.from_thread.check_cancelled()
+            yield from pool.map(read, blocks[first : first + _HASH_BATCH_BLOCK_COUNT])
+
+
+def check_scratch_space(folder: Path) -> None:
+    """Raise `HostError` if the file system is too full to preserve blocks for a capture."""
+    try:
+        usage = os.statvfs(folder)
+    except OSError as exc:
+        raise CaptureInterruptedError("the VM's directory was removed during the capture") from exc
+    if usage.f_bavail * usage.f_frsize < SCRATCH_RESERVE_BYTES:
+        raise HostError(
+            f"cannot capture the disks: the node's disk has less than {format_size(SCRATCH_RESERVE_BYTES)} free",
+            hint="free space on the node's disk",
+        )
+
+
+async def flush_disks(folder: Path, names: Collection[str]) -> None:
+    """Write out what a running guest has left in the host's cache, so that a flush that blocks the guest is short."""
+
+    def flush() -> None:
+        with ExitStack() as stack:
+            for file in open_disks(folder, names, stack):
+                with read_errors(file.name):
+                    os.fdatasync(file.fd)
+
+    for _ in range(_FLUSH_COUNT_MAX):
+        began_s = trio.current_time()
+        await trio.to_thread.run_sync(flush, abandon_on_cancel=True)
+        if trio.current_time() - began_s < _FLUSH_QUICK_S:
+            return
 
 
 class DiskFile:
@@ -95,7 +155,7 @@ class DiskFile:
 
     def current_mark(self) -> str:
         """Return the present stamp as a mark."""
-        with read_errors(self.name):
+        with self._reading():
             now = os.fstat(self.fd)
         stamp = f"{self.name} {now.st_ino} {now.st_size} {now.st_mtime_ns} {now.st_ctime_ns}"
         return "file-" + blake2b(os.fsencode(stamp), digest_size=12).hexdigest()
@@ -107,16 +167,25 @@ class DiskFile:
 
     def blocks(self) -> Iterator[int]:
         """See `DiskSource`."""
-        with read_errors(self.name):
+        with self._reading():
             yield from blocks_in_use(self.fd, self.size_bytes)
         self.check_unchanged()
 
     def read(self, block: int) -> bytes:
         """See `DiskSource`."""
-        with read_errors(self.name):
+        with self._reading():
             data = os.pread(self.fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)
         self.check_unchanged()
         return data
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            with read_errors(self.name):
+                yield
+        finally:
+            if self.fd < 0:
+                raise CaptureInterruptedError(f"the capture of disk {self.name} has ended")
 
     def changes(self, since: frozenset[str]) -> DiskSource:
         """Return this disk, or an empty source if these marks show that it has not changed."""

@@ -20,3 +20,8 @@ ADDED_MEMORY_MIB_MAX = 8 * 1024
 def disk_file(name: str) -> str:
     """Return the name of a disk's file in the VM's directory."""
     return DISK_FILE if name == ROOT_DISK else f"volume-{name}.raw"
+
+
+def scratch_file(index: int | str) -> str:
+    """Return the name of the file in which a hypervisor preserves a disk's blocks for a capture."""
+    return f"capture-{index}.tmp"

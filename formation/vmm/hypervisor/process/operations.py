@@ -3,6 +3,9 @@
 An invalid operation is rejected before any side effect. Operations are idempotent, and run one at a time because each takes
 several requests. The `paused` marker lets a restarted node restore the state. It is created before pausing and removed after
 resuming, and neither step can be cancelled halfway, so that no guest is left paused without a marker.
+
+A capture gives way to all of them. Any operation cancels one that is being set up, and those that change how the disks are
+attached also end one that is being read.
 """
 
 from __future__ import annotations
@@ -10,21 +13,25 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 
+import structlog
 import trio
 
 from formation.core.clock import Clock
-from formation.core.errors import ConflictError, FormationError
+from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.spec import PortMap
 from formation.core.units import GIB
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
-from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
+from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, StopHow
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
 from formation.vmm.sandbox.limits import limit_process
+
+log = structlog.get_logger(__name__)
 
 
 class MutableVm(VmProcess, ABC):
@@ -34,11 +41,19 @@ class MutableVm(VmProcess, ABC):
         super().__init__(folder, process, state, clock, can)
         self._is_paused = folder.is_marked(PAUSED_FILE)
         self._lock = trio.Lock()
+        self._stop_count = 0
+        """The calls of `stop` in progress."""
+        self._capturing = trio.Lock()
+        self._capture_setup = trio.CancelScope()
+        self._capture_files: ExitStack | None = None
+        """Not None until the last capture has been cleaned up."""
+        self._capture_ending = trio.Lock()
 
     @asynccontextmanager
     async def _changing(self, feature: Feature | None = None) -> AsyncIterator[None]:
         """Serialize an operation. Raises `ConflictError` if the feature is missing or the process has exited."""
         self.check(feature)
+        self._capture_setup.cancel()
         async with self._lock:
             try:
                 yield
@@ -51,6 +66,58 @@ class MutableVm(VmProcess, ABC):
     def is_paused(self) -> bool:
         """See `BootedVm`."""
         return self._is_paused
+
+    @asynccontextmanager
+    async def capture(self, since: frozenset[str]) -> AsyncIterator[Capture]:
+        """See `VmProcess`."""
+        async with self._capturing:
+            try:
+                yield await self._set_up_capture(since)
+            finally:
+                await self._try_end_capture()
+
+    async def _set_up_capture(self, since: frozenset[str]) -> Capture:
+        with trio.CancelScope() as self._capture_setup:
+            async with self._lock:
+                try:
+                    if not self._stop_count and not self.has_ended:
+                        await self._end_capture()
+                        self._capture_files = ExitStack()
+                        return await self._begin_capture(since, self._capture_files)
+                except FormationError:
+                    if not self._has_exited():
+                        raise
+        raise CaptureInterruptedError(f"another operation on {self.vm_id} took precedence over the capture of its disks")
+
+    async def _end_capture(self) -> None:
+        """End any capture, so that its reads fail. Shielded. Raises `HostError`, and can then be repeated."""
+        with trio.CancelScope(shield=True):
+            async with self._capture_ending:
+                if self._capture_files is not None:
+                    await trio.to_thread.run_sync(self._capture_files.close)
+                    if not self._has_exited():
+                        await self._release_capture()
+                    self._capture_files = None
+
+    async def _try_end_capture(self) -> None:
+        try:
+            await self._end_capture()
+        except HostError as exc:
+            if not self._has_exited():
+                log.warning("vm.capture_not_ended", vm_id=self.vm_id, error=exc.message)
+
+    def _has_exited(self) -> bool:
+        """Like `has_ended`, but true as soon as the process is gone."""
+        return self.has_ended or self._is_dead()
+
+    async def stop(self, *, ask_guest: bool) -> StopHow:
+        """See `BootedVm`. A capture must not keep the guest paused while it is to shut down."""
+        self._capture_setup.cancel()
+        self._stop_count += 1
+        try:
+            return await super().stop(ask_guest=ask_guest)
+        finally:
+            self._stop_count -= 1
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """See `BootedVm`."""
@@ -106,6 +173,7 @@ class MutableVm(VmProcess, ABC):
                 size = f"{size_bytes / GIB:g}GiB"
                 raise ConflictError(f"cannot shrink disk {name}: it already has {size}", hint="give a larger size")
             if size_gib * GIB > size_bytes:
+                await self._end_capture()
                 await self._grow_disk(name, size_gib * GIB)
 
     async def add_disk(self, volume: Volume) -> None:
@@ -118,11 +186,13 @@ class MutableVm(VmProcess, ABC):
         async with self._changing(Feature.PLUG_DISK):
             if name == ROOT_DISK:
                 raise ConflictError("the root disk cannot be removed", hint="remove the VM")
+            await self._end_capture()
             await self._unplug_disk(name)
 
     async def send(self, open_channel: OpenChannel) -> int:
         """See `BootedVm`."""
         async with self._changing(Feature.MIGRATE):
+            await self._end_capture()
             was_paused, stands_since_s = self._is_paused, math.inf
 
             def stand_still() -> None:
@@ -154,6 +224,13 @@ class MutableVm(VmProcess, ABC):
         await trio.to_thread.run_sync(limit)
 
     # --- implemented by the drivers; each raises HostError if the hypervisor rejects it ---
+
+    @abstractmethod
+    async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
+        """Capture the disks, and register what is to be closed in `stack`."""
+
+    async def _release_capture(self) -> None:
+        """Remove what `_begin_capture` left in the hypervisor, whether or not it succeeded."""
 
     @abstractmethod
     async def _pause_vcpus(self) -> None:

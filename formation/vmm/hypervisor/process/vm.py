@@ -102,7 +102,7 @@ class VmProcess:
 
     def capture(self, since: frozenset[str]) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor.capture`; `since` holds the marks of the earlier token."""
-        raise HostError(f"{self.program_name} cannot capture the disks of a running VM", hint="stop the VM first")
+        raise NotImplementedError
 
     async def _connect(self, readers: trio.Nursery, helpers: trio.Nursery, folder_fd: int) -> None:
         """Open the connections, set `_serial` and `_agent`, and start their tasks.

@@ -9,6 +9,7 @@
 | `serial.log`, `serial.log.1` | VM | console output, with timestamps in `serial.times` and `serial.times.1` |
 | `run/` | process | the hypervisor's sockets, such as `qmp.sock`, `serial.sock` and `agent.sock` |
 | `to-NAME.sock` | outgoing migration | the socket to which the hypervisor sends a disk or its memory |
+| `capture-N.tmp` | capture | a disk's blocks that the guest has overwritten since the capture's moment |
 | `paused` | until resumed | marker: paused on request, not by a full disk |
 | `arriving` | incoming migration | marker: the files are an incomplete copy and may be deleted |
 | `node/lease` | process | the guard's deadline, in nanoseconds of CLOCK_BOOTTIME |
@@ -43,7 +44,7 @@ from formation.vmm.guard import LEASE_FILE, SHUTDOWN_FILE
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder
-from formation.vmm.hypervisor.process.layout import INITRD_FILE, RUN_FOLDER, disk_file
+from formation.vmm.hypervisor.process.layout import INITRD_FILE, RUN_FOLDER, disk_file, scratch_file
 
 log = structlog.get_logger(__name__)
 
@@ -179,6 +180,16 @@ class VmDirectory:
             temporary.unlink(missing_ok=True)
         self.give(disk.name)
         return True
+
+    def make_scratch_file(self, name: str, size_bytes: int) -> None:
+        """Create a sparse `scratch_file` for the VM's process. Raises `HostError`."""
+        with disk_errors(self.path), (self.path / name).open("xb") as file:
+            file.truncate(size_bytes)
+        self.give(name)
+
+    def drop_scratch_files(self) -> None:
+        """Remove the files of `make_scratch_file`."""
+        self._drop_entries(path.name for path in self.path.glob(scratch_file("*")))
 
     def volume_path(self, name: str) -> Path:
         """Return the path of a volume's file. The name must be a DNS label."""
@@ -338,7 +349,11 @@ class VmDirectory:
 
     def drop_runtime(self) -> None:
         """Remove the files that exist only while the process does."""
-        for name in (*RUNTIME_FILES, *(path.name for path in self.path.glob(sending_socket("*")))):
+        self._drop_entries((*RUNTIME_FILES, *(path.name for path in self.path.glob(sending_socket("*")))))
+        self.drop_scratch_files()
+
+    def _drop_entries(self, names: Iterable[str]) -> None:
+        for name in names:
             try:
                 (self.path / name).unlink(missing_ok=True)
             except IsADirectoryError:

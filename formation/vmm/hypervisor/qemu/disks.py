@@ -38,6 +38,8 @@ class Disk:
     is_read_only: bool
     bytes_per_s: int
     """The bandwidth limit shared by all disks; 0 is unlimited."""
+    bitmaps: Mapping[str, int]
+    """The name of each dirty bitmap -> the number of bytes that it marks."""
 
 
 async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
@@ -51,9 +53,20 @@ async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
                     "ro": bool(is_read_only),
                     "bps": int(bps),
                     "image": {"virtual-size": int(size)},
+                    **rest,
                 },
             } if name := _name_of(path):
-                found[name] = Disk(name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=bps)
+                bitmaps = _parse_bitmaps(rest.get("dirty-bitmaps"))
+                found[name] = Disk(name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=bps, bitmaps=bitmaps)
+    return found
+
+
+def _parse_bitmaps(items: object) -> dict[str, int]:
+    found = {}
+    for item in items if isinstance(items, list) else ():
+        match item:
+            case {"name": str(name), "count": int(size_bytes)}:
+                found[name] = size_bytes
     return found
 
 

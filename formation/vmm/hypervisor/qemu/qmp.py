@@ -14,8 +14,8 @@ import msgspec
 
 from formation.core.errors import HostError
 
-# Far above the responses that we request, to allow for verbose errors and events.
-LINE_SIZE_MAX_BYTES = 256 * 1024
+# Far above the largest response that we request: the block nodes of 30 disks during a capture take about 150 KB.
+LINE_SIZE_MAX_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from formation.core.spec import PortMap
 from formation.core.units import MIB
 from formation.net.service import GUEST_ADDRESS
 from formation.vmm.guest.exit_reason import last_line
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
@@ -25,6 +27,7 @@ from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.arguments import disk_id
+from formation.vmm.hypervisor.qemu.capture import begin_capture, end_capture
 from formation.vmm.hypervisor.qemu.code_cache import free_code_regions
 from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, read_disk_use, unplug_disk
 from formation.vmm.hypervisor.qemu.migrate_out import send_guest
@@ -43,6 +46,9 @@ DISK_FULL_NOTICE = b"\r\n[formation: the node's disk is full, this VM is paused 
 
 # The `finish-migrate` state ends with the next iteration of QEMU's main loop.
 FINISH_PAUSE_S = 0.005
+
+# An operation that ends a capture waits at most this long for the guest's cached writes.
+CAPTURE_FLUSH_S_MAX = 3.0
 
 _WAITING_STATUSES = frozenset({"prelaunch", "paused", "io-error", "postmigrate"})
 
@@ -75,6 +81,12 @@ class QemuVm(MutableVm):
         """The QMP connection."""
         assert self._qmp is not None, "watch() first"
         return self._qmp
+
+    async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
+        return await begin_capture(self.control, self._folder, since, stack, clock=self._clock, open_socket=self.open_socket)
+
+    async def _release_capture(self) -> None:
+        await end_capture(self.control, self._folder, flush_s_max=CAPTURE_FLUSH_S_MAX)
 
     async def _pause_vcpus(self) -> None:
         await self.control.execute("stop")
@@ -131,6 +143,7 @@ class QemuVm(MutableVm):
     async def snapshot(self, folder: Path) -> None:
         """See `BootedVm`."""
         async with self._changing(Feature.SNAPSHOT):
+            await self._end_capture()
             try:
                 shape = await read_shape(self.control, self._can)
                 await write_snapshot(self.control, shape, folder, let_run=self.leave_snapshot)
@@ -190,6 +203,9 @@ class QemuVm(MutableVm):
                 accelerator = "kvm" if is_kvm else "tcg"
                 self._can = replace(self._can, name=f"qemu/{accelerator}", accelerator=accelerator)
         await end_transfer(self.control)
+        # The node may have been killed during a capture. A failure to clean that up must not cost the VM its process.
+        self._capture_files = ExitStack()
+        await self._try_end_capture()
         await self.let_run()
 
     async def let_run(self) -> None:
@@ -255,6 +271,10 @@ class QemuVm(MutableVm):
             await self._disk_full.wait()
             log.warning("vm.waits_for_space", vm_id=self.vm_id)
             await self.console.feed(DISK_FULL_NOTICE)
+            if self._capture_files is not None and not self.has_ended:
+                # The capture's scratch files may be what filled the disk.
+                async with self._changing():
+                    await self._try_end_capture()
             while self._disk_full.is_set():
                 self._disk_full = trio.Event()
                 await trio.sleep(DISK_RETRY_S)

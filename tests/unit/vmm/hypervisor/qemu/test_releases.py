@@ -24,7 +24,7 @@ from tests.unit.vmm.machines import NEEDS_QEMU, VM, channels_to
 from tests.unit.vmm.real_guest.test_changes import ask, running, until
 
 ROOT = Path(__file__).parents[5]
-CONTRACT = [f"tests/unit/vmm/hypervisor/test_{name}.py" for name in ("interface", "operations", "migrate")]
+CONTRACT = [f"tests/unit/vmm/hypervisor/test_{name}.py" for name in ("interface", "operations", "migrate", "capture")]
 
 pytestmark = [
     pytest.mark.vm,

@@ -1,0 +1,201 @@
+"""Captures the disks of a running Cloud Hypervisor, which does not track changed blocks.
+
+The guest is paused for the capture's moment, unless the stamps show that no disk has changed. With reflinks, the pause only
+clones the files. Without them, the node hashes every block in use and stages those that differ from the earlier capture: first
+while the guest runs, and again while it is paused, for the disks that were written to meanwhile. That pause grows with the data
+on those disks.
+
+The clones and staged blocks are in files without a name, so nothing is left if the node is killed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack
+from pathlib import Path
+from tempfile import TemporaryFile
+
+import trio
+
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.core.clock import NS_PER_MS, Clock
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token
+from formation.vmm.hypervisor.hardware import ROOT_DISK
+from formation.vmm.hypervisor.process.disk_files import (
+    DiskFile,
+    blocks_in_use,
+    check_scratch_space,
+    flush_disks,
+    hash_blocks,
+    open_disks,
+    read_errors,
+    settle,
+)
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+
+# From linux/fs.h; Python has it since 3.12.
+_FICLONE = 0x40049409
+
+Digests = Mapping[int, bytes]
+"""Block number -> digest. Zero blocks have no entry."""
+
+
+def has_reflinks(folder: Path) -> bool:
+    """Whether files in this directory can be cloned. Blocks."""
+    try:
+        with TemporaryFile(dir=folder) as source, TemporaryFile(dir=folder) as target:
+            fcntl.ioctl(target, _FICLONE, source.fileno())
+    except OSError:
+        return False
+    return True
+
+
+class StagedDisk:
+    """A `DiskSource` of the blocks of a disk that differ from `base`, or of all its data if that is None."""
+
+    def __init__(self, file: DiskFile, folder: Path, base: Digests | None) -> None:
+        self.name = file.name
+        self.size_bytes = file.size_bytes
+        self.is_incremental = base is not None
+        self.digests = dict(base or {})
+        self._base = base or {}
+        self._file = file
+        self._folder = folder
+        with read_errors(self.name):
+            self._scratch = TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115 - see close
+
+    def stage(self) -> None:
+        """Bring the staged blocks up to date. Blocks; run it in a trio thread. Raises `HostError`."""
+        with read_errors(self.name):
+            # A block that had data and is now a hole has changed too.
+            blocks = sorted({*blocks_in_use(self._file.fd, self.size_bytes), *self.digests})
+            for block, data, digest in hash_blocks(self._file.fd, blocks):
+                if digest == self.digests.get(block):
+                    continue
+                if digest is None:
+                    del self.digests[block]
+                    continue
+                check_scratch_space(self._folder)
+                if os.pwrite(self._scratch.fileno(), data, block * BLOCK_SIZE_BYTES) != len(data):
+                    raise OSError("the node's disk is full")
+                self.digests[block] = digest
+
+    def blocks(self) -> Iterator[int]:
+        """See `DiskSource`."""
+        return iter(sorted(block for block in {*self._base, *self.digests} if self._base.get(block) != self.digests.get(block)))
+
+    def read(self, block: int) -> bytes:
+        """See `DiskSource`."""
+        at = block * BLOCK_SIZE_BYTES
+        size_bytes = min(BLOCK_SIZE_BYTES, self.size_bytes - at)
+        with read_errors(self.name):
+            is_staged = block in self.digests and not self._scratch.closed
+            data = os.pread(self._scratch.fileno(), size_bytes, at) if is_staged else bytes(size_bytes)
+        if self._scratch.closed:
+            raise CaptureInterruptedError(f"the capture of disk {self.name} has ended")
+        return data
+
+    def close(self) -> None:
+        """Free the staged blocks."""
+        self._scratch.close()
+
+
+class Capturer:
+    """Captures one VM's disks. It remembers the digests of the last capture and of the one that it was based on.
+
+    Args:
+      paused: a context in which the guest is paused.
+    """
+
+    def __init__(self, folder: VmDirectory, clock: Clock, paused: Callable[[], AbstractAsyncContextManager[None]]) -> None:
+        self._folder = folder
+        self._clock = clock
+        self._paused = paused
+        self._digests: dict[str, dict[str, Digests]] = {}
+        """Mark -> disk name -> digests."""
+
+    async def begin(self, since: frozenset[str], stack: ExitStack) -> Capture:
+        """Capture the disks until `stack` closes. Raises `HostError`."""
+        path, taken_ms = self._folder.path, self._clock.now_ns() // NS_PER_MS
+        files = await trio.to_thread.run_sync(open_disks, path, (ROOT_DISK, *self._folder.volume_names()), stack)
+        earlier = next((mark for mark in self._digests if mark in since), "")
+        if all(file.mark in since for file in files):
+            token = make_token([earlier, *(file.mark for file in files)])
+            return Capture(disks=[file.changes(since) for file in files], taken_ms=taken_ms, pause_ms=0, token=token)
+        await trio.to_thread.run_sync(settle, files, since, abandon_on_cancel=True)
+        base = self._digests.get(earlier, {})
+        copies = _Clones(path, stack) if await trio.to_thread.run_sync(has_reflinks, path) else _Stages(path, stack, base)
+        await copies.prepare([file for file in files if file.mark not in since])
+        began_s = trio.current_time()
+        async with self._paused():
+            taken_ms = self._clock.now_ns() // NS_PER_MS
+            quiet = [file for file in files if file.current_mark() == file.mark]
+            changed = [file for file in files if file not in quiet or file.mark not in since]
+            sources = await trio.to_thread.run_sync(copies.finish, changed, quiet)
+        pause_ms = round((trio.current_time() - began_s) * 1000)
+        mark = f"digests-{secrets.token_hex(12)}"
+        digests = {file.name: base[file.name] for file in files if file.name in base and file not in changed}
+        digests |= {name: source.digests for name, source in sources.items() if isinstance(source, StagedDisk)}
+        self._digests = {**({earlier: base} if earlier else {}), mark: digests}
+        disks = [sources.get(file.name) or file.changes(since) for file in files]
+        return Capture(disks=disks, taken_ms=taken_ms, pause_ms=pause_ms, token=make_token([mark, *(f.mark for f in quiet)]))
+
+
+class _Clone(DiskFile):
+    """A reflink of a disk. While it exists, every block that the guest overwrites takes new space."""
+
+    def __init__(self, name: str, fd: int, folder: Path) -> None:
+        super().__init__(name, fd)
+        self._folder = folder
+
+    def read(self, block: int) -> bytes:
+        check_scratch_space(self._folder)
+        return super().read(block)
+
+
+class _Clones:
+    """Copies disks as reflinks."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._folder, self._stack = folder, stack
+
+    async def prepare(self, files: Sequence[DiskFile]) -> None:
+        # Cloning first writes the file's cached data out.
+        await flush_disks(self._folder, [file.name for file in files])
+
+    def finish(self, files: Sequence[DiskFile], quiet: Sequence[DiskFile]) -> dict[str, DiskSource]:
+        check_scratch_space(self._folder)
+        clones: dict[str, DiskSource] = {}
+        for file in files:
+            with read_errors(file.name), TemporaryFile(dir=self._folder) as target:
+                fcntl.ioctl(target, _FICLONE, file.fd)
+                clones[file.name] = clone = _Clone(file.name, os.dup(target.fileno()), self._folder)
+            self._stack.callback(clone.close)
+        return clones
+
+
+class _Stages:
+    """Copies the blocks that differ from `base`."""
+
+    def __init__(self, folder: Path, stack: ExitStack, base: Mapping[str, Digests]) -> None:
+        self._folder, self._stack, self._base = folder, stack, base
+        self._staged: dict[str, StagedDisk] = {}
+
+    async def prepare(self, files: Sequence[DiskFile]) -> None:
+        for file in files:
+            await trio.to_thread.run_sync(self._stage, file)
+
+    def finish(self, files: Sequence[DiskFile], quiet: Sequence[DiskFile]) -> dict[str, DiskSource]:
+        for file in files:
+            if file not in quiet:
+                self._stage(file)
+        return dict(self._staged)
+
+    def _stage(self, file: DiskFile) -> None:
+        if file.name not in self._staged:
+            self._staged[file.name] = StagedDisk(file, self._folder, self._base.get(file.name))
+            self._stack.callback(self._staged[file.name].close)
+        self._staged[file.name].stage()

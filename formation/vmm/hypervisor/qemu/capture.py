@@ -1,0 +1,199 @@
+"""Captures the disks of a running QEMU without stopping its guest.
+
+One `blockdev-reopen` puts a copy-before-write filter under every writable disk. That is the capture's moment, because QEMU
+drains all of those disks for it. From then on the filter saves a block to a scratch file before the guest overwrites it, and
+the node reads the old content over NBD. If the scratch file fails, the filter drops the capture and the guest's write succeeds.
+A backup job could not be used: before QEMU 10.1 its filter fails the write.
+
+    device -> disk-NAME -> capture-filter-N -> the disk's file
+                              ^      `-> capture-scratch-N
+    NBD -> capture-view-N ----'
+
+Each capture starts a dirty bitmap just before its moment, and copies the earlier capture's bitmap just after it. So a write
+near the moment may be reported twice, but is never missed. A bitmap's name is its mark in the token. Bitmaps keep recording
+until a later capture removes them, so an abandoned capture loses nothing.
+
+All state is in QEMU, so `end_capture` also cleans up after a node that was killed.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any
+
+import trio
+
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.core.clock import NS_PER_MS, Clock
+from formation.core.errors import HostError
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, UnchangedDisk, make_token
+from formation.vmm.hypervisor.hardware import ROOT_DISK
+from formation.vmm.hypervisor.process.disk_files import (
+    DiskFile,
+    check_scratch_space,
+    flush_disks,
+    open_disks,
+    open_idle_disks,
+    read_errors,
+)
+from formation.vmm.hypervisor.process.layout import disk_file, scratch_file
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node
+from formation.vmm.hypervisor.qemu.disks import Disk, list_disks
+from formation.vmm.hypervisor.qemu.nbd_client import NbdDisk
+from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
+
+_VIEW = "capture-view-"
+_FILTER = "capture-filter-"
+_SCRATCH = "capture-scratch-"
+_POINT_BITMAP = "point-"
+_CHANGES_BITMAP = "capture-changes"
+# Kept besides the new bitmap and the one that is in use, in case a capture for another purpose came between two points.
+_SPARE_BITMAP_COUNT = 2
+# In other states, a migration has the disks.
+_CAPTURABLE_STATUSES = ("running", "paused", "io-error")
+
+
+async def begin_capture(
+    qmp: QmpConnection,
+    folder: VmDirectory,
+    since: frozenset[str],
+    stack: ExitStack,
+    *,
+    clock: Clock,
+    open_socket: Callable[[str], Awaitable[trio.SocketStream]],
+) -> Capture:
+    """Capture the disks until `stack` closes. Call `end_capture` after that, also if this raises `HostError`."""
+    names = (ROOT_DISK, *folder.volume_names())
+    # Read the clock first: if nothing has changed, the query is the moment.
+    taken_ms, pause_ms = clock.now_ns() // NS_PER_MS, 0
+    disks = {name: disk for name, disk in (await list_disks(qmp)).items() if name in names and not disk.is_read_only}
+    idle_names = [name for name in names if name not in disks]
+    idle = await trio.to_thread.run_sync(open_idle_disks, folder.path, idle_names, since, stack)
+    sources: dict[str, DiskSource] = {file.name: file.changes(since) for file in idle}
+    earlier = {name: next((bitmap for bitmap in disk.bitmaps if bitmap in since), "") for name, disk in disks.items()}
+    if all(bitmap and not disks[name].bitmaps[bitmap] for name, bitmap in earlier.items()):
+        marks = list(earlier.values())
+        sources |= {name: UnchangedDisk(name=name, size_bytes=disk.size_bytes) for name, disk in disks.items()}
+    else:
+        marks = [f"{_POINT_BITMAP}{taken_ms:012x}{secrets.token_hex(8)}"]
+        files = await trio.to_thread.run_sync(open_disks, folder.path, disks, stack)
+        await _add_filters(qmp, folder, files)
+        await _start_bitmaps(qmp, disks, marks[0], earlier)
+        await flush_disks(folder.path, disks)
+        taken_ms, began_s = clock.now_ns() // NS_PER_MS, trio.current_time()
+        await _set_children(qmp, {file.name: f"{_FILTER}{index}" for index, file in enumerate(files)})
+        pause_ms = round((trio.current_time() - began_s) * 1000)
+        await _export(qmp, files, earlier)
+        for index, file in enumerate(files):
+            with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
+                sock = socket.fromfd(connected.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
+            bitmap, check = _CHANGES_BITMAP if earlier[file.name] else "", partial(check_scratch_space, folder.path)
+            sources[file.name] = source = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check)
+            stack.callback(source.close)
+            await trio.to_thread.run_sync(source.prepare, f"{_VIEW}{index}", abandon_on_cancel=True)
+    token = make_token([*marks, *(file.mark for file in idle)])
+    return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
+
+
+async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: float) -> None:
+    """Remove everything of a capture but its bitmap. Idempotent. Raises `HostError`.
+
+    Args:
+      flush_s_max: how long to write the guest's cached data out first. QEMU holds the guest up while it writes the rest.
+    """
+    nodes = await _list_nodes(qmp)
+    if any(name.startswith(_SCRATCH) for name in nodes):
+        with suppress(HostError):
+            # It is not running if the capture failed early.
+            await qmp.execute("nbd-server-stop")
+        await _delete_nodes(qmp, nodes, _VIEW)
+        disks = {name: disk for name, disk in (await list_disks(qmp)).items() if not disk.is_read_only}
+        for name, disk in disks.items():
+            if _CHANGES_BITMAP in disk.bitmaps:
+                await qmp.execute("block-dirty-bitmap-remove", {"node": disk_id(name), "name": _CHANGES_BITMAP})
+        with trio.move_on_after(flush_s_max), suppress(HostError):
+            await flush_disks(folder.path, [name for name in (ROOT_DISK, *folder.volume_names()) if name in disks])
+        await _set_children(qmp, {name: _file_node(nodes, name) for name in disks})
+        await _delete_nodes(qmp, nodes, _FILTER)
+        await _delete_nodes(qmp, nodes, _SCRATCH)
+    with read_errors(ROOT_DISK):
+        await trio.to_thread.run_sync(folder.drop_scratch_files)
+
+
+async def _add_filters(qmp: QmpConnection, folder: VmDirectory, files: Sequence[DiskFile]) -> None:
+    """Create each disk's scratch file and filter, without attaching them."""
+    nodes, status = await _list_nodes(qmp), await qmp.execute("query-status")
+    is_active = all(node.get("active", True) for node in nodes.values())
+    if not is_active or not isinstance(status, dict) or status.get("status") not in _CAPTURABLE_STATUSES:
+        raise CaptureInterruptedError(f"{folder.vm_id} is migrating")
+    check_scratch_space(folder.path)
+    for index, file in enumerate(files):
+        name, target = scratch_file(index), f"{_SCRATCH}{index}"
+        await trio.to_thread.run_sync(folder.make_scratch_file, name, file.size_bytes)
+        options = {"filename": name, "locking": "off", "discard": "unmap", "cache": {"no-flush": True}}
+        await qmp.execute("blockdev-add", {"driver": "file", "node-name": target, **options})
+        options = {"file": _file_node(nodes, file.name), "target": target, "on-cbw-error": "break-snapshot", "discard": "unmap"}
+        await qmp.execute("blockdev-add", {"driver": "copy-before-write", "node-name": f"{_FILTER}{index}", **options})
+
+
+async def _start_bitmaps(qmp: QmpConnection, disks: Mapping[str, Disk], new: str, earlier: Mapping[str, str]) -> None:
+    actions = []
+    for name, disk in disks.items():
+        unused = sorted(bitmap for bitmap in disk.bitmaps if bitmap.startswith(_POINT_BITMAP) and bitmap != earlier[name])
+        actions += [_bitmap_action("remove", name, name=bitmap) for bitmap in unused[:-_SPARE_BITMAP_COUNT]]
+        actions.append(_bitmap_action("add", name, name=new, granularity=BLOCK_SIZE_BYTES))
+    await qmp.execute("transaction", {"actions": actions})
+
+
+async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mapping[str, str]) -> None:
+    """Serve the captured disks over NBD, each with the changes since the earlier capture if they are known."""
+    actions = []
+    for name, bitmap in earlier.items():
+        if bitmap:
+            actions.append(_bitmap_action("add", name, name=_CHANGES_BITMAP, granularity=BLOCK_SIZE_BYTES, disabled=True))
+            actions.append(_bitmap_action("merge", name, target=_CHANGES_BITMAP, bitmaps=[bitmap]))
+    if actions:
+        await qmp.execute("transaction", {"actions": actions})
+    await qmp.execute("nbd-server-start", {"addr": {"type": "unix", "data": {"path": DISKS_SOCKET}}})
+    for index, file in enumerate(files):
+        view = f"{_VIEW}{index}"
+        node = {"driver": "snapshot-access", "node-name": view, "file": f"{_FILTER}{index}", "discard": "unmap"}
+        await qmp.execute("blockdev-add", node)
+        changes = {"bitmaps": [{"node": disk_id(file.name), "name": _CHANGES_BITMAP}]} if earlier[file.name] else {}
+        # A view rejects writes. It is writable for the trims, which release blocks from the capture and not from the disk.
+        await qmp.execute("block-export-add", {"type": "nbd", "id": view, "node-name": view, "writable": True, **changes})
+
+
+def _bitmap_action(verb: str, disk: str, /, **data: object) -> dict[str, object]:
+    return {"type": f"block-dirty-bitmap-{verb}", "data": {"node": disk_id(disk), **data}}
+
+
+async def _set_children(qmp: QmpConnection, children: Mapping[str, str]) -> None:
+    """Put these block nodes under the named disks, all at one moment."""
+    options = [{**disk_node(name, is_read_only=False), "file": child} for name, child in children.items()]
+    await qmp.execute("blockdev-reopen", {"options": options})
+
+
+async def _list_nodes(qmp: QmpConnection) -> dict[str, dict[str, Any]]:
+    found = await qmp.execute("query-named-block-nodes", {"flat": True})
+    nodes = [node for node in found if isinstance(node, dict)] if isinstance(found, list) else []
+    return {str(node.get("node-name")): node for node in nodes}
+
+
+def _file_node(nodes: Mapping[str, Mapping[str, Any]], disk: str) -> str:
+    """Return the name that QEMU gave to the block node of a disk's file."""
+    for name, node in nodes.items():
+        if (node.get("drv"), node.get("file")) == ("file", disk_file(disk)):
+            return name
+    raise HostError(f"QEMU did not report the file of disk {disk[:64]}", hint="see the node's log")
+
+
+async def _delete_nodes(qmp: QmpConnection, nodes: Mapping[str, object], prefix: str) -> None:
+    for name in nodes:
+        if name.startswith(prefix):
+            await qmp.execute("blockdev-del", {"node-name": name})

@@ -1,0 +1,189 @@
+"""Reads a captured disk from QEMU's NBD server. All methods block.
+
+The server is untrusted, so every length is bounded. There is one request at a time: QEMU before 9.2 aborts when two reads of a
+copy-before-write snapshot overlap.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.core.errors import HostError
+from formation.core.units import GIB
+from formation.vmm.guest.exit_reason import printable
+from formation.vmm.hypervisor.capture import CaptureInterruptedError
+from formation.vmm.hypervisor.qemu import nbd
+from formation.vmm.hypervisor.qemu.nbd import ChunkType, Command, Option, OptionReply
+
+# QEMU responds as fast as the node's disk does.
+RESPONSE_DEADLINE_S = 60.0
+# Lengths have 32 bits. QEMU looks for the holes of one request without serving its guest, so it must not be too large.
+_WINDOW_SIZE_BYTES = GIB // 4
+# QEMU sends at most 1 MiB of extents.
+_CHUNK_SIZE_MAX_BYTES = 1024 * 1024 + 4
+_OPTION_REPLY_COUNT_MAX = 16
+_EXTENT = struct.Struct(">II")
+_DONT_FRAGMENT = 1 << 2
+_DONE = 1
+_DIRTY = 1
+_ZERO = 2
+
+
+class NbdDisk:
+    """A `DiskSource` behind an NBD connection, of which it takes ownership. Call `prepare` first.
+
+    Args:
+      bitmap: the exported dirty bitmap that lists the changed blocks; empty to read all data.
+      check: called before each read; raises `HostError` to abandon the capture.
+    """
+
+    def __init__(self, sock: socket.socket, *, name: str, size_bytes: int, bitmap: str, check: Callable[[], None]) -> None:
+        self.name = name
+        self.size_bytes = size_bytes
+        self.is_incremental = bool(bitmap)
+        self._context = f"qemu:dirty-bitmap:{bitmap}" if bitmap else "base:allocation"
+        self._check = check
+        self._sock = sock
+        self._lock = threading.Lock()
+        self._runs: list[range] = []
+        sock.settimeout(RESPONSE_DEADLINE_S)
+
+    def prepare(self, export: str) -> None:
+        """Open the export, list the blocks to read, and tell QEMU that it need not preserve the others."""
+        with self._talking():
+            self._handshake(export)
+            at = 0
+            while at < self.size_bytes:
+                at = self._list_blocks(at)
+            at = 0
+            for run in self._runs:
+                self._trim(at, run.start * BLOCK_SIZE_BYTES)
+                at = run.stop * BLOCK_SIZE_BYTES
+            self._trim(at, self.size_bytes)
+
+    def blocks(self) -> Iterator[int]:
+        """See `DiskSource`."""
+        return (block for run in self._runs for block in run)
+
+    def read(self, block: int) -> bytes:
+        """See `DiskSource`."""
+        self._check()
+        at = block * BLOCK_SIZE_BYTES
+        size_bytes = min(BLOCK_SIZE_BYTES, self.size_bytes - at)
+        with self._talking():
+            data = self._request(Command.READ, at, size_bytes, ChunkType.OFFSET_DATA, flags=_DONT_FRAGMENT)
+            if len(data) != 8 + size_bytes or int.from_bytes(data[:8]) != at:
+                raise self._invalid("another block")
+        return bytes(memoryview(data)[8:])
+
+    def close(self) -> None:
+        """End the connection, and with it any call in another thread."""
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+        with self._lock:
+            self._sock.close()
+
+    @contextmanager
+    def _talking(self) -> Iterator[None]:
+        """Hold the connection. After any failure, requests and replies may be out of step, so it is closed."""
+        with self._lock:
+            try:
+                yield
+            except TimeoutError as exc:
+                self._sock.close()
+                raise HostError(f"QEMU did not send disk {self.name} in time", hint="check the node's disk with dmesg") from exc
+            except OSError as exc:
+                self._sock.close()
+                raise CaptureInterruptedError(f"the VM stopped or changed while disk {self.name} was being read") from exc
+            except HostError:
+                self._sock.close()
+                raise
+
+    def _handshake(self, export: str) -> None:
+        if not self._receive(len(nbd.GREETING) + 2).startswith(nbd.GREETING):
+            raise self._invalid("no NBD greeting")
+        self._sock.sendall(nbd.FIXED_NEWSTYLE.to_bytes(4))
+        self._negotiate(Option.STRUCTURED_REPLY, b"")
+        contexts = _counted(export) + (1).to_bytes(4) + _counted(self._context)
+        if OptionReply.META_CONTEXT not in self._negotiate(Option.SET_META_CONTEXT, contexts):
+            raise self._invalid("no list of blocks")
+        self._negotiate(Option.GO, _counted(export) + bytes(2))
+
+    def _negotiate(self, option: Option, data: bytes) -> list[int]:
+        """Send an option, and return the types of the replies before its acknowledgement."""
+        self._sock.sendall(nbd.OPTION.pack(nbd.OPTION_MAGIC, option, len(data)) + data)
+        kinds: list[int] = []
+        while len(kinds) < _OPTION_REPLY_COUNT_MAX:
+            magic, _, kind, size_bytes = nbd.OPTION_REPLY.unpack(self._receive(nbd.OPTION_REPLY.size))
+            if magic != nbd.OPTION_REPLY_MAGIC or size_bytes > nbd.OPTION_SIZE_MAX_BYTES:
+                break
+            self._receive(size_bytes)
+            if kind == OptionReply.ACK:
+                return kinds
+            if kind not in (OptionReply.INFO, OptionReply.META_CONTEXT):
+                break
+            kinds.append(kind)
+        raise self._invalid(f"no acknowledgement of {option.name}")
+
+    def _list_blocks(self, at: int) -> int:
+        """Note the blocks to read from this offset on, and return the offset at which to continue."""
+        end = min(at + _WINDOW_SIZE_BYTES, self.size_bytes)
+        extents = self._request(Command.BLOCK_STATUS, at, end - at, ChunkType.BLOCK_STATUS)[4:]
+        if not extents or len(extents) % _EXTENT.size:
+            raise self._invalid("a malformed list of blocks")
+        for size_bytes, flags in _EXTENT.iter_unpack(extents):
+            if not size_bytes or at >= end:
+                raise self._invalid("a malformed list of blocks")
+            start, at = at, min(at + size_bytes, end)
+            if flags & _DIRTY if self.is_incremental else not flags & _ZERO:
+                first = start // BLOCK_SIZE_BYTES
+                if self._runs and first <= self._runs[-1].stop:
+                    first = self._runs.pop().start
+                self._runs.append(range(first, -(-at // BLOCK_SIZE_BYTES)))
+        return at
+
+    def _trim(self, start: int, end: int) -> None:
+        for at in range(start, end, _WINDOW_SIZE_BYTES):
+            self._request(Command.TRIM, at, min(_WINDOW_SIZE_BYTES, end - at), ChunkType.NONE)
+
+    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType, *, flags: int = 0) -> bytearray:
+        """Return the payload of the reply, which has one chunk for each request that we make."""
+        self._sock.sendall(nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, 0, at, size_bytes))
+        head = self._receive(nbd.SIMPLE_REPLY.size)
+        if expected is ChunkType.NONE and head == nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, 0):
+            return bytearray()
+        if int.from_bytes(head[:4]) != nbd.CHUNK_MAGIC:
+            raise self._invalid("an unexpected reply")
+        _, chunk_flags, kind, _, length = nbd.CHUNK.unpack(head + self._receive(nbd.CHUNK.size - len(head)))
+        if length > _CHUNK_SIZE_MAX_BYTES:
+            raise self._invalid("an oversized reply")
+        data = self._receive(length)
+        if kind != expected or not chunk_flags & _DONE:
+            # An error chunk has a number and a length before its text.
+            why = printable(bytes(data[6:206]))
+            raise HostError(
+                f"QEMU could not preserve disk {self.name} for the capture: {why}", hint="free space on the node's disk"
+            )
+        return data
+
+    def _receive(self, size_bytes: int) -> bytearray:
+        data = bytearray(size_bytes)
+        rest = memoryview(data)
+        while rest:
+            count = self._sock.recv_into(rest)
+            if not count:
+                raise ConnectionResetError
+            rest = rest[count:]
+        return data
+
+    def _invalid(self, what: str) -> HostError:
+        return HostError(f"QEMU sent {what} for disk {self.name}", hint="see the node's log")
+
+
+def _counted(text: str) -> bytes:
+    return len(text.encode()).to_bytes(4) + text.encode()

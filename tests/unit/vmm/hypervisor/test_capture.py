@@ -1,0 +1,295 @@
+"""Hypervisor contract: a capture holds the disks as they were at one moment, and never harms the guest."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
+from formation.core.errors import HostError, NotFoundError
+from formation.core.units import GIB
+from formation.vmm.hypervisor.capture import CaptureInterruptedError
+from formation.vmm.hypervisor.cloud_hypervisor.api import VmmApi
+from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET
+from formation.vmm.hypervisor.cloud_hypervisor.resize import read_info
+from formation.vmm.hypervisor.hardware import Volume
+from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.qemu.vm import QemuVm
+from tests.unit.vmm.captures import Content, Copy, read_disks
+from tests.unit.vmm.machines import (
+    BENCHES,
+    COUNTING,
+    LETTING_GO,
+    VM,
+    Bench,
+    processes_only,
+    qemu_only,
+    until_counting,
+)
+
+DATA = Volume(name="data", size_gib=1)
+# Blocks that mke2fs leaves empty.
+A, B, C, D = 1100, 1200, 1300, 1400
+
+
+@dataclass
+class Guest:
+    """Changes the disks as a guest would: through QEMU's devices, or in the files that Cloud Hypervisor has open."""
+
+    hypervisor: Hypervisor
+    vm: Any
+    folder: Path
+
+    async def write(self, disk: str, block: int, value: int) -> None:
+        if isinstance(self.vm, QemuVm):
+            await self._qemu_io(disk, f"write {f'-P {value}' if value else '-z -u'} {block * BLOCK} {BLOCK}")
+        else:
+            with (self.folder / disk_file(disk)).open("r+b") as file:
+                os.pwrite(file.fileno(), bytes([value]) * BLOCK, block * BLOCK)
+
+    async def discard(self, disk: str, block: int) -> None:
+        if isinstance(self.vm, QemuVm):
+            await self._qemu_io(disk, f"discard {block * BLOCK} {BLOCK}")
+        else:
+            await trio.run_process(["fallocate", "-p", f"-o{block * BLOCK}", f"-l{BLOCK}", self.folder / disk_file(disk)])
+
+    async def _qemu_io(self, disk: str, command: str) -> None:
+        line = f'qemu-io -d /machine/peripheral/disk-{disk}/virtio-backend "{command}"'
+        assert not await self.vm.control.execute("human-monitor-command", {"command-line": line})
+
+    def disks(self) -> Content:
+        return read_disks(self.folder)
+
+    async def check_clean(self) -> None:
+        assert not list(self.folder.glob("capture-*"))
+        if isinstance(self.vm, QemuVm):
+            nodes = await self.vm.control.execute("query-named-block-nodes", {"flat": True})
+            assert not [node["node-name"] for node in nodes if node["node-name"].startswith("capture-")]
+            assert all(len(node.get("dirty-bitmaps", ())) <= 4 for node in nodes)
+
+
+@asynccontextmanager
+async def booted(bench: Bench, code: bytes = COUNTING, *volumes: Volume) -> AsyncIterator[Guest]:
+    async with bench.run() as hypervisor:
+        vm = await hypervisor.boot_vm(replace(bench.request(code), volumes=(DATA, *volumes)))
+        yield Guest(hypervisor, vm, bench.folder / "vms" / VM)
+
+
+async def test_vm_without_disks_cannot_be_captured(bench: Bench) -> None:
+    async with bench.run() as hypervisor:
+        with pytest.raises(NotFoundError, match="has no disks on this node"):
+            await Copy().update(hypervisor)
+
+
+async def test_idle_vm_yields_nothing_whether_running_paused_or_stopped(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        copy = Copy(token="an unknown token")
+        await copy.update(guest.hypervisor)
+        assert list(copy.content) == ["root", "data"]
+        assert not copy.incremental
+        await guest.vm.pause()
+        assert (await copy.update(guest.hypervisor)).pause_ms == 0
+        assert (copy.read, copy.incremental) == ({"root": [], "data": []}, {"root", "data"})
+        await guest.vm.stop(ask_guest=False)
+        for _ in range(2):
+            await copy.update(guest.hypervisor)
+        assert (copy.read, copy.incremental) == ({"root": [], "data": []}, {"root", "data"})
+
+
+@processes_only
+async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        copy = Copy()
+        for block in (A, B, C):
+            await guest.write("data", block, 1)
+        for value in (2, 3):
+            before = guest.disks()
+            async with guest.hypervisor.capture(VM, since=copy.token) as capture:
+                await guest.write("data", A, value)
+                await guest.write("data", B, 0)
+                await guest.discard("data", C)
+                await guest.write("root", D, value)
+                await until_counting(guest.hypervisor, guest.vm)
+                await copy.apply(capture)
+            assert not copy.differences(before)
+            assert ("data", A) in copy.differences(guest.disks())
+        if copy.incremental:
+            # With reflinks, Cloud Hypervisor's changed disks are read whole.
+            assert copy.read == {"root": [D], "data": [A, B, C]}
+        await guest.vm.pause()
+        await copy.update(guest.hypervisor)
+        assert guest.vm.is_paused
+        assert not copy.differences(guest.disks())
+        await guest.check_clean()
+
+
+@processes_only
+async def test_abandoned_and_cancelled_captures_lose_no_changes(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        for index, wait_ms in enumerate((0, 2, 5, 10, 20, 40, 80, 60_000, 60_000)):
+            await guest.write("data", A + index, 7)
+            with trio.move_on_after(wait_ms / 1000):
+                async with guest.hypervisor.capture(VM, since=copy.token):
+                    pass
+            await guest.check_clean()
+        await until_counting(guest.hypervisor, guest.vm)
+        await copy.update(guest.hypervisor)
+        assert "root" in copy.incremental
+        assert not copy.differences(guest.disks())
+
+
+@pytest.mark.parametrize("bench", BENCHES[1:3], indirect=True)
+async def test_operations_take_precedence_and_later_captures_follow_them(bench: Bench, tmp_path: Path) -> None:
+    async with booted(bench, LETTING_GO, Volume(name="fixed", size_gib=1, is_read_only=True)) as guest:
+        copy, vm = Copy(), guest.vm
+        await copy.update(guest.hypervisor)
+        await vm.add_disk(Volume(name="more", size_gib=1))
+        operations = [lambda: vm.grow_disk("data", 2), lambda: vm.remove_disk("more")]
+        if isinstance(vm, QemuVm):
+            operations.append(lambda: vm.snapshot(tmp_path / "monday"))
+        for value, operation in enumerate(operations, 1):
+            await guest.write("data", A, value)
+            async with guest.hypervisor.capture(VM, since=copy.token) as capture:
+                await operation()
+                with pytest.raises(CaptureInterruptedError):
+                    await copy.apply(capture)
+            await guest.write("data", GIB // BLOCK + A, value)
+            await copy.update(guest.hypervisor)
+            assert {"root", "fixed"} <= copy.incremental
+            assert not copy.differences(guest.disks())
+        await guest.write("data", A, 9)
+        async with guest.hypervisor.capture(VM, since=copy.token):
+            await vm.stop(ask_guest=False)
+        assert not list(guest.folder.glob("capture-*"))
+
+
+@processes_only
+async def test_boot_during_the_capture_of_a_stopped_vm_fails_the_read(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        await guest.vm.stop(ask_guest=False)
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        assert not copy.differences(guest.disks())
+        async with guest.hypervisor.capture(VM, since="") as capture:
+            guest.vm = await guest.hypervisor.boot_vm(replace(bench.request(), volumes=(DATA,)))
+            await guest.write("data", A, 1)
+            with pytest.raises(CaptureInterruptedError, match="changed while it was being read"):
+                await Copy().apply(capture)
+        await guest.vm.stop(ask_guest=False)
+        await copy.update(guest.hypervisor)
+        assert not copy.differences(guest.disks())
+
+
+@processes_only
+async def test_running_vm_is_not_read_as_a_stopped_one_before_it_is_adopted(bench: Bench) -> None:
+    async with booted(bench):
+        pass
+    async with bench.run() as hypervisor:
+        with pytest.raises(CaptureInterruptedError):
+            await Copy().update(hypervisor)
+
+
+@processes_only
+async def test_link_in_place_of_a_disk_is_not_followed(bench: Bench, tmp_path: Path) -> None:
+    async with booted(bench) as guest:
+        (tmp_path / "other").write_text("a file of the node")
+        (guest.folder / disk_file("link")).symlink_to(tmp_path / "other")
+        with pytest.raises(HostError, match="cannot capture disk link"):
+            await Copy().update(guest.hypervisor)
+
+
+@processes_only
+async def test_nearly_full_disk_fails_the_capture_and_not_the_guest(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with booted(bench) as guest:
+        monkeypatch.setattr("formation.vmm.hypervisor.process.disk_files.SCRATCH_RESERVE_BYTES", 1 << 60)
+        with pytest.raises(HostError, match="the node's disk has less than"):
+            await Copy().update(guest.hypervisor)
+        await until_counting(guest.hypervisor, guest.vm)
+        await guest.check_clean()
+
+
+@qemu_only
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a file immutable")
+async def test_failing_scratch_file_fails_the_capture_and_not_the_write(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        await guest.write("data", A, 1)
+        async with guest.hypervisor.capture(VM, since=copy.token) as capture:
+            scratch = guest.folder / "capture-1.tmp"
+            if (await trio.run_process(["chattr", "+i", scratch], check=False)).returncode:
+                pytest.skip("the file system has no immutable files")
+            try:
+                await guest.write("data", A, 2)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.run_process(["chattr", "-i", scratch])
+            assert guest.disks()["data"][1][A][0] == 2
+            with pytest.raises(HostError, match="could not preserve disk data"):
+                await copy.apply(capture)
+        await copy.update(guest.hypervisor)
+        assert not copy.differences(guest.disks())
+
+
+_KILLED_NODE = """
+import os, signal, sys, trio
+from pathlib import Path
+from formation.vmm.hypervisor.cloud_hypervisor import capture
+from tests.unit.vmm.machines import VM, Bench
+
+def die(*_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+async def main():
+    bench = Bench(sys.argv[1], Path(sys.argv[2]), None)
+    bench.program = lambda: Path(sys.argv[3])
+    async with bench.run() as hypervisor:
+        await hypervisor.adopt_vm(VM)
+        # Cloud Hypervisor's guest is paused at that step.
+        capture._Stages.finish = capture._Clones.finish = die
+        async with hypervisor.capture(VM, since=sys.argv[4]):
+            die()
+
+trio.run(main)
+"""
+
+
+@processes_only
+async def test_killed_node_leaves_the_guest_running_and_cleans_up(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with booted(bench) as guest:
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        await guest.write("data", A, 1)
+    program = str(bench.program()) if bench.kind != "qemu" else ""
+    command = [sys.executable, "-c", _KILLED_NODE, bench.kind, str(bench.folder), program, copy.token]
+    assert (await trio.run_process(command, check=False)).returncode == -signal.SIGKILL
+    if bench.kind == "qemu":
+        assert list(guest.folder.glob("capture-*"))
+    else:
+        # A socket's path is limited to 107 bytes.
+        monkeypatch.chdir(guest.folder.parent)
+        api = VmmApi(f"{VM}/{API_SOCKET}", pid=guest.vm._process.identity.pid, has_ended=lambda: False)
+        with trio.fail_after(60):
+            while (await read_info(api)).state != "Running":  # noqa: ASYNC110 - a process
+                await trio.sleep(0.02)
+    async with bench.run() as hypervisor:
+        guest = Guest(hypervisor, await hypervisor.adopt_vm(VM), guest.folder)
+        await guest.check_clean()
+        await guest.write("data", B, 2)
+        await copy.update(hypervisor)
+        assert not copy.differences(guest.disks())
+        assert copy.read["root"] == []
+        if bench.kind == "qemu":
+            assert copy.read["data"] == [A, B]
