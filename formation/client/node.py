@@ -142,6 +142,12 @@ class Client:
         with self._request("POST", f"/v1/secrets/{segment(node_id)}", body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S):
             pass
 
+    def post_backup_keys(self, set_id: str, node_id: str, sealed: bytes) -> None:
+        """Have the node pass on a backup set's keys, which are encrypted for the node `node_id`."""
+        path, headers = f"/v1/backups/{segment(set_id)}/keys/{segment(node_id)}", {"Content-Type": "application/octet-stream"}
+        with self._request("POST", path, body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S):
+            pass
+
     def ask_placement(self, raw: bytes) -> Any:
         """Return where the VM of a signed intent (COSE bytes) would be placed, without submitting the intent."""
         return self._post_signed("/v1/placement", raw)

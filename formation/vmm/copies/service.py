@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.keys import Keys
 
 
 class Copies:
@@ -12,8 +13,9 @@ class Copies:
 
     def __init__(self, context: CopyContext) -> None:
         self.context = context
+        self.keys = Keys(context)
 
     async def run(self) -> None:
         """Run until cancelled. Call it after the running VMs have been adopted."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(self.keys.run)
