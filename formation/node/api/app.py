@@ -48,6 +48,7 @@ from formation.node.api.placement import PlacementApi
 from formation.node.api.reachability import NetApi
 from formation.node.api.records import RecordsApi
 from formation.node.api.state import StateApi
+from formation.node.backups.records import BackupRecords
 from formation.node.cluster.leave_api import LeaveApi
 from formation.node.cluster.recovery import RecoveryApi
 from formation.node.cluster.voter_api import VoterApi
@@ -151,6 +152,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *SharingApi(reads).routes(),
         *MigrateApi(reads).routes(),
         *DiskApi(reads).routes(),
+        *BackupRecords(reads).routes(),
         *SealedSecretsApi(reads, parts.key).routes(),
         *PeerApi(reads).routes(),
         *NetApi(reads).routes(),

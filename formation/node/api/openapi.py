@@ -42,6 +42,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "limit": (Annotated[int, msgspec.Meta(ge=1, le=1000)], "Page size. The `Link` header points to the next page."),
     "max_age_ms": (_Count, "Maximum age of the proof; 0 accepts any age."),
     "name": (str, "Image name (a DNS label), or the full name in a DNS query."),
+    "no_image": (Flag, "Omit the VM's image."),
     "node": (str, "Node id, name or unique prefix."),
     "object": (str, "Id of the object that the event concerns."),
     "owner": (str, "Account id or node id."),
@@ -69,6 +70,7 @@ _PATHS = {
     "id": "Id of the resource.",
     "name": "Name of the resource.",
     "label": "A DNS label.",
+    "number": "Number of a backup point.",
     "verb": "Image operation: the last segment of `/v1/images/VERB`.",
     "path": "Path in the other node's API.",
 }

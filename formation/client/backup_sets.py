@@ -1,0 +1,37 @@
+"""Reads backup sets from the API as typed records."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from formation.client.node import Client, segment
+from formation.core.errors import UnavailableError
+from formation.core.model.copies import BackupSet, Point
+
+
+def get_set(client: Client, set_id: str) -> BackupSet:
+    """Fetch a set by its id, which for a VM's set is the VM's id. Raises NotFoundError if there is none."""
+    return set_of(client.get(f"/v1/backups/{segment(set_id)}"))
+
+
+def list_sets(client: Client) -> list[BackupSet]:
+    """Fetch the sets of all accounts."""
+    return [set_of(record) for record in client.rows("/v1/backups", "backups")]
+
+
+def set_of(record: Mapping[str, Any]) -> BackupSet:
+    """Convert an API record, without the fields that the node adds for display."""
+    try:
+        points = [_only_fields(point, Point) for point in record["points"]]
+        return msgspec.convert(_only_fields(record, BackupSet) | {"points": points}, BackupSet)
+    except (msgspec.ValidationError, KeyError, TypeError) as exc:
+        raise UnavailableError(
+            f"the node sent an invalid record of backups: {exc}", hint="check that the client and the node run the same version"
+        ) from exc
+
+
+def _only_fields(record: Mapping[str, Any], struct: type[msgspec.Struct]) -> dict[str, Any]:
+    return {name: record[name] for name in struct.__struct_fields__ if name in record}

@@ -1,0 +1,1 @@
+"""The client's side of backups. Keys are unsealed, and objects are decrypted, only here."""

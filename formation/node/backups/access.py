@@ -1,0 +1,51 @@
+"""Finds backup sets and points for a request, and checks the permit that it carries.
+
+The replicated records of a set are as public as those of a VM. Its objects are only for its owner, although they are encrypted.
+"""
+
+from __future__ import annotations
+
+from formation.core.errors import DeniedError, NotFoundError
+from formation.core.intent import SignedIntent
+from formation.core.model.copies import BackupSet, Point
+from formation.node.http.route import RouteRequest
+from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
+from formation.node.queries.node import NodeQueries
+
+CREATE_VERB = "backup.create"
+READ_VERB = "backup.read"
+IMPORT_VERB = "backup.import"
+
+
+def find_set(reads: NodeQueries, set_id: str) -> BackupSet:
+    """Return the set with this id, or raise NotFoundError."""
+    found = reads.state.view.backup_set(set_id)
+    if found is None:
+        raise NotFoundError(f"there are no backups with the id {set_id[:40]!r}", hint="formation backup list")
+    return found
+
+
+def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, caller: str = "") -> SignedIntent:
+    """Verify a permit for one operation and return it. `caller` is the account that signed the HTTP request, if any."""
+    if not raw:
+        raise DeniedError("the request needs the signature of the backups' owner", hint="use the account that created the VM")
+    permit = parse_permit(raw)
+    check_signed(reads, permit)
+    check_key_in_force(reads, permit)
+    if (permit.intent.verb, permit.intent.object_id) != (verb, object_id):
+        raise DeniedError(f"the permit does not allow {verb} on {object_id[:40]}", hint="sign a permit for each request")
+    if caller not in ("", permit.account_id):
+        raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
+    return permit
+
+
+def readable_point(reads: NodeQueries, request: RouteRequest) -> tuple[BackupSet, Point]:
+    """Return the set and the point in the request's path, if the request has the owner's permit to read them."""
+    backups, number = find_set(reads, request.path["id"]), request.path["number"]
+    permit = check_permit(reads, request.permit, verb=READ_VERB, object_id=backups.set_id, caller=request.account_id)
+    if permit.account_id != backups.owner:
+        raise DeniedError(f"the backups of {backups.name} belong to another account", hint="use the account that owns them")
+    point = next((point for point in backups.points if str(point.number) == number), None)
+    if point is None:
+        raise NotFoundError(f"{backups.name} has no point {number[:20]!r}", hint=f"formation backup list {backups.set_id}")
+    return backups, point
