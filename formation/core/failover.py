@@ -3,7 +3,7 @@
 | policy | its node is cut off, or the node process is down | its node is lost |
 |---|---|---|
 | off | keeps running, and boots without a quorum | waits until the owner signs `vm.recovered` |
-| a duration, `WhenCutOff.STOP` | shuts down before the lease ends | starts elsewhere with empty disks |
+| a duration, `WhenCutOff.STOP` | shuts down before the lease ends | starts elsewhere, from its newest copy if it has one |
 | a duration, `WhenCutOff.RUN` | keeps running until the node reconnects | the same, so it can run twice |
 
 Pure. `state.placement_rules` enforces the policy, and `vmm.retention` keeps the disks that a VM leaves behind.
@@ -17,6 +17,10 @@ HANDED_OVER = "handed over by its holder"
 """`Placement.why` after a live migration. It is part of the replicated state, so it never changes."""
 EMPTY_DISKS = "started with empty disks"
 """Prefix of the status reason of a VM that had disks before and now has new ones."""
+RESTORED = "restored from point"
+"""Prefix of the status reason of a VM whose disks were rebuilt from a point."""
+CANNOT_RESTORE = "cannot restore"
+"""Prefix of the status reason of a VM that waits for a point."""
 
 
 def is_disposable(spec: VmSpec) -> bool:

@@ -6,6 +6,7 @@ These are ordered intents, so each command waits until its intent is final.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,7 +18,7 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.client.keystore import Signer
-from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UsageError
 from formation.core.units import format_duration, format_size, parse_duration_s
 
 group = root_group("account")
@@ -82,15 +83,18 @@ def rotate(
 ) -> None:
     """Rotate the account key.
 
-    This ends all of the account's delegations. If the command is interrupted, run it again to resume.
+    This ends all of the account's delegations, and seals the keys of its backups to the new key. If the command is interrupted,
+    run it again to resume.
     """
+    from formation.cli.account.reseal import reseal_backups, warn_unopened
     from formation.core.event import AccountKeyRotated
 
     store = cli.keystore
     account_id = account or store.account_id()
     before = _record_while_rotating(cli, account_id)
+    former = store if recovery_key is None else cli.keystore_at(recovery_key)
     if not store.next_path.exists() or before["key"] != store.next_key().public_key.hex():
-        signing = store.key() if recovery_key is None else cli.keystore_at(recovery_key).key()
+        signing = former.key()
         _check_signs(before, signing.public_key.hex(), is_recovery=recovery_key is not None)
         store.remember_id(account_id)
         # A user who needs the recovery key may have lost the passphrase.
@@ -98,9 +102,45 @@ def rotate(
         submit_event(cli, AccountKeyRotated(new_key=new_key.public_key), account_id, signer=Signer(account_id, signing))
         _await_account(cli, account_id, "key", new_key.public_key.hex())
     store.remember_id(account_id)
+    # This comes before the key files change, so that a repeated command still has the old key, unless that was lost.
+    old_keys = []
+    with suppress(NotFoundError, DeniedError, UsageError):
+        old_keys.append(former.key())
+    _, unopened = reseal_backups(cli, Signer(account_id, store.next_key()), old_keys)
     store.finish_rotation()
     _print_account(cli, account_id, f"The account has a new key: {store.path}")
     cli.out.hint(f"The old key ({store.old_path}) and all copies of it are no longer valid.")
+    warn_unopened(cli, unopened)
+
+
+@command(
+    group,
+    "reseal",
+    examples=(
+        "formation account reseal",
+        "formation account reseal --with account.key.old          for backups that only a former key opens",
+    ),
+    output=False,
+)
+def reseal_keys(
+    cli: Cli,
+    with_: Annotated[
+        list[Path] | None, typer.Option("--with", metavar="FILE", help="A former key or the recovery key; may be repeated.")
+    ] = None,
+) -> None:
+    """Seal backups to the account's current keys.
+
+    `account rotate` and `account recovery` do this themselves, for the backups that their keys open.
+    """
+    from formation.cli.account.reseal import reseal_backups
+
+    opened_count, unopened = reseal_backups(cli, cli.signer(), [cli.keystore_at(path).key() for path in with_ or ()])
+    cli.out.remark(f"Backup sets that are sealed to the account's current keys: {opened_count}")
+    if unopened:
+        raise DeniedError(
+            f"no given key opens the backups of {', '.join(sorted(unopened))}",
+            hint="give a former key of the account, or its recovery key: --with FILE",
+        )
 
 
 @command(group, "import", examples=("formation account import", "formation account import did:key:z6Mk… -o json"))
@@ -136,8 +176,9 @@ def set_recovery(
 ) -> None:
     """Set the account's recovery key.
 
-    The recovery key can replace the account key if that is lost or stolen.
+    The recovery key can replace the account key if that is lost or stolen, and it opens the account's backups.
     """
+    from formation.cli.account.reseal import reseal_backups, warn_unopened
     from formation.core.crypto.keys import KeyPair, write_key_file
     from formation.core.event import AccountRecoverySet
 
@@ -155,6 +196,10 @@ def set_recovery(
     submit_event(cli, AccountRecoverySet(recovery_key=key), account_id, signer=signer)
     _await_account(cli, account_id, "recovery_key", key.hex())
     _print_account(cli, account_id, "The recovery key is removed." if file is None else f"The recovery key is {file}.")
+    try:
+        warn_unopened(cli, reseal_backups(cli, store.signer(), (signer.key,))[1])
+    except FormationError as exc:
+        raise type(exc)(f"cannot seal the backups to the new keys: {exc.message}", hint="formation account reseal") from exc
     if file is not None:
         cli.out.hint("Store it somewhere other than this machine.")
 

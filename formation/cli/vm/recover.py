@@ -1,8 +1,9 @@
-"""`formation vm recover`: start a VM from retained disks, or on another node with empty ones."""
+"""`formation vm recover`: start a VM from a copy of its disks, from retained disks, or with empty ones."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+import time
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -14,14 +15,19 @@ from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
 from formation.core.errors import ConflictError, DeniedError, UsageError
-from formation.core.units import parse_duration_s
+from formation.core.units import format_duration, parse_duration_s
+
+if TYPE_CHECKING:
+    from formation.core.event import Event
+    from formation.core.model.copies import BackupSet, Point
 
 
 @command(
     group,
     "recover",
     examples=(
-        "formation vm recover db                          its node is lost: start it elsewhere, with empty disks",
+        "formation vm recover db                          its node is lost: start it elsewhere, from its newest copy",
+        "formation vm recover db --point 12               start it from an earlier point: formation backup list db",
         "formation vm recover db --disk disk-ab3de5gh7j   start it from retained disks, on their node",
     ),
 )
@@ -31,45 +37,102 @@ def recover_vm(
     disk: Annotated[
         str, typer.Option("--disk", metavar="DISK", help="Retained disks to start from: formation disk list.")
     ] = "",
-    to: Annotated[str, typer.Option("--to", metavar="NODE", help="The node for a start with empty disks. Default: any.")] = "",
+    to: Annotated[
+        str, typer.Option("--to", metavar="NODE", help="The node to start on. Default: one that has a copy, or any.")
+    ] = "",
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     no_wait: NoWait = False,
     timeout: Timeout = "10m",
+    point: Annotated[
+        str, typer.Option("--point", metavar="POINT", help="Number or name of the point to start from. Default: the newest.")
+    ] = "",
+    empty: Annotated[bool, typer.Option("--empty", help="Start with empty disks even if there is a copy.")] = False,
 ) -> int:
     """Recover a VM.
 
-    Starts the VM from retained disks, or with empty disks on another node. Its current disks are retained. If its node is only
-    cut off, the old instance keeps running until that node reconnects.
+    Starts the VM from the newest copy of its disks that a reachable node holds, or with empty disks if it has no copies. Its
+    current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
-    from formation.cli.actions.signing import make_intent
-    from formation.client.intents import submit_with_retry
+    from formation.client.recovery import find_point, fitting_nodes, prepare_recovery
     from formation.core.event import VmRecovered
 
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
-    vm_id, label = str(found["vm_id"]), label_of(found)
+    label = label_of(found)
     if disk and to:
         raise UsageError("--disk and --to exclude each other", hint="a VM starts on the node that has the retained disks")
-    nodes = {str(node["node_id"]): node for node in cli.client.rows("/v1/nodes", "nodes")}
-    is_reachable = bool(found.get("placement")) and nodes.get(found["placement"]["node_id"], {}).get("live", False)
-    if disk:
-        node_id, disk_id = _retained(cli, found, disk)
-    else:
-        node_id, disk_id = _target(nodes, to), ""
-        if is_reachable and not to:
-            raise ConflictError(
-                f"{label} does not need to be recovered: its node {found['node']} is reachable",
-                hint=f"move it with its data: formation vm migrate {label}; or start it empty elsewhere: --to NODE",
-            )
-    _check_fits(cli, found, node_id, disk_id)
-    effect = f"{label} would start {f'from {disk_id}' if disk_id else 'with empty disks'}"
-    refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
-    question = f"{effect}. Its current disks are retained. Continue?"
+    if bool(disk) + bool(point) + empty > 1:
+        raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
+    node_id, disk_id = _retained(cli, found, disk) if disk else (_target(cli, to), "")
+    if not (disk or to or point) and _is_reachable(cli, found) and not _awaits_restore(found):
+        raise ConflictError(
+            f"{label} does not need to be recovered: its node {found['node']} is reachable",
+            hint=f"move it with its data: formation vm migrate {label}; or give up its current disks: --to NODE",
+        )
+    source = None if disk or empty else find_point(cli.client, found, point)
+    fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
+    start = _from_point(*source) if source else f"from {disk_id}" if disk_id else "with empty disks"
+    refusal = UsageError(f"{label} would start {start}; nothing was changed", hint="confirm it: --yes")
+    question = f"{label} would start {start}. Its current disks are retained. Continue?"
     if not yes and not is_confirmed(cli, question, refusal=refusal):
         return 1
-    if is_reachable and found.get("phase") in ("running", "paused"):
-        change_vm(cli, found, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
-    submit_with_retry(cli.client, make_intent(cli, VmRecovered(node_id=node_id, disk_id=disk_id), object_id=vm_id).intent)
+    if source is None:
+        return _recover(cli, found, VmRecovered(node_id=node_id, disk_id=disk_id), no_wait=no_wait, timeout_s=timeout_s)
+    key = cli.signer().key
+    event = prepare_recovery(cli.client, found, source[0], source[1].number, key, to=node_id)
+    if not point:
+        # A guest that still runs may have produced a newer point, and the retention rule may drop this one.
+        _stop(cli, found, timeout_s=timeout_s)
+        found = find_vm(cli, str(found["vm_id"]))
+        if (newest := find_point(cli.client, found)) is not None and newest[1].number != source[1].number:
+            source, event = newest, prepare_recovery(cli.client, found, newest[0], newest[1].number, key, to=event.node_id)
+    cli.out.remark(f"{label} starts {_from_point(*source)}.")
+    return _recover(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
+
+
+def recover_from_point(
+    cli: Cli, vm: dict[str, Any], backup_set: BackupSet, number: int, *, to: str = "", no_wait: bool, timeout_s: float
+) -> int:
+    """Start a VM from a point without asking, and return the exit status. Its current disks are retained.
+
+    Args:
+      to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a holder of the point.
+    """
+    from formation.client.recovery import prepare_recovery
+
+    event = prepare_recovery(cli.client, vm, backup_set, number, cli.signer().key, to=_target(cli, to))
+    return _recover(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
+
+
+def _recover(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeout_s: float) -> int:
+    from formation.cli.actions.signing import submit_event
+
+    vm_id = str(vm["vm_id"])
+    _stop(cli, vm, timeout_s=timeout_s)
+    submit_event(cli, event, vm_id)
     return change_vm(cli, find_vm(cli, vm_id), "running", no_wait=no_wait, timeout_s=timeout_s)
+
+
+def _stop(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> None:
+    if vm.get("phase") in ("running", "paused") and _is_reachable(cli, vm):
+        change_vm(cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
+
+
+def _from_point(backup_set: BackupSet, point: Point) -> str:
+    age = format_duration(max(0, int(time.time()) - point.taken_ms // 1000))
+    newest = backup_set.points[-1].number
+    return f"from point {point.number}, which is {age} old" + (f" (the newest is {newest})" if newest != point.number else "")
+
+
+def _is_reachable(cli: Cli, vm: dict[str, Any]) -> bool:
+    holder = (vm.get("placement") or {}).get("node_id")
+    return any(node["node_id"] == holder and node.get("live") for node in cli.client.rows("/v1/nodes", "nodes"))
+
+
+def _awaits_restore(vm: dict[str, Any]) -> bool:
+    """Whether the VM's node has no disks of it, and has failed to restore them."""
+    from formation.core.failover import CANNOT_RESTORE
+
+    return CANNOT_RESTORE in f"{vm.get('reason')} {(vm.get('status') or {}).get('copy')}"
 
 
 def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
@@ -86,19 +149,8 @@ def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
     return row["node_id"], row["id"]
 
 
-def _target(nodes: dict[str, Any], to: str) -> str:
+def _target(cli: Cli, to: str) -> str:
+    from formation.cli.actions.signing import node_names
     from formation.core.ids import pick_by_name_or_prefix
 
-    return (
-        pick_by_name_or_prefix(to, candidates=((key, node["name"]) for key, node in nodes.items()), what="node") if to else ""
-    )
-
-
-def _check_fits(cli: Cli, vm: dict[str, Any], node_id: str, disk_id: str) -> None:
-    """Raise ConflictError unless the target fits, so that the VM does not give up its placement in vain."""
-    label = label_of(vm)
-    explained = cli.client.get(f"/v1/vms/{vm['vm_id']}/why", {"disk": disk_id} if disk_id else None)
-    verdicts = [one for one in explained["nodes"] if node_id in ("", one["node_id"])]
-    if not any(one["fits"] for one in verdicts):
-        why = "; ".join(f"{one['name']}: {one['why']}" for one in verdicts) or "that node is unreachable"
-        raise ConflictError(f"cannot recover {label}: {why}", hint=f"formation vm why {label}")
+    return pick_by_name_or_prefix(to, candidates=node_names(cli).items(), what="node") if to else ""

@@ -68,6 +68,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
 _PATHS = {
     "ref": "Id, name, or a unique prefix of either.",
     "id": "Id of the resource.",
+    "node": "Id of a node.",
     "name": "Name of the resource.",
     "label": "A DNS label.",
     "number": "Number of a backup point.",

@@ -1,0 +1,54 @@
+"""Seals the keys of an account's backups to the account's current keys."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from formation.cli.framework.context import Cli
+from formation.client.backup_keys import reseal
+from formation.client.backup_sets import list_sets
+from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
+from formation.client.keystore import Signer
+from formation.client.node import Client, segment
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import NotFoundError
+from formation.core.event import Event, event_body
+
+
+def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> tuple[int, list[str]]:
+    """Reseal every backup set of an account. Return how many were opened, and the names of the rest.
+
+    Args:
+      signer: the account with its key in force, which the key file may not hold yet.
+      others: former keys and recovery keys.
+    """
+    client = Client(cli.address, find_signer=lambda: signer)
+    try:
+        sets = [backup_set for backup_set in list_sets(client) if backup_set.owner == signer.account_id]
+    except NotFoundError:
+        # A node of version 0.1.0 has no backups.
+        return 0, []
+    account = client.get(f"/v1/accounts/{segment(signer.account_id)}")
+    recipients = [bytes.fromhex(key) for key in (account["key"], account["recovery_key"]) if key]
+    opened_count, unopened = 0, []
+    for backup_set in sets:
+        if reseal(backup_set, (signer.key, *others), recipients, partial(_submit, client, signer, backup_set.set_id)):
+            opened_count += 1
+        else:
+            unopened.append(backup_set.name)
+    return opened_count, unopened
+
+
+def warn_unopened(cli: Cli, names: Sequence[str]) -> None:
+    """Name the sets that could not be resealed, if there are any."""
+    if names:
+        cli.out.remark(
+            f"No given key opens the backups of {', '.join(sorted(names))}; only a node with their keys can reseal them."
+        )
+        cli.out.hint("If you have a former key of the account: formation account reseal --with FILE")
+
+
+def _submit(client: Client, signer: Signer, set_id: str, event: Event) -> None:
+    intent = build_signed_intent(signer, network_id_of(client), verb=event.verb, body=event_body(event), object_id=set_id)
+    submit_with_retry(client, intent)

@@ -1,0 +1,103 @@
+"""Prepares the recovery of a VM: chooses its point and its node, and gives that node the keys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from formation.client.backup_keys import send_keys
+from formation.client.backup_sets import get_set
+from formation.client.node import Client
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import ConflictError, DeniedError, NotFoundError
+from formation.core.event import VmRecoveredFromPoint
+from formation.core.model.copies import BackupSet, Point, PointRef
+from formation.core.model.restore_choice import start_points
+
+
+def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[BackupSet, Point] | None:
+    """Return the point of a VM with this number or name, or by default its newest one that a reachable node holds.
+
+    Returns:
+      None if no point was named and the VM has no head.
+
+    Raises:
+      NotFoundError: the VM has no such point.
+      ConflictError: no reachable node holds the point.
+    """
+    vm_id, name = str(vm["vm_id"]), str(vm["spec"]["name"])
+    try:
+        source = get_set(api, vm_id)
+    except NotFoundError:
+        source = None
+    if wanted:
+        points = tuple(point for point in (source.points if source else ()) if wanted in (str(point.number), point.name))
+        if source is None or not points:
+            raise NotFoundError(f"{name} has no point {wanted[:64]!r}", hint=f"formation backup list {name}")
+    elif source is None or source.head is None:
+        return None
+    else:
+        head = source.head
+        source = source if head.set_id == vm_id else get_set(api, head.set_id)
+        points = start_points(head, source, vm_id=vm_id)
+    nodes = _nodes(api)
+    for point in points:
+        if any(nodes.get(node_id, {}).get("live") for node_id in point.holders):
+            return source, point
+    holders = sorted({str(nodes.get(one, {}).get("name", one)) for point in points for one in point.holders})
+    raise ConflictError(
+        f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
+        hint=(f"start {' or '.join(holders)}, or " if holders else "") + "start the VM without its data: --empty",
+    )
+
+
+def prepare_recovery(
+    api: Client, vm: Mapping[str, Any], backup_set: BackupSet, number: int, key: KeyPair, *, to: str = ""
+) -> VmRecoveredFromPoint:
+    """Choose a node, give it the keys, and return the event that starts the VM there from a point.
+
+    Args:
+      to: a node id. By default the VM's own node if it is reachable, then a holder of the point, then any node.
+
+    Raises:
+      NotFoundError: the set has no such point.
+      ConflictError: the VM fits on no such node, or no reachable node holds the point.
+      DeniedError: `key` does not open the set's keys.
+    """
+    point, nodes = backup_set.point(number), _nodes(api)
+    if point is None:
+        raise NotFoundError(f"{backup_set.name} has no point {number}", hint=f"formation backup list {backup_set.name}")
+    if not any(nodes.get(node_id, {}).get("live") for node_id in point.holders):
+        raise ConflictError(
+            f"no reachable node holds point {number}; nothing was changed", hint=f"formation backup list {backup_set.name}"
+        )
+    fitting = [one for one in fitting_nodes(api, vm, to=to) if not backup_set.only_on or one in backup_set.only_on]
+    if not fitting:
+        raise ConflictError(
+            f"cannot recover {vm['spec']['name']} there: the backups of {backup_set.name} are restricted to other nodes",
+            hint=f"formation backup list {backup_set.name}",
+        )
+    current = (vm.get("placement") or {}).get("node_id")
+    node_id = max(fitting, key=lambda one: (one == current, one in point.holders))
+    try:
+        send_keys(api, backup_set, node_id, key)
+    except DeniedError:
+        # A standby has the keys already, so a manager, who cannot open them, can recover the VM there.
+        if not (vm["spec"].get("failover_s") and backup_set.set_id == vm["vm_id"] and node_id in point.copy_holders):
+            raise
+    return VmRecoveredFromPoint(node_id=node_id, point=PointRef(backup_set.set_id, number))
+
+
+def fitting_nodes(api: Client, vm: Mapping[str, Any], *, to: str = "", disk_id: str = "") -> Sequence[str]:
+    """Return the nodes that can take a VM. Raises `ConflictError` if none can, so that it keeps its placement."""
+    name = vm["spec"]["name"]
+    explained = api.get(f"/v1/vms/{vm['vm_id']}/why", {"disk": disk_id} if disk_id else None)
+    verdicts = [one for one in explained["nodes"] if to in ("", one["node_id"])]
+    if fitting := [str(one["node_id"]) for one in verdicts if one["fits"]]:
+        return fitting
+    why = "; ".join(f"{one['name']}: {one['why']}" for one in verdicts) or "that node is unreachable"
+    raise ConflictError(f"cannot recover {name}: {why}", hint=f"formation vm why {name}")
+
+
+def _nodes(api: Client) -> dict[str, Any]:
+    return {str(node["node_id"]): node for node in api.rows("/v1/nodes", "nodes")}
