@@ -23,6 +23,7 @@ def request_event(
     only_on: Sequence[str] = (),
     copies: CopyPolicy | None = None,
     from_point: PointRef | None = None,
+    named_volumes: Sequence[str] = (),
     **fields: Any,
 ) -> VmRequested:
     """Build the oldest event type that can carry this request for a VM.
@@ -35,6 +36,7 @@ def request_event(
       only_on: ids of the nodes to which the VM is restricted.
       copies: None if the owner did not choose.
       from_point: the backup point to start from, if any.
+      named_volumes: the names of those volumes that are the account's named volumes.
       fields: the fields of `VmRequested`.
     """
     from formation.core.event import VmRequested, VmSubmitted
@@ -42,10 +44,20 @@ def request_event(
 
     if process == ProcessSpec():
         process = None
-    if (process, when_cut_off, copies, from_point) == (None,) * 4 and not only_on and not _has_newline(fields.get("env")):
+    if (
+        (process, when_cut_off, copies, from_point) == (None,) * 4
+        and not (only_on or named_volumes)
+        and not _has_newline(fields.get("env"))
+    ):
         return VmRequested(**fields)
     return VmSubmitted(
-        **fields, process=process, when_cut_off=when_cut_off, only_on=tuple(only_on), copies=copies, from_point=from_point
+        **fields,
+        process=process,
+        when_cut_off=when_cut_off,
+        only_on=tuple(only_on),
+        copies=copies,
+        from_point=from_point,
+        named_volumes=tuple(named_volumes),
     )
 
 
@@ -68,11 +80,11 @@ def _has_newline(env: Mapping[str, str] | None) -> bool:
 
 
 def request_like(spec: VmSpec, **changes: Any) -> VmRequested:
-    """A request for another VM with the settings of an existing one, as for a replica or a clone."""
+    """A request for another VM with the settings of an existing one, as for a replica or a clone. Its volumes are its own."""
     from formation.core.event import VmSubmitted
 
     fields = {name: getattr(spec, name) for name in VmSubmitted.__struct_fields__}
-    return request_event(**fields | {"generation": 0, "from_point": None} | changes)
+    return request_event(**fields | {"generation": 0, "from_point": None, "named_volumes": ()} | changes)
 
 
 def request_of(image: Mapping[str, Any], **wanted: Any) -> VmRequested:

@@ -210,6 +210,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The image's exposed ports, which are open to networks joined with the VM's networks."""
     env: dict[str, str] = {}
     volumes: tuple[VolumeSpec, ...] = ()
+    named_volumes: tuple[str, ...] = ()
+    """The names of those volumes that are the owner's named volumes, and outlive the VM."""
     shares: tuple[ShareSpec, ...] = ()
     """Host directories to mount. The node must offer them."""
     health: HealthCheck | None = None
@@ -442,6 +444,8 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
     if spec.process is not None:
         check_process(spec.process)
     check_volumes(spec.volumes)
+    if len({volume.name for volume in spec.volumes}.intersection(spec.named_volumes)) != len(spec.named_volumes):
+        raise UsageError("named_volumes: a name is repeated, or is not in volumes", hint="list each named volume in both")
     check_shares(spec.shares, volume_paths=[volume.path for volume in spec.volumes])
     if spec.health is not None:
         check_health(spec.health, what="health")

@@ -10,7 +10,7 @@ harmless, and each service's periodic sweep covers lost ones.
 | a VM's backup set or copy policy changed (final) | the VM |
 | a VM's networks, owner or IPv4 address changed (final), or a node's record changed | the mesh |
 | an ingress claim, or a handle or name that entitles to one, changed | the mesh |
-| a node's record changed, or a node connected or disconnected | unplaced VMs |
+| a node's record changed, a node connected or disconnected, or a volume was released | unplaced VMs |
 | a local image was added or removed, or this node started or was admitted | this node's published image list |
 
 Ordered operations take effect only when final, so their certification is ignored.
@@ -41,6 +41,7 @@ _FINAL_VERBS = frozenset(
     {
         *("vm.deleted", "vm.claimed", "claim.released", "claim.transferred"),
         *("vm.resized", "vm.updated", "vm.reconfigured", "vm.scaled", "volume.added", "volume.grown", "volume.removed"),
+        *("volume.attached", "volume.detached", "volume.kept"),
         *("snapshot.wished", "snapshot.removed", "vm.failover_set", "vm.failover_confirmed", "vm.recovered"),
         *("vm.recovered_from_point", *_BACKUP_VERBS),
     }
@@ -110,7 +111,7 @@ class Dispatch:
         elif change.void:
             # A void operation has no effect, and its content is untrusted.
             return
-        elif change.record is RecordKind.NODE:
+        elif change.record is RecordKind.NODE or (change.verb == "volume.released" and change.level is Level.FINAL):
             await self._reconcile_all(only_unplaced=True)
         elif change.verb == "committee.proposed" and change.level is Level.FINAL:
             self._vmm.refresh_deadlines()

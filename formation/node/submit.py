@@ -31,6 +31,7 @@ from formation.core.event import (
     VmRenamed,
     VmRequested,
     VmRestricted,
+    VmSubmitted,
     VmUpdated,
     parse_event,
 )
@@ -165,6 +166,8 @@ class IntentSubmitter:
                 "restore is only valid in a restart", hint="set boot_generation = generation and desired = running"
             )
         view = self._state.view
+        if not self._state.has_acted(signed):
+            view.check_volumes(event, signed.intent.object_id, signed.account_id)
         if not isinstance(event, VmRequested):
             vm = view.vm(signed.intent.object_id, Level.CERTIFIED) if signed.intent.object_id.startswith("vm-") else None
             if vm is not None and isinstance(event, VmDesired) and vm.owner == signed.account_id:
@@ -312,4 +315,6 @@ def _verb_of(event: VmDesired) -> Verb:
 
 def level_of(event: Event) -> Level:
     """Return the level at which an event takes effect."""
-    return Level.FINAL if event.op_class is OpClass.ORDERED else Level.CERTIFIED
+    # Only the final order decides which of two VMs gets a named volume.
+    has_named_volumes = isinstance(event, VmSubmitted) and bool(event.named_volumes)
+    return Level.FINAL if event.op_class is OpClass.ORDERED or has_named_volumes else Level.CERTIFIED

@@ -15,13 +15,14 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from formation.core.clock import hlc_ms
-from formation.core.event import RecordKind
+from formation.core.event import Event, RecordKind
 from formation.core.event.sharing import SHARING_WRITER
 from formation.core.grants import Role
 from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
-from formation.core.model.copies import BackupSet
+from formation.core.model.copies import BackupSet, Point
 from formation.core.model.image_tag import KEY_PREFIX, ImageTag, read_tag
 from formation.core.model.sharing import NO_SHARING, Sharing
+from formation.core.model.volume import VolumeRecord
 from formation.core.spec import (
     AccountRecord,
     ImageRecord,
@@ -223,6 +224,26 @@ class View:
     def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether a backup set has expired or was removed. False if it is merely unknown."""
         return self._state.backups.is_removed(set_id)
+
+    def volumes(self) -> tuple[VolumeRecord, ...]:
+        """Return all named volumes from the final state, including removed ones whose files may still exist."""
+        return tuple(self._state.volumes.records.values())
+
+    def volume(self, owner: str, name: str) -> VolumeRecord | None:
+        """Return an account's named volume."""
+        return self._state.volumes.named(owner, name)
+
+    def volumes_of(self, vm_id: str) -> tuple[VolumeRecord, ...]:
+        """Return the named volumes that are attached to a VM, or that it has not released yet."""
+        return self._state.volumes.of_vm(vm_id)
+
+    def volume_point(self, volume: VolumeRecord) -> Point | None:
+        """Return the newest point that contains a named volume."""
+        return self._state.volume_rules.point_of(volume)
+
+    def check_volumes(self, event: Event, object_id: str, account: str) -> None:
+        """Raise `FormationError` if the rules of named volumes would void an account's event now."""
+        self._state.volume_rules.check(event, object_id, account)
 
     def account_keys(self, account: str) -> tuple[bytes, ...]:
         """Return an account's signing key, followed by its recovery key if it has one."""

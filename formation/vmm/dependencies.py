@@ -9,8 +9,9 @@ from typing import Any, Protocol
 
 from formation.core.event import Event
 from formation.core.ids import Digest, NodeId
-from formation.core.model.copies import BackupSet
+from formation.core.model.copies import BackupSet, Point
 from formation.core.model.sharing import Sharing
+from formation.core.model.volume import VolumeRecord
 from formation.core.spec import ImageRecord, NodeRecord, Placement, VmRecord
 from formation.p2p.router.rpc import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
@@ -52,6 +53,22 @@ class StateView(Protocol):
 
     def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether a backup set has expired or was removed. False if it is merely unknown."""
+        ...
+
+    def volumes(self) -> tuple[VolumeRecord, ...]:
+        """Return all named volumes from the final state, including removed ones whose files may still exist."""
+        ...
+
+    def volume(self, owner: str, name: str) -> VolumeRecord | None:
+        """Return an account's named volume."""
+        ...
+
+    def volumes_of(self, vm_id: str) -> tuple[VolumeRecord, ...]:
+        """Return the named volumes that are attached to a VM, or that it has not released yet."""
+        ...
+
+    def volume_point(self, volume: VolumeRecord) -> Point | None:
+        """Return the newest point that contains a named volume."""
         ...
 
     def account_keys(self, account: str) -> tuple[bytes, ...]:

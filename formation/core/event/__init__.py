@@ -103,6 +103,7 @@ from formation.core.event.vm_status import (
     VmStopping,
     VmUsed,
 )
+from formation.core.event.volumes import VOLUME_EVENT_TYPES
 from formation.core.event.voters import NodeLeft, VoterApproved
 from formation.core.grants import Role
 from formation.core.health import HealthCheck
@@ -238,6 +239,8 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     copies: CopyPolicy | None = None
     from_point: PointRef | None = None
     """A backup point of the same owner to start from."""
+    named_volumes: tuple[str, ...] = ()
+    """The names of those `volumes` that are the account's named volumes. The request is void unless all can be attached."""
 
 
 class VmDesired(Event, frozen=True, kw_only=True):
@@ -564,6 +567,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    *VOLUME_EVENT_TYPES,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

@@ -116,6 +116,8 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Oldest first."""
     last_number: int = 0
     """The highest number that a point has had."""
+    newest_disks: tuple[str, ...] = ()
+    """The names of the disks in the point with that number."""
     head: PointRef | None = None
     """The point from which the VM starts on a node that lacks its disks. It may be in another set of the same owner."""
     volumes_added: dict[str, int] = {}

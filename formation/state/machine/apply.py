@@ -56,6 +56,7 @@ from formation.core.event import (
 from formation.core.event.copies import BackupEvent
 from formation.core.event.invitation import InvitationEvent
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
+from formation.core.event.volumes import VolumeEvent
 from formation.core.event.voters import NodeLeft, VoterApproved
 from formation.core.ids import NetworkId, node_id_of, public_key_of_node
 from formation.core.intent import LIFETIME_MS
@@ -92,6 +93,7 @@ from formation.state.machine.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.root_link import RootLink
 from formation.state.machine.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.vms import VmRules
+from formation.state.machine.volumes import VolumeRules, Volumes
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, BANNED_VOID, Writers
 
 NO_SUCH_OBJECT = "no such object"
@@ -178,6 +180,7 @@ class State:
         )
         self.approvals = Approvals(committee, writers)
         self.backups = BackupSets(self.quotas)
+        self.volumes = Volumes()
         self._sections = (
             self.accounts,
             self.intents,
@@ -189,6 +192,7 @@ class State:
             self.addresses,
             self.invitations,
             self.approvals,
+            self.volumes,
             self.backups,
         )
         self._copies = CopyRules(
@@ -197,6 +201,17 @@ class State:
         self._vms = VmRules(
             self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, self._copies, lambda: self.time_ms
         )
+        self.volume_rules = VolumeRules(
+            self.volumes,
+            self.objects,
+            self.quotas,
+            writers,
+            time_ms=lambda: self.time_ms,
+            find_set=self.backups.get,
+            change_vm=self._vms.change,
+        )
+        self.backups.pins.append(self.volume_rules.pinned)
+        self._copies.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         # Queries that callers make directly on the state.
         self.admitted, self.dismissed, self.banned = writers.admitted, writers.dismissed, writers.banned
         self.may_write, self.is_member, self.is_banned = writers.may_write, writers.is_member, writers.is_banned
@@ -376,7 +391,7 @@ class State:
         if cell is None:
             if event.record_key == VM and not isinstance(event, VmRequested):
                 return "no such vm"
-            if void := self._void_source(event, op.account):
+            if void := self._void_source(event, op.account) or self.volume_rules.void_reason(op):
                 return void
             size_bytes = charge_of(event)
             void = self.quotas.charge(op.actor, objects=1, size_bytes=size_bytes)
@@ -406,6 +421,7 @@ class State:
             cell.owner = owner
         if is_new and isinstance(event, VmSubmitted):
             self._copies.set_head(op.object_id, event.from_point)
+            self.volume_rules.follow_spec(op.object_id)
         if isinstance(event, NodeAdvertised):
             self.addresses.assign_node(op.node_id)
         if cell.holders is not None and cell.holders.count > HOLDER_COUNT_MAX:
@@ -438,6 +454,8 @@ class State:
         event = op.event
         if isinstance(event, SIZED_EVENTS) and (void := self.size_gate.void_reason(lane_key(op.lane), event)):
             return void
+        if op.account and (void := self.volume_rules.void_reason(op)):
+            return void
         match event:
             case VmClaimed():
                 return self._vms.place(op, event, fence)
@@ -450,9 +468,14 @@ class State:
             case BackupEvent():
                 return self._copies.apply(op, event)
             case VmDeleted():
+                self.volume_rules.follow_deletion(op)
                 return self._vms.delete(op)
             case VmChange():
-                return self._vms.change(op, event)
+                void = self._vms.change(op, event)
+                self.volume_rules.follow_spec(op.object_id)
+                return void
+            case VolumeEvent():
+                return self.volume_rules.apply(op, event)
             case ClaimEvent():
                 return self._vms.claim(op, event, fence)
             case AccountEvent():
@@ -610,6 +633,7 @@ class State:
         self.addresses.sweep()
         self.invitations.sweep(self.time_ms)
         self.approvals.sweep(self.time_ms)
+        self.volume_rules.sweep()
         self.backups.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms
         self._dirty.add((_SPINE, ""))

@@ -62,6 +62,8 @@ class VmRules:
     ) -> None:
         self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
         self._addresses, self._copies, self._time_ms = addresses, copies, time_ms
+        self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
+        """Returns why a VM's named volumes keep a node from getting its placement."""
 
     def placement(self, vm_id: str) -> Lease | None:
         """Return a VM's placement lease, if it has not expired by the spine's time."""
@@ -80,6 +82,7 @@ class VmRules:
             return "the lease is longer than the vm's owner allows"
         if own is not None and self.placement(op.object_id) is None:
             void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self.is_upgraded)
+            void = void or self.void_volumes(op.object_id, op.node_id, False)
             if void:
                 return void
         return self._grant(op, cell, why=event.why, ttl_ms=event.ttl_ms, fence=fence)
@@ -242,7 +245,7 @@ class VmRules:
                 ):
                     return f"{event.to[:64]} cannot hold a claim in this space"
                 cell = self._objects.find(VM, key) if space == PLACEMENT else None
-                if cell is not None and (void := void_holder(cell, event.to)):
+                if cell is not None and (void := void_holder(cell, event.to) or self.void_volumes(key, event.to, True)):
                     return void
                 void = self._claims.transfer(space, key, op.actor, to=event.to, fence=fence, now_ms=now_ms)
                 if not void and cell is not None:

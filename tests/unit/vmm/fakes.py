@@ -19,6 +19,7 @@ from formation.core.failover import HANDED_OVER
 from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet
 from formation.core.model.sharing import NO_SHARING, Sharing
+from formation.core.model.volume import VolumeRecord
 from formation.core.spec import (
     ImageRecord,
     NodeRecord,
@@ -162,6 +163,15 @@ class FakeView:
 
     def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
         return set_id in self.removed_backups
+
+    def volumes(self) -> tuple[VolumeRecord, ...]:
+        return ()
+
+    def volume(self, owner: str, name: str) -> None:
+        return None
+
+    def volumes_of(self, vm_id: str) -> tuple[VolumeRecord, ...]:
+        return ()
 
     def account_keys(self, account: str) -> tuple[bytes, ...]:
         return self.keys.get(account, ())

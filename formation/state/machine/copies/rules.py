@@ -68,6 +68,8 @@ class CopyRules:
         self.sets = sets
         self._objects, self._claims, self._accounts, self._writers = objects, claims, accounts, writers
         self._time_ms, self._verify = time_ms, verify
+        self.on_point: Callable[[PointRef, PointRecorded], None] = lambda _point, _event: None
+        """Called with each recorded point."""
 
     def apply(self, op: ValidatedOp, event: BackupEvent) -> str:
         """Apply an event of a backup set."""
@@ -192,7 +194,11 @@ class CopyRules:
             )
             points = (*backups.points, point)
         head, last_number = PointRef(backups.set_id, point.number), max(point.number, backups.last_number)
-        return self.sets.put(self.sets.pruned(replace(backups, points=points, head=head, last_number=last_number), now_ms))
+        backups = replace(backups, points=points, head=head, last_number=last_number, newest_disks=event.disks)
+        void = self.sets.put(self.sets.pruned(backups, now_ms))
+        if not void:
+            self.on_point(head, event)
+        return void
 
     def _is_valid(self, receipt: Receipt, set_id: str, root: bytes) -> bool:
         return self._is_member(receipt.node_id) and is_receipt_valid(receipt, set_id, root, verify=self._verify)

@@ -169,6 +169,7 @@ def charge_of(backups: BackupSet | None) -> int:
         _SET_CHARGE_BYTES
         + _POINT_CHARGE_BYTES * len(backups.points)
         + (NODE_ID_LENGTH + 2) * node_count
+        + sum(len(name.encode()) for name in backups.newest_disks)
         + sum(map(box_charge_of, backups.sealed_keys))
     )
 
