@@ -73,7 +73,12 @@ class ObjectStore:
         self._has_directories = False
         self._incoming: dict[bytes, str] = {}
         # An earlier process may have ended between a rename and the flush of its directory.
-        self._unsynced = {str(self.folder.parent), str(self.folder), self._objects_path, *map(self._shard_path, _SHARDS)}
+        self._unsynced = {
+            *map(str, (self.folder, *self.folder.parents[:2])),
+            self._objects_path,
+            *map(self._shard_path, _SHARDS),
+        }
+        self._unreported_loss: OSError | None = None
         self._usage: tuple[int, int] | None = None
         self._cursors: dict[tuple[bytes, frozenset[bytes], bool], tree.MissingCursor] = {}
 
@@ -99,6 +104,8 @@ class ObjectStore:
                     if again is not None and objects.object_id(again) == object_id:
                         return again
                     self._remove(object_id)
+                    # The damage may have changed the file's size.
+                    self._usage = None
         raise NotFoundError(
             f"backup object {object_id.hex()[:16]} in {self.folder} is {'missing' if data is None else 'damaged'}"
         )
@@ -138,9 +145,15 @@ class ObjectStore:
     def sync(self) -> None:
         """Make every object that `has` accepts durable."""
         with storage_errors("write to", self.folder), self._flush_lock:
-            self._flush_incoming()
+            try:
+                self._flush_incoming()
+            finally:
+                loss, self._unreported_loss = self._unreported_loss, None
+            if loss is not None:
+                raise loss
             for directory in sorted(self._unsynced, reverse=True):
-                with suppress(FileNotFoundError):
+                # A parent that this user cannot read was not created here.
+                with suppress(FileNotFoundError, PermissionError):
                     sync_directory(Path(directory))
                 self._unsynced.discard(directory)
 
@@ -304,9 +317,11 @@ class ObjectStore:
         for object_id, path in batch:
             try:
                 _flush_file(path)
-            except OSError:
+            except OSError as exc:
+                raise_if_starved(exc)
                 # Linux reports a failed writeback once, so a second flush would succeed without the data.
                 if object_id in self._incoming:
+                    self._unreported_loss = exc
                     self._remove(object_id)
                     raise
         # Renaming between the flushes would make each of them commit the file system's journal.

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from formation.backup.objects import BLOCK, LEAF_LEVEL, ROOT, Position, decode_header
 from formation.core.errors import DecodeError, NotFoundError
 
-# How many ids `walk` remembers in order to omit repeated blocks: about 2 MiB.
+# How many ids `walk` remembers in order to omit repeated blocks: about 3 MiB.
 _RECENT_COUNT_MAX = 16_384
 
 
@@ -74,15 +74,15 @@ class MissingCursor:
 
 def walk(objects: Objects, root: bytes, *, index_only: bool) -> Iterator[bytes]:
     """Implement `ObjectStore.walk`."""
-    recent: set[bytes] = set()
+    recent: set[tuple[bytes, Position]] = set()
     stack = [(root, ROOT)]
     while stack:
         object_id, position = stack.pop()
-        if object_id in recent:
+        if (object_id, position) in recent:
             continue
         if len(recent) >= _RECENT_COUNT_MAX:
             recent.clear()
-        recent.add(object_id)
+        recent.add((object_id, position))
         yield object_id
         if position != BLOCK:
             children = decode_header(objects.get(object_id), position).children

@@ -79,13 +79,14 @@ from formation.state.replica import sync_wire
 from formation.state.replica.gossip import unpack_frames
 from formation.state.replica.snapshot_join import verify_offer
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, AgentDecoder
+from tests.fuzz.backup_formats import BACKUP_FORMATS
 from tests.fuzz.documents import DOCUMENTS
 from tests.fuzz.files import FILES
 from tests.fuzz.servers import SERVERS
 from tests.fuzz.wires import WIRES
 from tests.wire.state_values import ACCOUNT_ID, COMMITTEE, ENTRY, HLC, LANES, MANIFEST, NETWORK_ID, OFFER, SOURCE, TREE, VALUES
 
-WITH_SEEDS = {**DOCUMENTS, **FILES, **SERVERS, **WIRES}
+WITH_SEEDS = {**DOCUMENTS, **FILES, **BACKUP_FORMATS, **SERVERS, **WIRES}
 ROOT = TREE.root()
 DNS_ZONE = Zone(Names(founders={}), suffix="zone")
 MDNS_SERVICE = service_name(NETWORK_ID)

@@ -1,0 +1,52 @@
+"""Decoders of backup objects. Mutated payloads are encrypted, because a faulty runner has the keys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import zstandard
+
+from formation.backup.attachment import Attachment, decode_attachment, encode_attachment
+from formation.backup.cipher import Cipher
+from formation.backup.index import Entry, read_page
+from formation.backup.keyring import Keyring
+from formation.backup.objects import BLOCK, ROOT, Position, children_of
+from formation.backup.reader import read_manifest, verify_object
+from formation.core import codec
+from formation.core.spec import VmSpec, VolumeSpec
+from tests.fuzz.documents import Take
+from tests.unit.backup.points import KEYRING
+
+_CIPHER = Cipher(KEYRING)
+_LEAF = Position(1, 0)
+_CHILDREN = {0: bytes(32)}
+_OBJECTS = (_CIPHER.encrypt(BLOCK, {}, b"block"), _CIPHER.encrypt(Position(2, 5), {3: bytes(32), 63: bytes(32)}, b"page"))
+_VOLUME = VolumeSpec(name="data", size_gib=1, path="/data")
+_SPEC = VmSpec(name="a", image="b", image_name="c", vcpus=1, memory_mib=128, disk_gib=1, volumes=(_VOLUME,))
+# Longer inputs add nothing, and the writer's side asserts its limits.
+_SIZE_MAX_BYTES = 65_536
+
+
+def _take_page(payload: bytes) -> None:
+    data = _CIPHER.encrypt(_LEAF, _CHILDREN, payload[:_SIZE_MAX_BYTES])
+    store: Any = {b"id": data}
+    read_page(store, _CIPHER, _LEAF, Entry(b"id", len(data)))
+
+
+BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
+    "backup header": (children_of, _OBJECTS),
+    "backup object": (lambda data: verify_object(data, KEYRING), _OBJECTS),
+    "backup frame": (
+        lambda frame: verify_object(_CIPHER.encrypt_compressed(BLOCK, {}, frame[:_SIZE_MAX_BYTES]), KEYRING),
+        (zstandard.compress(b"some text, and some more text" * 9),),
+    ),
+    "backup page": (_take_page, (bytes(32),)),
+    "backup root": (
+        lambda payload: read_manifest(_CIPHER.encrypt(ROOT, _CHILDREN, payload[:_SIZE_MAX_BYTES]), KEYRING),
+        (codec.encode([[["data", 1, 1], ["root", 1, 0]], b"attached"]),),
+    ),
+    "backup keyring": (Keyring.decode, (Keyring((*KEYRING.keys, (2, bytes(32)))).encode(),)),
+    "backup attachment": (decode_attachment, (encode_attachment(Attachment(_SPEC, b"secrets")),)),
+}
+"""Name → (decoder, valid inputs)."""
