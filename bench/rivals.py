@@ -12,7 +12,7 @@ from pathlib import Path
 
 UNPACKED = Path(sys.prefix) / "rivals"
 JS_LIBP2P = Path(__file__).parents[1] / "tests" / "interop" / "node_modules" / "libp2p"
-_VERSION_ARGUMENTS = {"unbound": "-V", "haproxy": "-v", "dnsperf": "-h"}
+_VERSION_ARGUMENTS = {"unbound": "-V", "haproxy": "-v", "dnsperf": "-h", "restic": "version"}
 
 
 def environment() -> dict[str, str]:

@@ -37,10 +37,10 @@ def test_fullest_keyring_fits_a_box_and_rotates_to_a_fresh_one() -> None:
     full = Keyring(tuple((60_000 + number, bytes([number]) * 32) for number in range(SEALED_KEY_COUNT_MAX)))
     box = codec.decode(codec.encode(seal_keyring(full, OWNER.public_key)), SealedKeys)
     assert open_keyring([box], OWNER) == full
-    (fresh,) = full.rotated().keys
-    assert full.merged(full.rotated()).keys[-1] == fresh
+    fresh = full.rotated()
+    assert fresh.keys == full.merged(fresh).keys[-1:]
     with pytest.raises(ConflictError):
-        seal_keyring(full.merged(full.rotated()), OWNER.public_key)
+        seal_keyring(full.merged(fresh), OWNER.public_key)
 
 
 def test_repr_has_no_secret() -> None:
