@@ -180,6 +180,11 @@ class Vms:
         workdir: str = "",
         stop_timeout_s: int | None = None,
         only_on: Iterable[str] = (),
+        copies: int | None = None,
+        copy_every_s: int | None = None,
+        keep_hourly: int | None = None,
+        keep_daily: int | None = None,
+        keep_deleted_s: int | None = None,
         **more: Any,
     ) -> Vm:
         """Create a VM. Returns once the cluster has accepted it; `wait_ready` waits for the boot.
@@ -194,6 +199,8 @@ class Vms:
           workdir: the service's working directory.
           stop_timeout_s: seconds between the stop signal and SIGKILL.
           only_on: names or ids of the only nodes that may have the VM, its disks and its secrets.
+          copies, copy_every_s, keep_hourly, keep_daily, keep_deleted_s: see `Vm.set_copies`. A VM with a volume gets
+            the defaults if all members run version 0.2.0.
           more: further fields of `formation.core.event.VmSubmitted`.
 
         Raises:
@@ -201,6 +208,7 @@ class Vms:
         """
         import logging
 
+        from formation.client.copy_policy import changed_copy_policy, with_default_copies
         from formation.client.restriction import resolve_only_on
         from formation.client.vm_request import request_of
         from formation.core.model.image_origin import is_own, origin_text
@@ -219,7 +227,10 @@ class Vms:
             workdir=workdir,
             stop_timeout_s=stop_timeout_s,
         )
+        policy = {"count": copies, "every_s": copy_every_s, "hourly": keep_hourly, "daily": keep_daily}
+        policy["keep_deleted_s"] = keep_deleted_s
         given = {
+            "copies": changed_copy_policy(None, **policy) if any(value is not None for value in policy.values()) else None,
             "process": process,
             "only_on": resolve_only_on(self._cloud.api, only_on),
             "name": name,
@@ -234,6 +245,8 @@ class Vms:
         if not is_own(found):
             logging.getLogger("formation.client").warning("%s", ascii(origin_text(found))[1:-1])
         request = request_of(found, **wanted)
+        if request.volumes:
+            request = with_default_copies(request, self._cloud.api.rows("/v1/nodes", "nodes"))
         return self.get(self._cloud.submit(request))
 
     def _vm(self, record: Any) -> Vm:
@@ -301,8 +314,40 @@ class Vm(VmFacts):
         self._cloud.submit(VmRestricted(only_on=resolve_only_on(self._cloud.api, only_on)), self.id)
         return self.refresh()
 
+    def set_copies(
+        self,
+        copies: int | None = None,
+        *,
+        copy_every_s: int | None = None,
+        keep_hourly: int | None = None,
+        keep_daily: int | None = None,
+        keep_deleted_s: int | None = None,
+    ) -> Vm:
+        """Change how the VM's disks are copied. None keeps a setting. `record["copies"]` shows the state of the copies.
+
+        Args:
+          copies: the number of other nodes that keep a copy, by default 1. With 0, points are taken only on request.
+          copy_every_s: seconds between copies, by default 60.
+          keep_hourly, keep_daily: the number of backups to keep, by default 24 and 7. Fewer delete backups at once.
+          keep_deleted_s: how long the backups outlive the VM, by default a week.
+
+        Raises:
+          UsageError: a value is out of range.
+          DeniedError: this account is not the VM's owner.
+          ConflictError: a member runs version 0.1.0.
+        """
+        from formation.client.copy_policy import changed_copy_policy
+        from formation.core.event import VmCopiesSet
+
+        before = self.refresh().record["spec"].get("copies")
+        policy = changed_copy_policy(
+            before, count=copies, every_s=copy_every_s, hourly=keep_hourly, daily=keep_daily, keep_deleted_s=keep_deleted_s
+        )
+        self._cloud.submit(VmCopiesSet(policy=policy), self.id)
+        return self.refresh()
+
     def delete(self) -> None:
-        """Request that the VM and its disks are deleted."""
+        """Request that the VM and its disks are deleted. Its backups stay for `keep_deleted_s`."""
         from formation.core.event import VmDeleted
 
         self._cloud.submit(VmDeleted(), self.id)

@@ -14,8 +14,8 @@ GIB = 1024 * MIB
 # A float holds fifteen digits exactly, and no real size or duration needs more.
 _SIZE = re.compile(r"^([0-9]{1,15}(?:\.[0-9]{1,15})?)\s*([KMGT])(?:i?B|i)?$", re.IGNORECASE | re.ASCII)
 _SIZE_FACTOR = {"K": KIB, "M": MIB, "G": GIB, "T": 1024 * GIB}
-_DURATION = re.compile(r"^([0-9]{1,15}(?:\.[0-9]{1,15})?)(ms|s|m|h)$")
-_DURATION_FACTOR_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+_DURATION = re.compile(r"^([0-9]{1,15}(?:\.[0-9]{1,15})?)(ms|s|m|h|d)$")
+_DURATION_FACTOR_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 def parse_size_bytes(text: str, *, what: str) -> int:

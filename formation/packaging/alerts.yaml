@@ -65,6 +65,14 @@ groups:
           summary: "{{ $value }} VMs are {{ $labels.phase }}"
           what_to_do: "formation ps lists the VMs, and formation vm show NAME shows the cause."
 
+      - alert: FormationNoCurrentCopy
+        expr: max by (state) (formation_vm_copies{state=~"missing|late|starting|unset"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} VMs have no current copy of their data ({{ $labels.state }})"
+          what_to_do: "formation doctor names the VMs, the cause and the fix. For a VM that needs no copy, run formation vm update NAME --copies 0."
+
       - alert: FormationFewFileDescriptors
         expr: process_open_fds{job="formation"} / process_max_fds{job="formation"} > 0.8
         for: 15m

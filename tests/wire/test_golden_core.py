@@ -185,4 +185,5 @@ def test_context_names() -> None:
         "intent",
         "manifest",
         "invitation",
+        "receipt",
     ]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import zip_longest
 from typing import Any
 
+from formation.cli.actions.copy_columns import copy_cell, copy_policy_text, copy_style, copy_text, failover_source
 from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.framework.output import PHASE_STYLES, Column, Row
@@ -101,18 +103,18 @@ def failover_text(vm: Row) -> str:
         return ""
     # Not validated, so that a field from a newer node cannot break the display.
     policy = policy_of(VmSpec(**{name: spec[name] for name in VmSpec.__struct_fields__ if name in spec}))
-    text = _policy(policy.failover_s, keeps_running=policy.when_cut_off == "run")
+    text = _policy(vm, policy.failover_s, keeps_running=policy.when_cut_off == "run")
     if requested := spec.get("next_failover"):
-        then = _policy(requested["failover_s"], keeps_running=requested["when_cut_off"] == "run")
+        then = _policy(vm, requested["failover_s"], keeps_running=requested["when_cut_off"] == "run")
         text += f"\nonce its node confirms: {then}"
     return text
 
 
-def _policy(after_s: int, *, keeps_running: bool) -> str:
+def _policy(vm: Row, after_s: int, *, keeps_running: bool) -> str:
     if not after_s:
         return "off: it keeps running when cut off, and waits for its node"
     cut_off = "keeps running" if keeps_running else "shuts down"
-    return f"{format_duration(after_s)} after its node is lost, with empty disks; it {cut_off} when cut off"
+    return f"{format_duration(after_s)} after its node is lost, {failover_source(vm)}; it {cut_off} when cut off"
 
 
 VM_COLUMNS = (
@@ -129,7 +131,21 @@ VM_COLUMNS = (
     Column("BOOT", lambda vm: format_duration(_status(vm)["boot_ms"] / 1000) if _status(vm).get("boot_ms") else "", wide=True),
     Column("ID", lambda vm: str(vm.get("vm_id", "")), wide=True),
     Column("OWNER", lambda vm: str(vm.get("owner_handle") or vm.get("owner", "")), wide=True),
+    Column("COPY", copy_cell, style=copy_style, wide=True),
 )
+
+
+def list_columns(vms: Sequence[Row], *, is_terminal: bool) -> Sequence[Column]:
+    """Return the columns of `ps`, with COPY if a VM has something to show in it. Scripts find it as the last column."""
+    if not any(map(copy_cell, vms)):
+        return VM_COLUMNS
+    *others, copy = VM_COLUMNS
+    if not is_terminal:
+        return (*others, replace(copy, wide=False))
+    # A reason can be long, so it stays last. An empty REASON column would push a typical row beyond 80 characters.
+    *first, reason = (column for column in others if not column.wide)
+    return (*first, replace(copy, wide=False), *([reason] if any(map(reason_of, vms)) else []))
+
 
 VM_FIELDS = (
     Column("Name", lambda vm: str(_spec(vm).get("name", ""))),
@@ -173,6 +189,8 @@ VM_FIELDS = (
     Column("Owner", lambda vm: str(vm.get("owner", ""))),
     Column("Trace", lambda vm: str(vm.get("trace_id", ""))),
     Column("Age", lambda vm: since_text(vm.get("created_ms"))),
+    Column("Copies", copy_policy_text),
+    Column("Newest copy", copy_text, style=copy_style),
 )
 
 

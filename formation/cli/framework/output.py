@@ -109,6 +109,11 @@ class Printer:
         """Whether the output is a table for a person, so that hints are appropriate."""
         return not self.quiet and self.format in (Format.TABLE, Format.WIDE)
 
+    @property
+    def is_terminal(self) -> bool:
+        """Whether tables go to a terminal with the default columns, so that no script depends on their layout."""
+        return self.format is Format.TABLE and not self._wanted and self._stdout.isatty()
+
     def rows(self, rows: Sequence[Row], columns: Sequence[Column], *, name: str, empty: str = "") -> None:
         """Print a list. `name` is the key of each row's id; `empty` goes to stderr instead of an empty table."""
         if self.quiet or self.format is Format.NAME:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
 
+from formation.cli.actions.copy_columns import copy_cell
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
@@ -253,7 +254,7 @@ def node_cells(node: Record) -> tuple[str, ...]:
 
 
 def vm_cells(vm: Record) -> tuple[str, ...]:
-    """Return the cells for a VM: name, phase, node, image, size, ports and reason."""
+    """Return the cells for a VM: name, phase, node, image, size, copy, ports and reason."""
     spec = vm.get("spec") or {}
     return (
         str(spec.get("name", "")),
@@ -261,6 +262,7 @@ def vm_cells(vm: Record) -> tuple[str, ...]:
         str(vm.get("node") or "-"),
         str(spec.get("image_name", "")),
         f"{spec.get('vcpus', '?')}x{spec.get('memory_mib', '?')}MiB",
+        copy_cell(vm),
         ", ".join(port_texts(vm)),
         reason_of(vm),
     )

@@ -53,6 +53,8 @@ class _Col:
     title: str
     width_max: int
     from_width: int = 0
+    is_optional: bool = False
+    """Hidden while all of its cells are empty."""
 
 
 _NODE_COLS = (
@@ -70,6 +72,7 @@ _VM_COLS = (
     _Col("NODE", 12),
     _Col("IMAGE", 16, 100),
     _Col("SIZE", 10, 110),
+    _Col("COPY", 26, is_optional=True),
     _Col("PORTS", 40, 60),
     _Col("REASON", 200),
 )
@@ -212,8 +215,13 @@ def _pane(
     filtered = f" matching {model.filter!r}" if model.filter else ""
     head = f"{'▸' if is_active else ' '} {pane.value} {title} ({count}{filtered}) "
     lines: list[Line] = [(Span(head + "─" * max(0, width - len(head)), "bold" if is_active else "dim"),)]
-    visible = [index for index, column in enumerate(columns) if width >= column.from_width]
-    cells = [[printable(line[index]) for index in visible] for line in (cells_of(model, pane, row) for row in shown)]
+    texts = [cells_of(model, pane, row) for row in shown]
+    visible = [
+        index
+        for index, column in enumerate(columns)
+        if width >= column.from_width and (not column.is_optional or any(line[index] for line in texts))
+    ]
+    cells = [[printable(line[index]) for index in visible] for line in texts]
     widths = [
         min(columns[index].width_max, max([len(columns[index].title), *[len(line[at]) for line in cells]]))
         for at, index in enumerate(visible)

@@ -8,6 +8,15 @@ from typing import Annotated
 
 import typer
 
+from formation.cli.actions.copy_flags import (
+    Copies,
+    CopyEvery,
+    KeepDaily,
+    KeepDeleted,
+    KeepHourly,
+    choose_copies,
+    parse_copy_flags,
+)
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
 from formation.cli.framework.command import command, root
 from formation.cli.framework.completion import complete_images
@@ -28,8 +37,9 @@ EXAMPLES = (
     "formation create hello --require region=eu --dry-run  explain where it would be placed",
     "formation create hello --only-on n1 --only-on n2      no other node gets its disks or secrets",
     "formation create trainer --gpu A100:2                 with two dedicated GPUs",
-    "formation create hello --failover 30s                 starts empty elsewhere 30 s after its node is lost",
+    "formation create hello --failover 30s                 starts elsewhere 30 s after its node is lost",
     "formation create hello --volume data=10GiB:/var/lib   with a persistent volume that can grow",
+    "formation create db --copies 2 --copy-every 30s       two other nodes keep a copy of its disks",
     "formation create player --share media:/media          with the directory that its node shares as media",
     "formation create hello web --replicas 1..5            an autoscaled service: web-1, web-2, …",
     "formation create hello db --network back              in network back instead of default",
@@ -103,6 +113,11 @@ def create_vm(
     ] = None,
     failover: Failover = None,
     when_cut_off: WhenCutOffFlag = None,
+    copies: Copies = None,
+    copy_every: CopyEvery = None,
+    keep_hourly: KeepHourly = None,
+    keep_daily: KeepDaily = None,
+    keep_deleted: KeepDeleted = None,
     restart: Annotated[
         str,
         typer.Option(
@@ -180,6 +195,7 @@ def create_vm(
     from formation.cli.vm.launch import launch_vm
     from formation.cli.vm.request_builder import RequestBuilder
     from formation.cli.vm.secrets import read_secrets, upload_secrets
+    from formation.core.model.copies import CopyPolicy
     from formation.core.model.vm_networks import check_aliases
 
     aliases = check_aliases(alias or ())
@@ -190,12 +206,14 @@ def create_vm(
     builder.set_placement(require or [], apart=apart, spread=spread)
     builder.set_devices(gpu, cpu_pin=cpu_pin, volumes=volume or [], shares=share or [])
     builder.policy = policy_fields(failover, when_cut_off, has_data=bool(volume or share))
+    copy_fields = parse_copy_flags(copies, every=copy_every, hourly=keep_hourly, daily=keep_daily, deleted=keep_deleted)
+    builder.policy["copies"] = CopyPolicy(**copy_fields) if copy_fields else None
     times = {"interval_s": health_interval, "timeout_s": health_timeout, "start_period_s": health_start}
     builder.set_health(health, times, retries=health_retries)
     process = ProcessOptions(args=args, entrypoint=entrypoint, user=user, workdir=workdir, stop_timeout=stop_timeout).apply()
     secrets = read_secrets(secret or [], secret_env or [])
     builder.only_on = resolve_only_on_flag(cli, only_on or [])
-    request = builder.build(resolve_image(cli, image, may_import=not dry_run), process)
+    request = choose_copies(cli, builder.build(resolve_image(cli, image, may_import=not dry_run), process))
     # An import does not count against --timeout.
     started_s = time.monotonic()
     if secrets and not dry_run:

@@ -19,7 +19,7 @@ Failover = Annotated[
     typer.Option(
         "--failover",
         metavar="DURATION",
-        help="Start it on another node, with empty disks, this long after its node is lost; or off. "
+        help="Start it on another node, from its newest copy if it has one, this long after its node is lost; or off. "
         "Default: off with a volume, snapshot or share, otherwise 5m.",
     ),
 ]

@@ -7,9 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.actions.copy_columns import outliving_text
 from formation.cli.actions.flags import Follow, Lines, Name, Names, NoWait, Since, Timeout, log_query
 from formation.cli.actions.lookup import find_guest, find_vm, label_of, with_image
-from formation.cli.actions.vm_columns import VM_COLUMNS, VM_FIELDS
+from formation.cli.actions.vm_columns import VM_FIELDS, list_columns
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
@@ -50,7 +51,12 @@ def list_vms(
     """List the cluster's VMs."""
     rows = cli.client.rows("/v1/vms", "vms")
     rows.sort(key=lambda vm: (str((vm.get("spec") or {}).get("name", "")), str(vm.get("vm_id", ""))))
-    cli.out.rows(rows, VM_COLUMNS, name="vm_id", empty="No VMs yet. Create one: formation create IMAGE")
+    cli.out.rows(
+        rows,
+        list_columns(rows, is_terminal=cli.out.is_terminal),
+        name="vm_id",
+        empty="No VMs yet. Create one: formation create IMAGE",
+    )
 
 
 @command(group, "show", examples=("formation vm show web", "formation vm show web -o json"), aliases=("inspect", "info"))
@@ -148,7 +154,7 @@ def delete_vm(
     """Delete VMs and their disks.
 
     Waits until the disks are deleted. Without a terminal, a VM that has disks needs --yes or --force. Retained disks are not
-    deleted: see formation disk list.
+    deleted: see formation disk list. Backups stay for the time that --keep-deleted set: see formation backup list.
     """
     from formation.cli.actions.tracker import Goal
     from formation.core.event import VmDeleted
@@ -175,6 +181,8 @@ def delete_vm(
             cli.out.remark("The VM's node is unreachable and will clean up when it returns.")
         else:
             status = status or done
+        if backups := outliving_text(vm):
+            cli.out.remark(backups)
     return status
 
 

@@ -133,6 +133,7 @@ def clone_vm(
     """
     import msgspec
 
+    from formation.cli.actions.copy_flags import choose_copies
     from formation.cli.vm.launch import launch_vm
     from formation.client.vm_request import request_like
     from formation.core.event import SnapshotWished
@@ -158,7 +159,7 @@ def clone_vm(
             "replica": 0,
             "scaling": None,
         }
-        return launch_vm(cli, request_like(source, **overrides), started_s=started_s, timeout_s=timeout_s)
+        return launch_vm(cli, choose_copies(cli, request_like(source, **overrides)), started_s=started_s, timeout_s=timeout_s)
     finally:
         if not snapshot:
             send_change(cli, vm_id, _removal(taken))

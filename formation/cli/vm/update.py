@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.cli.actions.copy_columns import copy_policy_text
+from formation.cli.actions.copy_flags import Copies, CopyEvery, KeepDaily, KeepDeleted, KeepHourly, parse_copy_flags
 from formation.cli.actions.environment import parse_env
 from formation.cli.actions.flags import Name, NoWait, Timeout, parse_publish
 from formation.cli.actions.lookup import find_vm, label_of, look_up_image, with_image
@@ -53,6 +55,7 @@ _AT_REST = ("stopped", "failed")
         "formation vm update web --publish 8080:80           replaces all published ports",
         "formation vm update shop --image shop:1.3           a service: one replica at a time",
         "formation vm update db --failover off               needs no restart",
+        "formation vm update db --copies 2 --keep-daily 30   more copies, and a month of backups",
         "formation vm update db --only-on n1 --only-on n2    replaces the nodes that it may run on",
         "formation vm update db -- -c max_connections=500    new arguments for the service",
     ),
@@ -81,6 +84,11 @@ def update_vm(
     ] = False,
     failover: Failover = None,
     when_cut_off: WhenCutOffFlag = None,
+    copies: Copies = None,
+    copy_every: CopyEvery = None,
+    keep_hourly: KeepHourly = None,
+    keep_daily: KeepDaily = None,
+    keep_deleted: KeepDeleted = None,
     only_on: OnlyOn = None,
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Lift the restriction of --only-on.")] = False,
     no_wait: NoWait = False,
@@ -88,8 +96,8 @@ def update_vm(
 ) -> int:
     """Update a VM's configuration.
 
-    Changes its image, environment, command, ports, failover policy or permitted nodes. The VM keeps its disks, and restarts
-    unless only the policy or the nodes change.
+    Changes its image, environment, command, ports, copies, failover policy or permitted nodes. The VM keeps its disks, and
+    restarts unless only the copies, the policy or the nodes change. A shorter retention deletes backups at once.
     """
     if only_on and anywhere:
         raise UsageError("--only-on and --anywhere exclude each other", hint="use only one of them")
@@ -105,7 +113,8 @@ def update_vm(
     )
     is_restart = not options.is_empty or bool(image or env or env_file or unset or publish or no_publish)
     has_policy = failover is not None or when_cut_off is not None
-    if not (is_restart or has_policy or only_on or anywhere):
+    copy_fields = parse_copy_flags(copies, every=copy_every, hourly=keep_hourly, daily=keep_daily, deleted=keep_deleted)
+    if not (is_restart or has_policy or copy_fields or only_on or anywhere):
         raise UsageError("no change was specified", hint=f"formation vm update {vm} --image IMAGE")
     timeout_s = parse_duration_s(timeout, what="--timeout")
     ports = tuple(parse_publish(text) for text in publish or ()) if publish or no_publish else None
@@ -116,6 +125,8 @@ def update_vm(
     def update_one(one: dict[str, Any]) -> int:
         status = 0
         event = _update_of(cli, one, image=found_image, env=variables, unset=unset or [], ports=ports, options=options)
+        if copy_fields:
+            one = _set_copies(cli, one, copy_fields, is_last_step=not (is_restart or has_policy))
         if has_policy:
             changed = _set_policy(cli, one, failover, when_cut_off, wait_s=0.0 if no_wait else timeout_s)
             status = _print_policy(cli, changed, is_last_step=not is_restart)
@@ -129,9 +140,24 @@ def update_vm(
         for one in vms:
             if cli.out.is_for_people:
                 cli.out.line(f"{label_of(one)} may run on {', '.join(only_on_text(one).splitlines()) or 'any node'}")
-            elif not (is_restart or has_policy):
+            elif not (is_restart or has_policy or copy_fields):
                 cli.out.record(one, VM_FIELDS, name="vm_id")
     return roll(cli, vms, update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
+
+
+def _set_copies(cli: Cli, vm: Mapping[str, Any], fields: Mapping[str, int], *, is_last_step: bool) -> dict[str, Any]:
+    from formation.client.copy_policy import changed_copy_policy
+    from formation.core.event import VmCopiesSet
+
+    send_change(cli, str(vm["vm_id"]), VmCopiesSet(policy=changed_copy_policy(vm["spec"].get("copies"), **fields)))
+    changed = find_vm(cli, str(vm["vm_id"]))
+    if cli.out.is_for_people:
+        cli.out.line(f"{label_of(changed)}: copies {copy_policy_text(changed)}")
+    elif is_last_step:
+        cli.out.record(changed, VM_FIELDS, name="vm_id")
+    if (changed.get("copies") or {}).get("state") == "alone":
+        cli.out.warn(f"{label_of(changed)} has no copy until the cluster has another node; its backups stay on this one")
+    return changed
 
 
 def _set_policy(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import Enum, StrEnum, auto
 from typing import Annotated, ClassVar
 
@@ -13,6 +14,7 @@ from formation.core.spec import VmPhase
 # A lease below 2 s would expire between renewals. No renewable lease needs more than a month.
 TTL_MS_MIN = 2_000
 TTL_MS_MAX = 31 * 24 * 3600 * 1000
+_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 TtlMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
 """A duration in milliseconds of consensus time."""
@@ -107,3 +109,9 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The release that introduced the event; empty: the first release."""
     record_key: ClassVar[str] = ""
     """`record` as a plain string. It is hashed for every operation, and hashing an enum is slow."""
+
+
+def release_of(version: str) -> tuple[int, ...]:
+    """Parse `1.2.3` or `1.2.3+local` as (1, 2, 3). An invalid version gives (), which is older than any."""
+    found = _RELEASE.match(version)
+    return tuple(map(int, found.groups())) if found else ()

@@ -7,6 +7,7 @@ A point at a holder other than the runner is a *copy*. A holder that also has th
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Annotated
 
 import msgspec
@@ -146,3 +147,50 @@ class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """`reading`, `sending` or `restoring`, during a long transfer."""
     done_bytes: int = 0
     total_bytes: int = 0
+
+
+class CopyState(StrEnum):
+    """How well a VM's data would survive the loss of its node."""
+
+    CURRENT = "current"
+    DEGRADED = "degraded"
+    """There is a current copy, but on fewer nodes, or less often, than the policy asks for."""
+    STARTING = "starting"
+    """The first copy is being made."""
+    LATE = "late"
+    """The newest good copy lacks writes that are more than two intervals old, or may lack them."""
+    MISSING = "missing"
+    """There is no good copy."""
+    UNSET = "unset"
+    """The VM has a volume, and its owner never chose a policy."""
+    ALONE = "alone"
+    """The cluster has no other node."""
+    EMPTY = "empty"
+    """The VM has no disks yet."""
+    OFF = "off"
+    """The owner chose no copies, or the VM has neither a policy nor a volume."""
+
+
+class CopySummary(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The state of a VM's copies, as seen from one node."""
+
+    state: CopyState
+    cause: str
+    """Why the state is not `current`; may be empty."""
+    fix: str
+    """What to do about it; may be empty."""
+    point: int
+    """The number of the newest good copy's point; 0: there is none."""
+    taken_ms: int
+    """When the disks had that point's content; 0: there is none."""
+    holders: tuple[str, ...]
+    """Names of the reachable nodes that have that point, other than the VM's own."""
+    behind_since_ms: int
+    """In the state `late`, the time from which writes may be missing from the copy; otherwise 0."""
+    activity: str
+    """`reading`, `sending` or `restoring`, during a long transfer."""
+    done_bytes: int
+    total_bytes: int
+    point_count: int
+    """The backups that are kept, including those on the VM's own node."""
+    named_count: int

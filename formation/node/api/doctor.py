@@ -8,6 +8,7 @@ from formation import __version__
 from formation.core.clock import NS_PER_S
 from formation.core.failover import EMPTY_DISKS, is_disposable
 from formation.core.linux.packages import find_program, install_hint
+from formation.core.model.copies import CopyState, CopySummary
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
@@ -23,6 +24,17 @@ from formation.vmm.disks.retained import DiskSet
 
 # VMs listed by name in one finding.
 _NAMED_COUNT_MAX = 20
+# The states of copies that need attention, most urgent first. Those that an operator may have accepted only warn.
+_COPY_FINDINGS = (
+    (CopyState.MISSING, Mark.FAIL, "no copy"),
+    (CopyState.LATE, Mark.FAIL, "no current copy"),
+    (CopyState.UNSET, Mark.WARN, "no copy"),
+    (CopyState.ALONE, Mark.WARN, "no copy"),
+    (CopyState.STARTING, Mark.WARN, "no copy yet"),
+    (CopyState.DEGRADED, Mark.WARN, "less protection than requested"),
+)
+# Different causes listed in one finding.
+_CAUSE_COUNT_MAX = 5
 
 
 class DoctorApi:
@@ -61,7 +73,28 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
         "ingress": _ingress(reads),
         "VM data": _empty_starts(reads.state.view.vms()),
         "failover": _failover(reads.state.view.vms()),
+        "copies": copies_finding([(vm.spec.name, reads.copies(vm)) for vm in reads.state.view.vms()]),
     }
+
+
+def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
+    """Assess the copies of all VMs, given by name. VMs with the same cause are listed together."""
+    problems: list[Finding] = []
+    for state, mark, text in _COPY_FINDINGS:
+        by_cause: dict[str, list[tuple[str, CopySummary]]] = {}
+        for name, summary in vms:
+            if summary.state is state:
+                by_cause.setdefault(summary.cause, []).append((name, summary))
+        for cause, group in by_cause.items():
+            names, (first, summary) = _some(name for name, _ in group), group[0]
+            fix = summary.fix or f"formation vm show {first} shows the progress"
+            problems.append(Finding(mark=mark, text=f"{names}: {text} ({cause})", fix=fix))
+    if not problems:
+        count = sum(summary.state is CopyState.CURRENT for _, summary in vms)
+        return ok(f"{count} VM{' has' if count == 1 else 's have'} a current copy" if count else "no VM needs a copy")
+    shown = problems[:_CAUSE_COUNT_MAX]
+    text = "; ".join(one.text for one in shown) + ("; formation ps shows more" if len(problems) > len(shown) else "")
+    return Finding(mark=shown[0].mark, text=text, fix="; ".join(dict.fromkeys(one.fix for one in shown)))
 
 
 def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
@@ -74,11 +107,14 @@ def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
 
 def _failover(vms: Sequence[VmRecord]) -> Finding:
     # Version 0.1.0 stored a failover time whether or not the owner chose one.
-    names = [vm.spec.name for vm in vms if vm.spec.volumes and vm.spec.failover_s and vm.spec.when_cut_off is None]
+    uncopied = [vm for vm in vms if vm.spec.copies is None or not vm.spec.copies.count]
+    names = [vm.spec.name for vm in uncopied if vm.spec.volumes and vm.spec.failover_s and vm.spec.when_cut_off is None]
     if not names:
-        return ok("no VM with volumes fails over unless its owner has confirmed that")
+        return ok("no VM with volumes fails over without them unless its owner has confirmed that")
     text = f"these VMs have volumes, and would start with empty ones if their node were lost: {_some(names)}"
-    return Finding(mark=Mark.WARN, text=text, fix=f"formation vm update {names[0]} --failover off, or confirm a duration")
+    return Finding(
+        mark=Mark.WARN, text=text, fix=f"formation vm update {names[0]} --failover off or --copies 1, or confirm a duration"
+    )
 
 
 def _retained(sets: Sequence[DiskSet]) -> Finding:

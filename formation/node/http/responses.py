@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from formation.core.model.copies import CopySummary
 from formation.core.spec import Cordon, ImageRecord, NodeRecord, Resources, VmPhase, VmRecord
 
 
@@ -64,6 +65,8 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     only_on_names: tuple[str, ...] = ()
     """The current names of the nodes in `spec.only_on`, in the same order."""
     service: Service | None
+    copies: CopySummary | None = None
+    """The newest good copy of its disks, and any problem. Nodes of version 0.1.0 omit it."""
     names: tuple[str, ...] = ()
     """The DNS names that lead other VMs to it. Lists of VMs omit them."""
 

@@ -1,6 +1,7 @@
 """The metrics of `GET /metrics`. A test checks that docs/metrics.md lists them all.
 
 Label values come from small fixed sets. No label names a peer, account or VM, because anyone can create any number of those.
+The exception are the copies of a limited number of VMs that run on this node.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from pathlib import Path
 import trio
 
 from formation import __version__
+from formation.core.clock import NS_PER_S
+from formation.core.model.copies import CopyState
 from formation.core.spec import VmPhase
 from formation.net.dns.wire import Code
 from formation.node.observability.prometheus import Family, MetricKind, MetricSnapshot
@@ -28,6 +31,8 @@ _PAGE_SIZE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _SCORE_RANGES = ((-50.0, "-100 to -50"), (-10.0, "-50 to -10"), (0.0, "-10 to 0"))
 _SCORE_FINE = "0"
 _SCORE_BANNED = "banned"
+# VMs of this node whose copies get series of their own. All VMs count in the totals.
+COPIED_VM_COUNT_MAX = 100
 
 
 def _family(kind: MetricKind, name: str, text: str, *labels: str) -> Family:
@@ -140,6 +145,21 @@ VMS = _gauge("formation_vms", "VMs in the cluster, by phase.", "phase")
 VMS_HERE = _gauge("formation_vms_here", "VMs on this node, by state.", "state")
 VM_FAULTS = _counter("formation_vm_faults_total", "Failed reconciliation steps of this node's VMs.")
 
+VM_COPIES = _gauge("formation_vm_copies", "VMs in the cluster, by the state of their copies.", "state")
+COPY_BEHIND = _gauge(
+    "formation_vm_copy_behind_seconds", "Longest time for which any VM's writes may be missing from a late copy."
+)
+COPY_AGE = _gauge(
+    "formation_vm_copy_age_seconds",
+    "Age of the newest good copy of a VM on this node, for each holder. An idle VM's copy is old and still current.",
+    "vm_id",
+    "vm",
+    "holder",
+)
+COPY_PROGRESS = _gauge(
+    "formation_vm_copy_progress_ratio", "Progress of a long transfer of a VM on this node.", "vm_id", "vm", "activity"
+)
+
 DNS_ANSWERS = _counter("formation_dns_answers_total", "DNS answers from the cluster's zone, by response code.", "outcome")
 DNS_FORWARDED = _counter("formation_dns_forwarded_total", "DNS queries forwarded to upstream resolvers.", "outcome")
 DNS_LIMITED = _counter("formation_dns_limited_total", "DNS queries from untrusted clients that exceeded the rate limit.")
@@ -169,6 +189,7 @@ def metrics_text(reads: NodeQueries, pack: PackService) -> str:
     _put_kad(snapshot, reads)
     _put_state(snapshot, reads)
     _put_images_and_vms(snapshot, reads, pack)
+    _put_copies(snapshot, reads)
     _put_dns(snapshot, reads)
     _put_ingress(snapshot, reads)
     put_process(snapshot)
@@ -296,6 +317,27 @@ def _put_images_and_vms(snapshot: MetricSnapshot, reads: NodeQueries, pack: Pack
     here = reads.vmm.statistics()
     snapshot.put_all(VMS_HERE, {state: here[state] for state in ("held", "running", "working")})
     snapshot.put(VM_FAULTS, here["faults"])
+
+
+def _put_copies(snapshot: MetricSnapshot, reads: NodeQueries) -> None:
+    now_s = reads.clock.now_ns() / NS_PER_S
+    vms = [(vm, reads.copies(vm)) for vm in reads.state.view.vms()]
+    states = Counter(summary.state for _, summary in vms)
+    snapshot.put_all(VM_COPIES, {state.value: states[state] for state in CopyState})
+    behind_s = [now_s - summary.behind_since_ms / 1000 for _, summary in vms if summary.state is CopyState.LATE]
+    snapshot.put(COPY_BEHIND, max([0.0, *behind_s]))
+    here = [
+        (vm, summary)
+        for vm, summary in vms
+        if vm.placement is not None and vm.placement.node_id == reads.node_id and (summary.holders or summary.activity)
+    ]
+    for vm, summary in here[:COPIED_VM_COUNT_MAX]:
+        # Node names are not unique.
+        for holder in dict.fromkeys(summary.holders):
+            snapshot.put(COPY_AGE, max(0.0, now_s - summary.taken_ms / 1000), vm.vm_id, vm.spec.name, holder)
+        if summary.activity:
+            ratio = summary.done_bytes / max(1, summary.total_bytes)
+            snapshot.put(COPY_PROGRESS, ratio, vm.vm_id, vm.spec.name, summary.activity)
 
 
 def _put_ingress(snapshot: MetricSnapshot, reads: NodeQueries) -> None:

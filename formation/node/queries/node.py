@@ -14,10 +14,11 @@ import msgspec
 import trio
 
 from formation import __version__
-from formation.core.clock import NS_PER_S, Clock
+from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.manifest import Manifest
+from formation.core.model.copies import CopySummary
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.core.units import format_duration
@@ -28,6 +29,7 @@ from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
+from formation.node.queries.copies import summarise_copies
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
 from formation.node.queries.tolerance import Tolerance, tolerance_of
@@ -288,7 +290,30 @@ class NodeQueries:
         shown["owner_handle"] = self.handle_of(record.owner)
         shown["only_on_names"] = [self.node_name(node_id) for node_id in record.spec.only_on]
         shown["service"] = self._service(record)
+        shown["copies"] = msgspec.to_builtins(self.copies(record))
         return shown
+
+    def copies(self, record: VmRecord) -> CopySummary:
+        """Return the state of a VM's copies."""
+        view = self.state.view
+        return summarise_copies(
+            record,
+            view.backup_set(record.vm_id),
+            runner=record.placement.node_id if record.placement else parked_at(view, record),
+            has_other_node=self._has_other_member(),
+            is_live=self._is_reachable_member,
+            name_of=self.node_name,
+            now_ms=self.clock.now_ns() // NS_PER_MS,
+        )
+
+    def _has_other_member(self) -> bool:
+        state = self.state.replica.state
+        voters = state.committee.committee.voters
+        return len(voters) > 1 or any(key not in voters for key in state.admitted)
+
+    def _is_reachable_member(self, node_id: str) -> bool:
+        is_reachable = self.liveness.is_live(NodeId(node_id)) or self.liveness.silent_s(NodeId(node_id)) <= UNKNOWN_AFTER_S
+        return is_reachable and self.state.view.may_write(node_id)
 
     def mesh_address(self, record: VmRecord) -> str:
         """Return the VM's mesh address, or "" if it is unplaced or its node is not on the mesh."""

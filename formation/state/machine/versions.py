@@ -7,22 +7,15 @@ correct node never writes an event that a member would skip. An event's fields n
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 from formation.core.errors import ConflictError
 from formation.core.event import Event
+from formation.core.event.base import release_of as release_of
 from formation.core.spec import NodeRecord
 
-_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 # Node names that fit in one line of an error.
 _NAMED_COUNT_MAX = 5
-
-
-def release_of(version: str) -> tuple[int, ...]:
-    """Parse `1.2.3` or `1.2.3+local` as (1, 2, 3). An invalid version gives (), which is older than any."""
-    found = _RELEASE.match(version)
-    return tuple(map(int, found.groups())) if found else ()
 
 
 def describe_names(names: Iterable[str]) -> str:

@@ -173,6 +173,8 @@ def _least(info: msgspec.inspect.Type) -> Any:
             return bytes(low or 0)
         case msgspec.inspect.IntType(ge=low):
             return low or 0
+        case msgspec.inspect.BoolType():
+            return False
         case msgspec.inspect.LiteralType(values=values):
             return values[0]
         case msgspec.inspect.StructType(fields=fields):

@@ -51,7 +51,7 @@ def test_durations_have_a_unit(text: str, duration_s: float) -> None:
     assert parse_duration_s(text, what="timeout") == pytest.approx(duration_s)
 
 
-@pytest.mark.parametrize("text", ["", "90", "s", "1d", "-1s", "1 s", "inf", "9" * 400 + "s"])
+@pytest.mark.parametrize("text", ["", "90", "s", "1w", "-1s", "1 s", "inf", "9" * 400 + "s"])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match=r"^timeout: .* is not a duration with a unit$"):
         parse_duration_s(text, what="timeout")

@@ -111,6 +111,18 @@ export function nameOf(model, id) {
   return known ?? shortId(id);
 }
 
+/** The newest good copy of a VM's disks as `{tone, text}`; null if the VM needs none. */
+export function copyOf(vm, nowMs) {
+  const copies = vm.copies;
+  if (!copies || copies.state === "empty" || (copies.state === "off" && !copies.holders.length && !copies.activity)) return null;
+  const percent = copies.total_bytes ? ` ${Math.floor((100 * copies.done_bytes) / copies.total_bytes)} %` : "";
+  const age = duration((nowMs - copies.taken_ms) / 1000);
+  const none = copies.state === "starting" ? "first copy" : copies.state === "off" ? "" : "no copy";
+  const held = copies.holders.length ? `${copies.state === "late" ? "late: " : ""}${age} old, on ${copies.holders.join(", ")}` : none;
+  const tone = { current: "good", late: "bad", missing: "bad", off: "idle" }[copies.state] ?? "busy";
+  return { tone, text: [held, copies.activity && `${copies.activity}${percent}`].filter(Boolean).join("; ") };
+}
+
 export function portsOf(vm) {
   const address = vm.status.address?.includes(":") ? `[${vm.status.address}]` : vm.status.address;
   return (vm.status.ports ?? []).map(([guest, transport, host]) => `${address}:${host} → ${guest}/${transport}`);

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import {
   committee,
   committeeText,
+  copyOf,
   eventDetail,
   isRenewal,
   listedEvents,
@@ -66,13 +67,14 @@ function vmPanel(model) {
   const rows = model.vms.filter((vm) =>
     passes(model.filter, vm.spec.name, vm.phase, vm.node, vm.spec.image_name, vm.reason, ...vm.labels, ...portsOf(vm)),
   );
+  const hasCopies = rows.some((vm) => copyOf(vm, 0));
   return panel(
     "VMs",
     rows.length === model.vms.length ? phaseCounts(model.vms) : `${rows.length} of ${model.vms.length}`,
     rows.length
       ? h("table.vms", null, [
-          heads("Name", "Phase", "Node", "Image", "Size", "Ports"),
-          h("tbody", null, rows.slice(0, ROW_COUNT_MAX).map(vmRow)),
+          heads("Name", "Phase", "Node", "Image", "Size", "Ports", ...(hasCopies ? ["Copy"] : [])),
+          h("tbody", null, rows.slice(0, ROW_COUNT_MAX).map((vm) => vmRow(vm, hasCopies, model.seenMs))),
         ])
       : nothing(model.vms.length ? "No VM matches." : "No VMs yet.", !model.vms.length && "formation create hello"),
     rows.length > ROW_COUNT_MAX && nothing(`${rows.length - ROW_COUNT_MAX} more: use the filter to find them.`),
@@ -86,7 +88,8 @@ function phaseCounts(vms) {
   return [...counts].sort(([, a], [, b]) => b - a).map(([phase, total]) => `${total} ${phase}`).join(", ");
 }
 
-function vmRow(vm) {
+function vmRow(vm, hasCopies, nowMs) {
+  const copy = copyOf(vm, nowMs);
   const ports = portsOf(vm);
   return h("tr", { key: vm.vm_id }, [
     h("td.name", null, h("a", { href: `#/vm/${vm.vm_id}` }, vm.spec.name)),
@@ -95,6 +98,7 @@ function vmRow(vm) {
     h("td.wide", null, cut(vm.spec.image_name, 28)),
     h("td.wide.figure", null, `${vm.spec.vcpus} × ${mib(vm.spec.memory_mib)}`),
     h("td.mono.ports", null, ports.map((text) => h("span", null, text))),
+    hasCopies && h("td.copy", { title: vm.copies?.cause ?? "" }, copy && pill(copy.tone, copy.text)),
   ]);
 }
 

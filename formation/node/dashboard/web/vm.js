@@ -1,7 +1,7 @@
 // The VM page: log, resource usage and status. Pure.
 
 import { h } from "./dom.js";
-import { portsOf, toneOf } from "./model.js";
+import { copyOf, portsOf, toneOf } from "./model.js";
 import { back, curve, eventPanel, facts, gauge, nothing, panel, pill } from "./overview.js";
 import { clean, dateTime, duration, mib, shortId, size, withoutEscapes } from "./text.js";
 
@@ -19,7 +19,7 @@ export function vmPage(model, vm, { log, use }, act) {
       h("div.column", { key: "things" }, [logPanel(vm, log, act), processPanel(use)]),
       h("div.column.side", { key: "side" }, [
         usePanel(use),
-        factPanel(vm),
+        factPanel(vm, model.seenMs),
         commandPanel(vm),
         eventPanel(model, model.events.filter((event) => event.object_id === vm.vm_id)),
       ]),
@@ -83,8 +83,10 @@ function processPanel({ now }) {
   );
 }
 
-function factPanel(vm) {
+function factPanel(vm, nowMs) {
   const { spec, status } = vm;
+  const copy = copyOf(vm, nowMs);
+  const source = spec.copies?.count ? "from its newest copy" : vm.copies?.point_count ? "from its newest backup" : "with empty disks";
   return panel(
     "VM",
     "",
@@ -98,7 +100,9 @@ function factPanel(vm) {
       ["Placement reason", vm.placement?.why],
       ["In this phase since", dateTime(status.since_ms)],
       ["Booted in", status.boot_ms && `${(status.boot_ms / 1000).toFixed(1)} s`],
-      ["Failover", spec.failover_s ? `after ${duration(spec.failover_s)}, with empty disks` : "off"],
+      ["Failover", spec.failover_s ? `after ${duration(spec.failover_s)}, ${source}` : "off"],
+      ["Copies", spec.copies && (spec.copies.count ? `${spec.copies.count}, every ${duration(spec.copies.every_s)}` : "off")],
+      ["Newest copy", copy && [pill(copy.tone, copy.text), [vm.copies.cause, vm.copies.fix].filter(Boolean).map((text) => h("span.line", null, text))]],
       ["Owner", h("span.mono", null, shortId(vm.owner))],
       ["Created", dateTime(vm.created_ms)],
       ["Description", vm.descriptions.map((text) => h("span.line", null, text))],

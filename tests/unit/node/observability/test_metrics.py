@@ -10,7 +10,7 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.ids import NodeId
-from formation.node.observability.metrics import FAMILIES, FDS, RSS, STARTED, peers_by_score, put_process
+from formation.node.observability.metrics import COPY_AGE, COPY_PROGRESS, FAMILIES, FDS, RSS, STARTED, peers_by_score, put_process
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.p2p.service import PeerScore
 from tests.unit.node.nodes import running
@@ -79,7 +79,9 @@ async def test_a_running_node_exports_valid_metrics(tmp_path: Path, jumping_cloc
 def test_no_label_names_a_peer_an_account_or_a_vm() -> None:
     """Anyone can create these, so the cardinality would be unbounded."""
     fixed = {"state", "score", "reason", "direction", "protocol", "topic", "level", "phase", "version", "outcome", "owner"}
-    assert {label for family in FAMILIES for label in family.labels} == fixed
+    # These cover at most COPIED_VM_COUNT_MAX VMs, all on the node itself.
+    per_vm = (COPY_AGE, COPY_PROGRESS)
+    assert {label for family in FAMILIES if family not in per_vm for label in family.labels} == fixed
 
 
 async def test_the_process_is_described() -> None:

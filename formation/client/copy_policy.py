@@ -1,0 +1,64 @@
+"""Builds a VM's copy policy from options, and gives a new VM with a volume the default one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from formation.client.vm_request import request_like
+from formation.core.errors import UsageError
+from formation.core.event import VmCopiesSet, VmRequested
+from formation.core.event.base import release_of
+from formation.core.model.copies import (
+    COPY_COUNT_MAX,
+    COPY_EVERY_S_MAX,
+    COPY_EVERY_S_MIN,
+    DAILY_COUNT_MAX,
+    HOURLY_COUNT_MAX,
+    KEEP_DELETED_S_MAX,
+    CopyPolicy,
+)
+
+RANGES = {
+    "count": (0, COPY_COUNT_MAX),
+    "every_s": (COPY_EVERY_S_MIN, COPY_EVERY_S_MAX),
+    "hourly": (0, HOURLY_COUNT_MAX),
+    "daily": (0, DAILY_COUNT_MAX),
+    "keep_deleted_s": (0, KEEP_DELETED_S_MAX),
+}
+"""The lowest and highest value of each field of `CopyPolicy`."""
+# The Python client's argument for each field.
+_ARGUMENTS = {"count": "copies", "every_s": "copy_every_s", "hourly": "keep_hourly", "daily": "keep_daily"}
+
+
+def changed_copy_policy(before: CopyPolicy | Mapping[str, Any] | None, **changes: int | None) -> CopyPolicy:
+    """Return a policy with these fields changed. None keeps a field, or its default if there was no policy.
+
+    Raises:
+      UsageError: a value is out of range.
+    """
+    given = {name: value for name, value in changes.items() if value is not None}
+    for name, value in given.items():
+        low, high = RANGES[name]
+        if type(value) is not int or not low <= value <= high:
+            raise UsageError(f"{_ARGUMENTS.get(name, name)}: {value!r} is out of range", hint=f"give {low} to {high}")
+    return msgspec.structs.replace(msgspec.convert(before or {}, CopyPolicy), **given)
+
+
+def with_default_copies(request: VmRequested, nodes: Iterable[Mapping[str, Any]]) -> VmRequested:
+    """Add the default policy to the request for a VM that has a volume and no policy, unless a member is too old for it.
+
+    Args:
+      nodes: the API's records of the members.
+    """
+    spec = request.spec
+    if spec.copies is not None or not spec.volumes or nodes_without_copies(nodes):
+        return request
+    return request_like(spec, copies=CopyPolicy(), from_point=spec.from_point, generation=spec.generation)
+
+
+def nodes_without_copies(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the names of the members whose version does not know copies."""
+    return sorted(str(node["name"]) for node in nodes if release_of(str(node.get("version"))) < release_of(VmCopiesSet.since))

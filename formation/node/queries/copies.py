@@ -1,0 +1,96 @@
+"""Decides how well a VM's data is copied. `ps`, `vm show`, `top`, the dashboard, `doctor` and the metrics all use this. Pure.
+
+A *good copy* is a point at a reachable node other than the one that has the VM's disks. The runner reports only when it falls
+behind, so an old point is current for as long as it is the newest, and the runner is reachable and reports nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from formation.core.model.copies import BackupSet, CopyState, CopySummary, Point
+from formation.core.spec import VmRecord
+
+# A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
+LATE_INTERVAL_COUNT = 2
+
+
+def summarise_copies(
+    vm: VmRecord,
+    backups: BackupSet | None,
+    *,
+    runner: str,
+    has_other_node: bool,
+    is_live: Callable[[str], bool],
+    name_of: Callable[[str], str],
+    now_ms: int,
+) -> CopySummary:
+    """Summarise a VM's copies.
+
+    Args:
+      runner: the id of the node that has the VM's disks; empty if there is none.
+      is_live: whether a node is a reachable member.
+    """
+    status, points = vm.status.copy, () if backups is None else backups.points
+    # Points after the head belong to disks that the owner has given up.
+    head = backups.head.number if backups and backups.head and backups.head.set_id == backups.set_id else 0
+    elsewhere = [point for point in points if point.number <= head and set(point.holders) - {runner}]
+    good = next((point for point in reversed(elsewhere) if _holders(point, runner, is_live)), None)
+    holders = () if good is None else _holders(good, runner, is_live)
+    away = sorted(name_of(node) for point in elsewhere[-1:] for node in point.holders if node != runner and not is_live(node))
+    is_runner_away = bool(runner) and not is_live(runner)
+
+    name, policy, behind_since_ms = vm.spec.name, vm.spec.copies, 0
+    cause = status.problem or (f"{', '.join(away)} cannot be reached" if away else "")
+    fix = f"bring {away[0]} back, or add a node" if away else "free disk space or bandwidth on the nodes, or add a node"
+    if is_runner_away:
+        cause = f"its node {name_of(runner)} cannot be reached"
+        fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if good else "")
+
+    if not (vm.spec.volumes if policy is None else policy.count):
+        state, cause, fix = CopyState.OFF, "", ""
+    elif not has_other_node:
+        state, cause = CopyState.ALONE, "the cluster has no other node"
+        fix = f"add a node with formation cluster invite, or accept it: formation vm update {name} --copies 0"
+    elif policy is None:
+        state, cause = CopyState.UNSET, "copies were never turned on"
+        fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"
+    elif good is None:
+        if not head and (not runner or (vm.status.has is None and not status.activity and not status.problem)):
+            state, cause, fix = CopyState.EMPTY, "", ""
+        elif not is_runner_away and not elsewhere and (status.activity or not (status.problem or status.behind_since_ms)):
+            state, cause, fix = CopyState.STARTING, "the first copy is not complete yet", ""
+        else:
+            state, cause = CopyState.MISSING, cause or "no other node has a complete copy"
+    else:
+        is_old = now_ms - good.taken_ms > LATE_INTERVAL_COUNT * policy.every_s * 1000
+        if is_old and (good.number != head or is_runner_away):
+            state, behind_since_ms = CopyState.LATE, good.taken_ms
+            cause = cause or "no other node has the newest point"
+        elif is_old and status.behind_since_ms:
+            state, behind_since_ms = CopyState.LATE, max(status.behind_since_ms, good.taken_ms)
+            if not cause:
+                cause = "copying does not keep up with the VM's writes"
+                fix = f"raise the nodes' bandwidth limit, or formation vm update {name} --copy-every DURATION"
+        elif len(holders) < policy.count or status.problem:
+            state, cause = CopyState.DEGRADED, cause or f"{len(holders)} of {policy.count} copies are complete"
+        else:
+            state, cause, fix = CopyState.CURRENT, "", ""
+    return CopySummary(
+        state=state,
+        cause=cause,
+        fix=fix,
+        point=0 if good is None else good.number,
+        taken_ms=0 if good is None else good.taken_ms,
+        holders=tuple(sorted(map(name_of, holders))),
+        behind_since_ms=behind_since_ms,
+        activity="" if is_runner_away else status.activity,
+        done_bytes=max(0, min(status.done_bytes, status.total_bytes)),
+        total_bytes=max(0, status.total_bytes),
+        point_count=len(points),
+        named_count=sum(bool(point.name) for point in points),
+    )
+
+
+def _holders(point: Point, runner: str, is_live: Callable[[str], bool]) -> tuple[str, ...]:
+    return tuple(node_id for node_id in point.holders if node_id != runner and is_live(node_id))
