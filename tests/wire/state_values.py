@@ -20,6 +20,8 @@ from formation.core.event import (
     AccountKeyRotated,
     AccountRecoverySet,
     AccountRegistered,
+    BackupImported,
+    BackupSetRemoved,
     CellRecorded,
     CellRemoved,
     CheckpointWanted,
@@ -28,11 +30,14 @@ from formation.core.event import (
     ClaimRenewed,
     ClaimTransferred,
     CommitteeProposed,
+    CopiesPlanned,
+    CopyReported,
     DelegationGiven,
     DelegationRevoked,
     Event,
     GrantGiven,
     GrantRevoked,
+    HoldersChosen,
     ImageBuilt,
     ImageDropped,
     ImageHeld,
@@ -42,6 +47,7 @@ from formation.core.event import (
     InvitationRevoked,
     Ipv4Configured,
     Ipv4RangeProposed,
+    KeysSealed,
     NetLeased,
     NetworkAttached,
     NetworkDetached,
@@ -51,6 +57,11 @@ from formation.core.event import (
     NodeSharingSet,
     OpClass,
     OwnershipTransferred,
+    PointNamed,
+    PointRecorded,
+    PointRemoved,
+    PointsHeld,
+    PointsLost,
     RootNamed,
     SnapshotRemoved,
     SnapshotWished,
@@ -60,6 +71,7 @@ from formation.core.event import (
     ValueRemoved,
     VmBooted,
     VmClaimed,
+    VmCopiesSet,
     VmCreated,
     VmDeleted,
     VmDescribed,
@@ -77,6 +89,7 @@ from formation.core.event import (
     VmReady,
     VmReconfigured,
     VmRecovered,
+    VmRecoveredFromPoint,
     VmRenamed,
     VmRequested,
     VmResized,
@@ -93,12 +106,14 @@ from formation.core.event import (
     VolumeRemoved,
     event_body,
 )
+from formation.core.event.copies import box_id, import_set_id, sign_receipt
 from formation.core.event.state import Seat
 from formation.core.event.voters import Motion, NodeLeft, VoterApproved
 from formation.core.health import HealthCheck
 from formation.core.ids import account_id_of, node_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
 from formation.core.manifest import found_network
+from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef, SealedKeys
 from formation.core.model.process import ProcessSpec
 from formation.core.model.sharing import Limits, Sharing, SharingPolicy, UnusedDisk
 from formation.core.scaling import Scaling
@@ -153,6 +168,9 @@ VOLUME = VolumeSpec(name="data", size_gib=10, path="/var/lib/data")
 PORTS = (PortMap(80, "tcp", 8080),)
 
 MOTION = Motion(add=SEATS[:1], remove=(bytes(32),), is_dismissal=True, is_forced=False, is_withdrawn=False, height=7)
+SET_ID = import_set_id(USER.account_id, bytes(32))
+SEALED = SealedKeys(USER.public_key, b"box")
+RECEIPT = sign_receipt(USER, SET_ID, bytes(32), is_verified=True)
 EVENTS: tuple[Event, ...] = (
     NodeAdvertised(
         name="n0",
@@ -280,6 +298,23 @@ EVENTS: tuple[Event, ...] = (
     InvitationRedeemed(invitation=bytes(range(32)), name="attic", signature=bytes(range(64))),
     VoterApproved(motion=MOTION, at_ms=1_795_433_600_000, intent=b""),
     NodeLeft(),
+    VmCopiesSet(policy=CopyPolicy(count=2, every_s=30)),
+    VmRecoveredFromPoint(point=PointRef(SET_ID, 3)),
+    BackupImported(
+        name="db", sealed_keys=(SEALED,), root=bytes(32), taken_ms=1, size_bytes=2, image="sha256:" + "0" * 64, receipt=RECEIPT
+    ),
+    BackupSetRemoved(),
+    CopiesPlanned(fence=(7, 0), holders=(USER.node_id,), sealed_keys=(SEALED,)),
+    CopyReported(status=CopyStatus(behind_since_ms=1, problem="n2 has no space", activity="sending", total_bytes=2)),
+    HoldersChosen(holders=(USER.node_id,)),
+    KeysSealed(sealed_keys=(SEALED,), replaces=(box_id(SEALED),)),
+    PointNamed(number=3, name="before-upgrade"),
+    PointRecorded(
+        fence=(7, 0), root=bytes(32), taken_ms=1, size_bytes=2, image="sha256:" + "0" * 64, receipts=(RECEIPT,), disks=("root",)
+    ),
+    PointRemoved(number=3),
+    PointsHeld(numbers=(1, 2)),
+    PointsLost(numbers=(1, 2)),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 

@@ -11,7 +11,7 @@ from typing import Any
 from formation.cli.actions.copy_columns import copy_cell, copy_policy_text, copy_style, copy_text, failover_source
 from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
-from formation.cli.framework.output import PHASE_STYLES, Column, Row
+from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
 from formation.core.model.gpu import gpus_text
 from formation.core.model.image_origin import builders_text
 from formation.core.units import format_duration, format_size
@@ -135,12 +135,14 @@ VM_COLUMNS = (
 )
 
 
-def list_columns(vms: Sequence[Row], *, is_terminal: bool) -> Sequence[Column]:
+def list_columns(vms: Sequence[Row], out: Printer) -> Sequence[Column]:
     """Return the columns of `ps`, with COPY if a VM has something to show in it. Scripts find it as the last column."""
-    if not any(map(copy_cell, vms)):
-        return VM_COLUMNS
     *others, copy = VM_COLUMNS
-    if not is_terminal:
+    if out.has_chosen_columns:
+        return VM_COLUMNS
+    if not any(map(copy_cell, vms)):
+        return others
+    if not out.is_terminal:
         return (*others, replace(copy, wide=False))
     # A reason can be long, so it stays last. An empty REASON column would push a typical row beyond 80 characters.
     *first, reason = (column for column in others if not column.wide)

@@ -111,8 +111,13 @@ class Printer:
 
     @property
     def is_terminal(self) -> bool:
-        """Whether tables go to a terminal with the default columns, so that no script depends on their layout."""
-        return self.format is Format.TABLE and not self._wanted and self._stdout.isatty()
+        """Whether plain tables go to a terminal, so that no script depends on their layout."""
+        return self.format is Format.TABLE and self._stdout.isatty()
+
+    @property
+    def has_chosen_columns(self) -> bool:
+        """Whether `--columns` was given."""
+        return bool(self._wanted)
 
     def rows(self, rows: Sequence[Row], columns: Sequence[Column], *, name: str, empty: str = "") -> None:
         """Print a list. `name` is the key of each row's id; `empty` goes to stderr instead of an empty table."""

@@ -53,7 +53,7 @@ def list_vms(
     rows.sort(key=lambda vm: (str((vm.get("spec") or {}).get("name", "")), str(vm.get("vm_id", ""))))
     cli.out.rows(
         rows,
-        list_columns(rows, is_terminal=cli.out.is_terminal),
+        list_columns(rows, cli.out),
         name="vm_id",
         empty="No VMs yet. Create one: formation create IMAGE",
     )

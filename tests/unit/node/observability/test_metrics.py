@@ -10,7 +10,16 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.ids import NodeId
-from formation.node.observability.metrics import COPY_AGE, COPY_PROGRESS, FAMILIES, FDS, RSS, STARTED, peers_by_score, put_process
+from formation.node.observability.metrics import (
+    COPY_AGE,
+    COPY_PROGRESS,
+    FAMILIES,
+    FDS,
+    RSS,
+    STARTED,
+    peers_by_score,
+    put_process,
+)
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.p2p.service import PeerScore
 from tests.unit.node.nodes import running
