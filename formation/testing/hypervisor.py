@@ -6,11 +6,12 @@ Processes, disks and logs live in a `FakeHost`, so they survive a node restart a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import trio
@@ -123,7 +124,9 @@ class FakeVm:
         self.runs_until_s = request.runs_until_s
         self.size = Size(vcpus=request.vcpus, memory_mib=request.memory_mib)
         self.plugged = [volume.name for volume in request.volumes]
-        self.is_paused = False
+        self.is_paused = self.was_sent_seeded = False
+        self.seed: dict[str, bytes] = {}
+        """File name -> content of the seed that it arrived with."""
         self.cpus = request.cpus
         self.cpu_s = self.waited_s = 0.0
         self.shutdown_grace_s = 0.0
@@ -248,9 +251,10 @@ class FakeVm:
         disks = dict(self._world.disks[self.vm_id])
         self._world.snapshots[folder] = FakeSnapshot(disks=disks, size=self.size, memory=self.memory)
 
-    async def send(self, open_channel: OpenChannel) -> int:
+    async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """See `BootedVm`."""
         await self._check(Feature.MIGRATE)
+        self.was_sent_seeded = is_seeded
         stream = await open_channel(_MEMORY_CHANNEL)
         try:
             await stream.send_all(msgspec.json.encode((self.memory, self._world.data.get(self.vm_id, []))))
@@ -316,6 +320,12 @@ class FakeArrival:
         self._world = hypervisor.world
         self._vm = hypervisor.arriving[request.vm_id] = FakeVm(hypervisor.world, request, clock, hypervisor.capabilities)
         self._is_whole = False
+
+    async def seed(self, fill: Callable[[Path], Awaitable[None]]) -> None:
+        """See `Arrival`. The seed is only recorded, for tests to check."""
+        with TemporaryDirectory() as name:
+            await fill(Path(name))
+            self._vm.seed = {path.name: path.read_bytes() for path in Path(name).iterdir()}
 
     async def accept(self, name: str, stream: ByteStream) -> None:
         """See `Arrival`."""

@@ -27,7 +27,7 @@ from formation.pack.fs.cpio import directory, read_cpio, regular_file, write_cpi
 from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.provenance import Provenance, _signed_bytes, read_provenance, sign_provenance
 from formation.pack.reference import parse_base
-from formation.vmm.hypervisor.cloud_hypervisor.file_sync import receive_round
+from formation.vmm.hypervisor.process.file_sync import receive_round
 from formation.vmm.hypervisor.process.migrate import LineReader
 from formation.vmm.hypervisor.qemu.topology import parse_shape
 from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing

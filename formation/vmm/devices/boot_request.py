@@ -44,6 +44,7 @@ def boot_request(
         nic=nic,
         runs_until_s=runs_until_s,
         volumes=volumes_of(spec),
+        has_copies=spec.copies is not None and spec.copies.count > 0,
         stop_timeout_s=spec.process.stop_timeout_s if spec.process is not None else None,
     )
 

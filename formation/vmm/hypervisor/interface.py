@@ -121,6 +121,8 @@ class BootRequest:
     """Seconds that the guest gives its service to stop; None for the default."""
     hypervisor: str = ""
     """The `Capabilities.name` on which a migrating guest runs."""
+    has_copies: bool = False
+    """Whether its disks will be captured at intervals, which may decide the hypervisor."""
 
 
 OpenChannel = Callable[[str], Awaitable[ByteStream]]
@@ -261,16 +263,26 @@ class BootedVm(Protocol):
         """
         ...
 
-    async def send(self, open_channel: OpenChannel) -> int:
+    async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """Send the running guest to an `Arrival`, and leave it paused here. Needs MIGRATE.
 
         Returns the downtime so far, in milliseconds. On failure or cancellation the guest keeps running here.
+
+        Args:
+          is_seeded: `Arrival.seed` has succeeded, so only the blocks that differ from the seed are sent.
         """
         ...
 
 
 class Arrival(Protocol):
     """The target side of a live migration in the hypervisor."""
+
+    async def seed(self, fill: Callable[[Path], Awaitable[None]]) -> None:
+        """Before the transfer, have `fill` write earlier content of the disks into an empty directory, by `disk_file`.
+
+        After a `FormationError`, the guest can still be received in full.
+        """
+        ...
 
     async def accept(self, name: str, stream: ByteStream) -> None:
         """Receive the named channel from the source until it ends. The caller closes the stream."""

@@ -3,11 +3,13 @@
 A new VM gets the preferred hypervisor. An existing VM stays with the one that last booted it, so that its memory snapshots
 still fit. If that one is no longer usable, the VM's next boot uses the preferred one; both read the same disks. A running VM is
 always controlled by the driver of its process, whatever the settings say now.
+
+A VM with copies boots in QEMU where the file system has no reflinks, unless it has memory snapshots.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +21,7 @@ from formation.core.spec import Snapshot
 from formation.p2p.transport import ByteStream, TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
+from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import SPEC_FILE, VmDirectory
 from formation.vmm.hypervisor.qemu.snapshot import SHAPE_FILE
@@ -83,13 +86,21 @@ class MixedHypervisor:
         """Start a VM on the hypervisor of its snapshot or its disks, or else on the preferred one."""
         folder = VmDirectory(self._root, request.vm_id)
         if request.snapshot is None:
-            wanted = _kind_of_disks(folder)
+            wanted = QEMU if await self._is_qemu_better(folder, request) else _kind_of_disks(folder)
         else:
             wanted = QEMU if (request.snapshot / SHAPE_FILE).exists() else CLOUD_HYPERVISOR
         kind = wanted if wanted is not None and wanted in self._usable else self._usable[0]
         vm = await self._drivers[kind].boot_vm(request)
         _record(folder, kind)
         return vm
+
+    async def _is_qemu_better(self, folder: VmDirectory, request: BootRequest) -> bool:
+        """Whether each capture would pause the VM for long in Cloud Hypervisor, and nothing keeps it from QEMU."""
+        if not request.has_copies or not {QEMU, CLOUD_HYPERVISOR} <= set(self._usable):
+            return False
+        if self._drivers[QEMU].capabilities.accelerator != "kvm" or await trio.to_thread.run_sync(has_reflinks, self._root):
+            return False
+        return not any(snapshot.has_memory for snapshot in await trio.to_thread.run_sync(self.snapshots, folder.vm_id))
 
     async def receive_vm(self, request: BootRequest) -> Arrival:
         """Prepare to receive a guest on the hypervisor that it runs on."""
@@ -193,6 +204,9 @@ class _RecordedArrival:
 
     def __init__(self, arrival: Arrival, folder: VmDirectory, kind: str) -> None:
         self._arrival, self._folder, self._kind = arrival, folder, kind
+
+    async def seed(self, fill: Callable[[Path], Awaitable[None]]) -> None:
+        await self._arrival.seed(fill)
 
     async def accept(self, name: str, stream: ByteStream) -> None:
         await self._arrival.accept(name, stream)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.interface import Hypervisor, OpenChannel
 from formation.vmm.hypervisor.process.disk_files import blocks_in_use
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import volume_names_in
@@ -71,3 +73,20 @@ def read_disks(folder: Path) -> Content:
             blocks = ((block, os.pread(file.fileno(), BLOCK, block * BLOCK)) for block in blocks_in_use(file.fileno(), size))
             content[name] = size, {block: data for block, data in blocks if data != _ZEROS}
     return content
+
+
+def counted(open_channel: OpenChannel, sent: Counter[str]) -> OpenChannel:
+    """Count the bytes that a migration's source sends, by channel."""
+
+    async def open_counted(name: str) -> Any:
+        stream: Any = await open_channel(name)
+        send_all = stream.send_all
+
+        async def send(data: bytes) -> None:
+            sent[name] += len(data)
+            await send_all(data)
+
+        stream.send_all = send
+        return stream
+
+    return open_counted

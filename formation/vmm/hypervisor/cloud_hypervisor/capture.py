@@ -10,7 +10,6 @@ The clones and staged blocks are in files without a name, so nothing is left if 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,29 +27,16 @@ from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
     blocks_in_use,
     check_scratch_space,
+    clone_file,
     flush_disks,
+    has_reflinks,
     hash_blocks,
     open_disks,
     read_errors,
     settle,
 )
+from formation.vmm.hypervisor.process.seed import Digests
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-
-# From linux/fs.h; Python has it since 3.12.
-_FICLONE = 0x40049409
-
-Digests = Mapping[int, bytes]
-"""Block number -> digest. Zero blocks have no entry."""
-
-
-def has_reflinks(folder: Path) -> bool:
-    """Whether files in this directory can be cloned. Blocks."""
-    try:
-        with TemporaryFile(dir=folder) as source, TemporaryFile(dir=folder) as target:
-            fcntl.ioctl(target, _FICLONE, source.fileno())
-    except OSError:
-        return False
-    return True
 
 
 class StagedDisk:
@@ -171,7 +157,7 @@ class _Clones:
         clones: dict[str, DiskSource] = {}
         for file in files:
             with read_errors(file.name), TemporaryFile(dir=self._folder) as target:
-                fcntl.ioctl(target, _FICLONE, file.fd)
+                clone_file(file.fd, target.fileno())
                 clones[file.name] = clone = _Clone(file.name, os.dup(target.fileno()), self._folder)
             self._stack.callback(clone.close)
         return clones

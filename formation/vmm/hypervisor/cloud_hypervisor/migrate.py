@@ -24,19 +24,18 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream
 from formation.vmm.hypervisor.cloud_hypervisor.config import MEMORY_STEP_MIB
-from formation.vmm.hypervisor.cloud_hypervisor.file_sync import FileSender, receive_round
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel
+from formation.vmm.hypervisor.process.file_sync import FileSender, receive_round
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.migrate import (
     MACHINE,
-    OK,
     SENT,
-    SHAPE_SIZE_MAX_BYTES,
     LineReader,
     ProcessArrival,
     check_disks,
+    describe_guest,
     request_step,
 )
 from formation.vmm.hypervisor.process.operations import MutableVm
@@ -74,6 +73,7 @@ async def send_guest(
     *,
     keep_memory: Callable[[Path], Awaitable[None]],
     on_standstill: Callable[[], None],
+    is_seeded: bool,
 ) -> None:
     """Send a guest, and leave it paused.
 
@@ -85,10 +85,11 @@ async def send_guest(
       UnavailableError: the stream broke.
     """
     moving = folder.path / MOVING_FOLDER
-    sender = FileSender([*(moving / name for name in HYPERVISOR_FILES), *(folder.path / disk_file(n) for n in shape.disks)])
+    paths = [*(moving / name for name in HYPERVISOR_FILES), *(folder.path / disk_file(name) for name in shape.disks)]
     channel = await open_channel(MACHINE)
     try:
-        await request_step(channel, msgspec.json.encode(shape))
+        seeds = await describe_guest(channel, msgspec.json.encode(shape), shape.disks, is_seeded=is_seeded)
+        sender = FileSender(paths, None if seeds is None else [*({} for _ in HYPERVISOR_FILES), *seeds])
         for number in range(1, _ROUND_COUNT + 1):
             if number == _ROUND_COUNT:
                 on_standstill()
@@ -126,13 +127,13 @@ class CloudHypervisorArrival(ProcessArrival[V], Generic[V]):
         self._start = start
         self._moving = folder.path / MOVING_FOLDER
 
-    async def _receive(self, stream: ByteStream, lines: LineReader) -> V:
-        shape = self._parse(await lines.read(SHAPE_SIZE_MAX_BYTES))
+    async def _receive(self, stream: ByteStream, lines: LineReader, description: bytes) -> V:
+        shape = self._parse(description)
         disks = await trio.to_thread.run_sync(self._create_files, shape)
         limits = (MACHINE_SIZE_MAX_BYTES, _STATE_SIZE_MAX_BYTES, (self._request.memory_mib + MEMORY_STEP_MIB) * MIB)
         paths = [self._moving / name for name in HYPERVISOR_FILES]
         files = [*zip(paths, limits, strict=True), *zip(disks, shape.disks.values(), strict=True)]
-        await stream.send_all(OK)
+        await self._ready(stream, shape.disks)
         for _ in range(_ROUND_COUNT):
             await receive_round(lines, files)
         await lines.expect_sent()

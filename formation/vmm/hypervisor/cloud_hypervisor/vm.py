@@ -274,9 +274,11 @@ class CloudHypervisorVm(MutableVm):
         await drop_moving(self._folder)
         await trio.to_thread.run_sync(drop_memory, self._folder)
 
-    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
         shape = Shape(version=version_of(self._can), disks=dict(await self._disk_sizes()))
-        await send_guest(self._folder, shape, open_channel, keep_memory=self._keep_memory, on_standstill=on_standstill)
+        await send_guest(
+            self._folder, shape, open_channel, keep_memory=self._keep_memory, on_standstill=on_standstill, is_seeded=is_seeded
+        )
 
     async def _press_power_button(self) -> None:
         await self._control.put("vm.power-button")

@@ -11,6 +11,7 @@ followed. All functions block, unless they are async.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import stat
 import time
@@ -19,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from hashlib import blake2b, sha256
 from pathlib import Path
+from tempfile import TemporaryFile
 
 import trio
 
@@ -42,6 +44,8 @@ _FLUSH_COUNT_MAX = 4
 # Beyond this, memory bandwidth limits hashing.
 _HASH_THREAD_COUNT_MAX = 4
 _HASH_BATCH_BLOCK_COUNT = 32
+# From linux/fs.h; Python has it since 3.12.
+_FICLONE = 0x40049409
 ZERO_BLOCK = bytes(BLOCK_SIZE_BYTES)
 
 
@@ -89,6 +93,21 @@ def hash_blocks(fd: int, blocks: Sequence[int]) -> Iterator[tuple[int, bytes, by
         for first in range(0, len(blocks), _HASH_BATCH_BLOCK_COUNT):
             trio.from_thread.check_cancelled()
             yield from pool.map(read, blocks[first : first + _HASH_BATCH_BLOCK_COUNT])
+
+
+def clone_file(source_fd: int, target_fd: int) -> None:
+    """Make a file a reflink of another. Raises `OSError`."""
+    fcntl.ioctl(target_fd, _FICLONE, source_fd)
+
+
+def has_reflinks(folder: Path) -> bool:
+    """Whether files in this directory can be cloned."""
+    try:
+        with TemporaryFile(dir=folder) as source, TemporaryFile(dir=folder) as target:
+            clone_file(source.fileno(), target.fileno())
+    except OSError:
+        return False
+    return True
 
 
 def check_scratch_space(folder: Path) -> None:

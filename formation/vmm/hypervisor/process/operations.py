@@ -189,7 +189,7 @@ class MutableVm(VmProcess, ABC):
             await self._end_capture()
             await self._unplug_disk(name)
 
-    async def send(self, open_channel: OpenChannel) -> int:
+    async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """See `BootedVm`."""
         async with self._changing(Feature.MIGRATE):
             await self._end_capture()
@@ -203,7 +203,7 @@ class MutableVm(VmProcess, ABC):
                 self._is_paused = True
 
             try:
-                await self._send(open_channel, stand_still)
+                await self._send(open_channel, stand_still, is_seeded=is_seeded)
             except BaseException:
                 if not was_paused:
                     self._folder.unmark(PAUSED_FILE)
@@ -265,7 +265,7 @@ class MutableVm(VmProcess, ABC):
         """Return the I/O counters by disk name."""
 
     @abstractmethod
-    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
         """Send the guest, calling `on_standstill` at or just before its final pause."""
 
     @abstractmethod

@@ -12,6 +12,7 @@
 | `capture-N.tmp` | capture | a disk's blocks that the guest has overwritten since the capture's moment |
 | `paused` | until resumed | marker: paused on request, not by a full disk |
 | `arriving` | incoming migration | marker: the files are an incomplete copy and may be deleted |
+| `node/seed/` | incoming migration | disks from a point, until they become the VM's |
 | `node/lease` | process | the guard's deadline, in nanoseconds of CLOCK_BOOTTIME |
 | `node/shutdown` | process | when and how the guard asks the guest to shut down before that |
 | `node/serial-output`, `node/serial-input` | process | Cloud Hypervisor's serial port; see `SerialPort` |
@@ -52,6 +53,7 @@ SPEC_FILE = "spec.json"
 STATE_FILE = "state.json"
 PAUSED_FILE = "paused"
 ARRIVING_FILE = "arriving"
+SEED_FOLDER = f"{NODE_FOLDER}/seed"
 # Files that exist only while the process does.
 RUNTIME_FILES = (SPEC_FILE, STATE_FILE, PAUSED_FILE, INITRD_FILE, NODE_FOLDER, RUN_FOLDER)
 # Stands in for an unlimited lease; the kernel's clocks overflow at 292 years.
@@ -124,13 +126,17 @@ class VmDirectory:
         return tuple(made)
 
     def make_empty_disks(self, sizes_bytes: Mapping[str, int]) -> tuple[Path, ...]:
-        """Create unformatted sparse disks for a migration to fill, and return their paths. Raises `HostError`."""
+        """Create the disks that a migration fills, empty or from `SEED_FOLDER`, and return their paths. Raises `HostError`."""
         paths = {self.path / disk_file(name): size_bytes for name, size_bytes in sizes_bytes.items()}
         try:
             for path, size_bytes in paths.items():
-                with path.open("xb") as file:
+                seed = self.path / SEED_FOLDER / path.name
+                with seed.open("r+b") if seed.exists() else path.open("xb") as file:
                     file.truncate(size_bytes)
+                if seed.exists():
+                    seed.rename(path)
                 self.give(path.name)
+            remove_tree(self.path / SEED_FOLDER)
         except OSError as exc:
             raise HostError(
                 f"cannot create the disks of {self.vm_id}: {exc.strerror}", hint="check the free space on the node's disk"

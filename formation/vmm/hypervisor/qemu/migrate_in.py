@@ -1,4 +1,4 @@
-"""Target side of a QEMU migration: starts a process of the source's `Shape` with empty disks, and receives the guest."""
+"""Target side of a QEMU migration: starts a process of the source's `Shape`, and receives the guest."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable
 from formation.core.errors import HostError
 from formation.p2p.transport import ByteStream
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities
-from formation.vmm.hypervisor.process.migrate import OK, SHAPE_SIZE_MAX_BYTES, LineReader, ProcessArrival, check_disks
+from formation.vmm.hypervisor.process.file_sync import receive_round
+from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.migrate import LineReader, ProcessArrival, check_disks
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import ARRIVAL_SOCKET, DISKS_SOCKET, disk_id
 from formation.vmm.hypervisor.qemu.migrate_out import MEMORY, carry
@@ -45,12 +47,15 @@ class QemuArrival(ProcessArrival[QemuVm]):
         else:
             await super().accept(name, stream)
 
-    async def _receive(self, stream: ByteStream, lines: LineReader) -> QemuVm:
-        shape = parse_shape(await lines.read(SHAPE_SIZE_MAX_BYTES), what="the source node's message")
-        check_disks({disk.name: disk.size_bytes for disk in shape.disks}, self._request)
+    async def _receive(self, stream: ByteStream, lines: LineReader, description: bytes) -> QemuVm:
+        shape = parse_shape(description, what="the source node's message")
+        sizes_bytes = {disk.name: disk.size_bytes for disk in shape.disks}
+        check_disks(sizes_bytes, self._request)
         self._vm = await self._start(shape)
         self._disks = frozenset(disk_id(disk.name) for disk in shape.disks)
-        await stream.send_all(OK)
+        if await self._ready(stream, sizes_bytes):
+            # QEMU shares the host's cache, and reads nothing for the guest until that resumes.
+            await receive_round(lines, [(self._folder.path / disk_file(name), size) for name, size in sizes_bytes.items()])
         await lines.expect_sent()
         await finish_arrival(self._vm.control)
         return self._vm

@@ -19,6 +19,7 @@ from typing import Any
 import structlog
 import trio
 
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.errors import HostError
 from formation.vmm.hypervisor.qemu.arguments import disk_id
 from formation.vmm.hypervisor.qemu.qmp_connection import MIGRATION, QmpConnection
@@ -46,6 +47,7 @@ async def transfer(
     is_answered: bool,
     is_emulated: bool,
     on_standstill: Callable[[], None],
+    is_in_blocks: bool = False,
 ) -> None:
     """Copy disks and memory, and leave the guest paused. After a `HostError` the caller must call `end_transfer`.
 
@@ -55,13 +57,14 @@ async def transfer(
       is_answered: the receiver confirms completion; False for a file.
       is_emulated: pause the guest for the whole memory transfer.
       on_standstill: called when the guest is paused.
+      is_in_blocks: copy whole blocks of `BLOCK_SIZE_BYTES`, so that the destination can compare them.
     """
     for name, target in targets.items():
         copy = _COPY_PREFIX + name
         await qmp.execute("blockdev-add", {**target, "node-name": copy})
         qmp.expect_status(copy)
         job = {"job-id": copy, "device": disk_id(name), "target": copy, "sync": "full", "copy-mode": "write-blocking"}
-        await qmp.execute("blockdev-mirror", job)
+        await qmp.execute("blockdev-mirror", {**job, "granularity": BLOCK_SIZE_BYTES} if is_in_blocks else job)
     for name in targets:
         if await qmp.wait_status(_COPY_PREFIX + name, "ready", "null") == "null":
             raise HostError(f"disk {name} could not be copied", hint="see the node's log")

@@ -165,9 +165,9 @@ class QemuVm(MutableVm):
             if self._is_paused:
                 await self._pause_vcpus()
 
-    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None]) -> None:
+    async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
         shape = await read_shape(self.control, self._can)
-        await send_guest(self.control, self._folder, shape, open_channel, on_standstill=on_standstill)
+        await send_guest(self.control, self._folder, shape, open_channel, on_standstill=on_standstill, is_seeded=is_seeded)
 
     async def open_socket(self, name: str) -> trio.SocketStream:
         """Connect to one of the process's sockets. Raises `HostError` if it has exited."""

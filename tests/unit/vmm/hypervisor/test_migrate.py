@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,10 +14,14 @@ from typing import Any
 import pytest
 import trio
 
+from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.testing.hypervisor import FakeHost
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import Arrival, Capabilities, Hypervisor
+from formation.vmm.hypervisor.process.disk_copy import copy_disks
+from formation.vmm.hypervisor.process.vm_directory import SEED_FOLDER
+from tests.unit.vmm.captures import counted, differences, read_disks
 from tests.unit.vmm.machines import (
     COUNTING,
     GREETING,
@@ -239,6 +244,60 @@ async def test_restarted_source_adopts_a_guest_that_was_being_sent(bench: Bench)
                 await adopted.resume()
             await until_counting(here, adopted)
             await here.remove_vm(VM)
+
+
+@processes_only
+@pytest.mark.parametrize("case", ["seeded", "seed fails", "source sends all"])
+async def test_seeded_target_gets_only_the_differences_and_ends_up_with_the_same_disks(bench: Bench, case: str) -> None:
+    """The seed has blocks that were since changed or discarded, a disk of another size, and one that the VM no longer has."""
+    async with two_nodes(bench) as pair:
+        vm, here = await pair.boot(), bench.folder / "vms" / VM
+        sent = Counter[str]()
+
+        def write(path: Path, block: int, data: bytes) -> None:
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), data, block * BLOCK)
+
+        async def fill(folder: Path) -> None:
+            await copy_disks(("root", "data"), source=here, target=folder)
+            write(folder / "volume-data.raw", 1110, b"changed since")
+            write(folder / "volume-data.raw", 1300, b"discarded since" * BLOCK)
+            write(folder / "volume-data.raw", 5000, b"beyond the end")
+            (folder / "volume-gone.raw").write_bytes(b"removed since")
+            write(here / "disk.raw", 1100, b"written since")
+            if case == "seed fails":
+                raise HostError("the point is damaged")
+
+        write(here / "volume-data.raw", 1100, os.urandom(64 * BLOCK))
+        with pytest.raises(HostError, match="damaged") if case == "seed fails" else nullcontext():
+            await pair.arrival.seed(fill)
+        await vm.send(counted(pair.open_channel, sent), is_seeded=case == "seeded")
+        there = pair.folder_there / "vms" / VM
+        assert not differences(read_disks(here), read_disks(there))
+        assert not (there / SEED_FOLDER).exists()
+        disk_bytes = sum(count for name, count in sent.items() if name != "memory")
+        if case != "seeded":
+            assert disk_bytes > 64 * BLOCK
+        elif bench.kind != "cloud-hypervisor":
+            # The real Cloud Hypervisor's memory is on the same channel.
+            assert 2 * BLOCK < disk_bytes < 4 * BLOCK
+        await until_counting(pair.there, await pair.arrival.take())
+
+
+@processes_only
+async def test_target_that_gives_up_while_seeding_keeps_nothing(bench: Bench) -> None:
+    async with two_nodes(bench) as pair, trio.open_nursery() as nursery:
+
+        async def fill(folder: Path) -> None:
+            (folder / "disk.raw").write_bytes(b"a part")
+            nursery.start_soon(pair.arrival.give_up)
+            await trio.sleep_forever()
+
+        with pytest.raises(ConflictError, match="has ended"):
+            await pair.arrival.seed(fill)
+        with trio.fail_after(60):
+            while pair.there.inventory():  # noqa: ASYNC110 - a thread removes the files
+                await trio.sleep(0.01)
 
 
 @dataclass
