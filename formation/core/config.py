@@ -162,6 +162,9 @@ SETTINGS: dict[str, Setting] = {
     "node.image_mbit": Setting(
         int, "bandwidth limit in Mbit/s for image transfers, in each direction; 0: unlimited, at the lowest priority"
     ),
+    "node.copy_mbit": Setting(
+        int, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free"
+    ),
     "node.vm_mbit": Setting(int, "bandwidth limit in Mbit/s for each VM, in each direction; 0: unlimited"),
     "node.vm_disk_mib": Setting(int, "disk throughput limit in MiB/s for each VM; 0: unlimited"),
     "node.vm_reach": Setting(
@@ -267,6 +270,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.disk_gib": 0,
         "node.image_gib": 0,
         "node.image_mbit": 0,
+        "node.copy_mbit": 0,
         "node.vm_mbit": 0,
         "node.vm_disk_mib": 0,
         "node.vm_reach": [],

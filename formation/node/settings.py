@@ -102,6 +102,8 @@ class NodeSettings:
     """Disk quota for images; 0 is unlimited."""
     image_mbit: int = 0
     """Bandwidth limit for image transfers in each direction, in Mbit/s; 0 is unlimited."""
+    copy_mbit: int = 0
+    """Bandwidth limit for background copies of disks in each direction, in Mbit/s; 0 is unlimited."""
     vm_mbit: int = 0
     """Bandwidth limit per VM in each direction, in Mbit/s; 0 is unlimited."""
     vm_disk_mib: int = 0
@@ -128,8 +130,9 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         split_host_port(api_tcp)
     listen = value("listen")
     assert isinstance(listen, list)
-    counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "image_mbit", "vm_mbit", "vm_disk_mib", "mesh_relay_mbit")
-    numbers = {key: value(key) for key in counted}
+    counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "vm_disk_mib")
+    rates = ("image_mbit", "copy_mbit", "vm_mbit", "mesh_relay_mbit")
+    numbers = {key: value(key) for key in (*counted, *rates)}
     dns = _dns(value("dns_suffix"), value("dns_listen"), value("dns_forward"))
     return NodeSettings(
         name=check_label(name, what="node.name"),

@@ -11,7 +11,7 @@ from formation.core.clock import Clock
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.model.sharing import Sharing
-from formation.core.spec import Resources
+from formation.core.spec import Cordon, Resources
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
@@ -47,3 +47,8 @@ class CopyContext:
     """A node's capacity less what its VMs have reserved."""
     schedule: Callable[[str], None]
     """Request a reconciliation of a VM."""
+    cordon: Callable[[], Cordon] = lambda: Cordon.OPEN
+    disk_violation: Callable[[str, int], str] = lambda _account, _growth_mib: ""
+    """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""
+    rate_bytes_per_s: int = 0
+    """The bandwidth limit of background transfers in each direction; 0: unlimited."""

@@ -5,7 +5,11 @@ from __future__ import annotations
 import trio
 
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.stores import Stores
+from formation.vmm.copies.transfer import Transfer
+from formation.vmm.copies.upkeep.service import Upkeep
 
 
 class Copies:
@@ -14,8 +18,13 @@ class Copies:
     def __init__(self, context: CopyContext) -> None:
         self.context = context
         self.keys = Keys(context)
+        self.stores = Stores(context)
+        self.transfer = Transfer(context, self.stores)
+        self.holder = Holder(context, self.stores, self.transfer, local_keys=self.keys.local)
+        self.upkeep = Upkeep(context, self.stores, self.transfer, self.holder)
 
     async def run(self) -> None:
         """Run until cancelled. Call it after the running VMs have been adopted."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.keys.run)
+            nursery.start_soon(self.upkeep.run)

@@ -1,0 +1,1 @@
+"""The protocol by which nodes read the objects of points from each other."""

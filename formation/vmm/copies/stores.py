@@ -1,0 +1,308 @@
+"""This node's object stores, one per set, with their catalogs (`holding.json`), their sizes and their garbage collection.
+
+Whoever writes to a store or relies on its objects holds a pin. A collection runs only while nobody pins the whole store, and a
+new pin waits for it, so a writer never counts on an object that is being deleted.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from formation.backup.store import ObjectStore
+from formation.core.clock import NS_PER_MS
+from formation.core.errors import DecodeError, HostError, UsageError
+from formation.core.files.formats import DamagedFileError, encode_file, read_file
+from formation.core.ids import is_vm_id
+from formation.core.model.copies import BackupSet
+from formation.core.model.sharing import UnusedDisk
+from formation.core.units import GIB, MIB, format_size
+from formation.state.change_feed import Level
+from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.keeping import Catalog, is_abandoned, updated
+from formation.vmm.hypervisor.process.vm_directory import write_durably
+
+log = structlog.get_logger(__name__)
+
+CATALOG_FILE = "holding.json"
+# Copies leave this share of the file system to the guests' sparse disks and to the replicated state.
+RESERVE_SHARE = 0.05
+RESERVE_MIN_BYTES = GIB
+RESERVE_MAX_BYTES = 8 * GIB
+# A collection reads every index page. Unless space is needed, it gets at most this share of the time.
+COLLECT_DUTY = 0.02
+# Each change of a charge is published, so charges are rounded up to this many significant bits (3 %).
+CHARGE_BIT_COUNT = 6
+
+
+@dataclass(slots=True, kw_only=True)
+class Holding:
+    """One set's store, and what this process knows about it."""
+
+    store: ObjectStore
+    catalog: Catalog
+    saved: Catalog | None
+    """The catalog as it is on disk; None: the file was never written or read."""
+    size_bytes: int = 0
+    """The allocated size, as last measured."""
+    reserved_bytes: int = 0
+    """The size of an import in progress."""
+    whole: dict[bytes, None] = field(default_factory=dict)
+    """The roots whose objects are all present and synced, in the order in which that was found."""
+    doubt_count: int = 0
+    """How often `whole` was cleared. A check that overlaps a change of this count proves nothing."""
+    collected: tuple[frozenset[bytes], frozenset[bytes]] | None = None
+    """The roots and index roots that the last collection kept; None: there may be other garbage."""
+    collect_at_s: float = 0.0
+    repair_until_s: float = 0.0
+    """Objects below a damaged index page look like garbage, so until then only a need for space starts a collection."""
+    pins: Counter[bytes | None] = field(default_factory=Counter)
+    index_root: bytes | None = None
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    """Held to collect, to write the catalog, and to add a pin."""
+
+    def doubt(self) -> None:
+        """Forget which trees are whole, because an object was missing or damaged."""
+        self.whole.clear()
+        self.doubt_count += 1
+
+    @property
+    def charged_bytes(self) -> int:
+        """The size that counts against the owner's limit and this node's capacity."""
+        return max(self.size_bytes if self.catalog.is_charged else 0, self.reserved_bytes)
+
+    async def measure(self) -> None:
+        """Update `size_bytes`."""
+        self.size_bytes = await trio.to_thread.run_sync(self.store.allocated_bytes)
+
+
+class Stores:
+    """The object stores in `vms/copies`."""
+
+    def __init__(self, context: CopyContext) -> None:
+        self._context = context
+        self._holdings: dict[str, Holding] = {}
+
+    def set_ids(self) -> list[str]:
+        """Return the sets that have a store. Raises `HostError`."""
+        try:
+            names = os.listdir(self._context.folder)
+        except FileNotFoundError:
+            names = []
+        except OSError as exc:
+            raise HostError(f"cannot list {self._context.folder}: {exc.strerror}", hint="check the disk with dmesg") from exc
+        return sorted({*filter(is_vm_id, names), *self._holdings})
+
+    def has(self, set_id: str) -> bool:
+        """Whether a set has a store."""
+        return set_id in self._holdings or os.path.isdir(self._folder(set_id))
+
+    def open(self, set_id: str) -> ObjectStore:
+        """Return a set's store. Use it only while holding a pin."""
+        return self.holding(set_id).store
+
+    def holding(self, set_id: str) -> Holding:
+        """Return a set's store with its catalog. Raises `HostError`."""
+        if (holding := self._holdings.get(set_id)) is None:
+            holding = self._holdings[set_id] = self._load(set_id)
+        elif holding.saved is not None and not os.path.exists(self._folder(set_id) / CATALOG_FILE):
+            log.warning("copy.store_vanished", set_id=set_id)
+            holding.doubt()
+            holding.saved, holding.collected, holding.size_bytes = None, None, 0
+            holding.store = ObjectStore(self._folder(set_id))
+        return holding
+
+    @asynccontextmanager
+    async def pin(self, set_id: str, root: bytes | None) -> AsyncIterator[Holding]:
+        """Keep a tree, or with None all objects, from garbage collection. Only a pin of all objects permits writing."""
+        async with self._locked(set_id) as holding:
+            if holding.saved is None:
+                await self._save(set_id, holding)
+            holding.pins[root] += 1
+        try:
+            yield holding
+        finally:
+            holding.pins -= Counter([root])
+            if root is None:
+                holding.collected = None
+
+    def keep_index(self, set_id: str, root: bytes) -> None:
+        """Keep a tree's index for as long as this node is the set's runner, instead of the one given before."""
+        self.holding(set_id).index_root = root
+
+    async def change(self, set_id: str, change: Callable[[Catalog], Catalog]) -> None:
+        """Change a catalog durably. On `HostError` this process uses the new catalog, and a later call writes it."""
+        async with self._locked(set_id) as holding:
+            holding.catalog = change(holding.catalog)
+            await self._save(set_id, holding)
+
+    async def collect(self, set_id: str, *, released: Collection[int] = (), is_urgent: bool = True) -> None:
+        """Update a catalog from the final state, and delete the objects that nothing keeps. Raises `HostError`.
+
+        Args:
+          released: the numbers of the points that other holders have taken over.
+          is_urgent: False lets frequent collections of a large store wait.
+        """
+        if not self.has(set_id):
+            return
+        async with self._locked(set_id) as holding:
+            view, status = self._context.state.view, self._context.state.status()
+            final = view.backup_set(set_id, Level.FINAL)
+            if final is None:
+                is_over = view.backup_set_is_removed(set_id, Level.FINAL)
+                if not holding.pins and (is_over or is_abandoned(holding.catalog, final_ms=status.spine_time_ms)):
+                    await self._destroy(set_id, holding)
+                    return
+            else:
+                node_id, now_ms = self._context.node_id, self._context.clock.now_ns() // NS_PER_MS
+                catalog = updated(
+                    holding.catalog, final, node_id, now_ms=now_ms, final_ms=status.spine_time_ms, released=released
+                )
+                holding.catalog = replace(catalog, is_rebuilt=False) if status.is_level else catalog
+                is_due = is_urgent or trio.current_time() >= max(holding.collect_at_s, holding.repair_until_s)
+                if is_due and None not in holding.pins and not holding.catalog.is_rebuilt:
+                    await self._delete_garbage(final, holding)
+            if not holding.size_bytes:
+                await holding.measure()
+            # After the deletion, which a full disk needs first. An outdated catalog only keeps more.
+            await self._save(set_id, holding)
+
+    async def discard(self, set_id: str) -> None:
+        """Delete the store of a failed import, unless it is pinned or the state has shown its set."""
+        async with self._locked(set_id) as holding:
+            is_recorded = holding.catalog.was_recorded or self._context.state.view.backup_set(set_id) is not None
+            if not holding.pins and not is_recorded:
+                await self._destroy(set_id, holding)
+
+    def spare_bytes(self) -> int:
+        """Return the free space above the reserve, which may be negative. Raises `HostError`."""
+        folder = self._context.folder
+        try:
+            usage = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists()))
+        except OSError as exc:
+            raise HostError(f"cannot measure the free space: {exc.strerror}", hint="check the disk with dmesg") from exc
+        reserve_bytes = min(max(int(usage.total * RESERVE_SHARE), RESERVE_MIN_BYTES), RESERVE_MAX_BYTES, usage.total // 4)
+        return usage.free - reserve_bytes
+
+    def check_spare(self, growth_bytes: int) -> None:
+        """Raise `HostError` unless this many bytes fit above the reserve."""
+        if growth_bytes > (spare_bytes := self.spare_bytes()):
+            raise HostError(
+                f"no space: {format_size(growth_bytes)} more are needed, and {format_size(max(0, spare_bytes))} are free "
+                "above the reserve",
+                hint="free space on that node's disk",
+            )
+
+    @property
+    def charged_bytes(self) -> int:
+        """The size of the stores that count against this node's capacity."""
+        return sum(holding.charged_bytes for holding in self._holdings.values())
+
+    def charges(self) -> dict[str, UnusedDisk]:
+        """Return the account and size of each store that counts against an account, by set id."""
+        return {
+            set_id: UnusedDisk(holding.catalog.owner, _rounded_up(-(-holding.charged_bytes // MIB)))
+            for set_id, holding in self._holdings.items()
+            if holding.charged_bytes
+        }
+
+    def runner_of(self, set_id: str) -> str:
+        """Return the node that has the placement of a set's VM; empty if none has."""
+        record = self._context.state.view.vm(set_id)
+        return "" if record is None or record.placement is None else record.placement.node_id
+
+    async def _delete_garbage(self, final: BackupSet, holding: Holding) -> None:
+        roots = frozenset(holding.catalog.roots | {root for root in holding.pins if root is not None})
+        index_roots = frozenset(self._index_roots(final, holding))
+        if holding.collected is not None and holding.collected[0] <= roots and holding.collected[1] <= roots | index_roots:
+            holding.collected = (roots, index_roots)
+            return
+        started_s = trio.current_time()
+        held = [point.root for point in final.points if self._context.node_id in point.holders]
+        if not await trio.to_thread.run_sync(_has_indexes, holding.store, held):
+            holding.doubt()
+            return
+        holding.whole = {root: None for root in holding.whole if root in roots}
+        await trio.to_thread.run_sync(partial(holding.store.collect, roots, index_only_roots=index_roots))
+        await holding.measure()
+        holding.collected = (roots, index_roots)
+        holding.collect_at_s = started_s + (trio.current_time() - started_s) / COLLECT_DUTY
+
+    def _index_roots(self, final: BackupSet, holding: Holding) -> set[bytes]:
+        """Return the bases that the runner may use. After a restart, it has not named its base yet."""
+        if self.runner_of(final.set_id) != self._context.node_id:
+            return set()
+        roots = {point.root for point in final.points[-1:]}
+        return roots if holding.index_root is None else roots | {holding.index_root}
+
+    async def _destroy(self, set_id: str, holding: Holding) -> None:
+        holding.doubt()
+        holding.saved = None
+        await trio.to_thread.run_sync(holding.store.destroy)
+        del self._holdings[set_id]
+        log.info("copy.store_removed", set_id=set_id)
+
+    @asynccontextmanager
+    async def _locked(self, set_id: str) -> AsyncIterator[Holding]:
+        while True:
+            holding = self.holding(set_id)
+            async with holding.lock:
+                # The store may have been destroyed during the wait.
+                if self._holdings.get(set_id) is holding:
+                    yield holding
+                    return
+
+    async def _save(self, set_id: str, holding: Holding) -> None:
+        catalog = holding.catalog
+        if catalog != holding.saved:
+            await trio.to_thread.run_sync(_write_catalog, self._folder(set_id), catalog)
+            holding.saved = catalog
+
+    def _load(self, set_id: str) -> Holding:
+        folder, now_ms = self._folder(set_id), self._context.clock.now_ns() // NS_PER_MS
+        try:
+            saved = read_file(folder / CATALOG_FILE, Catalog, fix="")
+        except DamagedFileError as exc:
+            log.warning("copy.catalog_damaged", set_id=set_id, error=exc.message)
+            saved = None
+        is_lost = os.path.exists(folder)
+        catalog = saved or Catalog(created_ms=now_ms, scrubbed_ms=now_ms, was_recorded=is_lost, is_rebuilt=is_lost)
+        return Holding(store=ObjectStore(folder), catalog=catalog, saved=saved)
+
+    def _folder(self, set_id: str) -> Path:
+        if not is_vm_id(set_id):
+            raise UsageError(f"{set_id!r} is not the id of a backup set", hint="formation backup list")
+        return self._context.folder / set_id
+
+
+def _has_indexes(store: ObjectStore, roots: list[bytes]) -> bool:
+    try:
+        return not any(
+            store.missing(root, complete=roots[max(0, index - 1) : index], limit=1, index_only=True)
+            for index, root in enumerate(roots)
+        )
+    except DecodeError:
+        return False
+
+
+def _write_catalog(folder: Path, catalog: Catalog) -> None:
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as exc:
+        raise HostError(f"cannot create {folder}: {exc.strerror}", hint="check the free space on the node's disk") from exc
+    write_durably(folder / CATALOG_FILE, encode_file(catalog))
+
+
+def _rounded_up(amount: int) -> int:
+    step = 1 << max(0, amount.bit_length() - CHARGE_BIT_COUNT)
+    return -(-amount // step) * step

@@ -1,0 +1,1 @@
+"""Background work on stored points: repair, scrubbing, sampling and the replacement of holders."""
