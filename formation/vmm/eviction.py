@@ -21,7 +21,8 @@ def shall_run(record: VmRecord) -> bool:
 
 def may_begin_elsewhere(record: VmRecord) -> bool:
     """Whether a drain may start a VM on another node with new disks: it is disposable, or has never booted."""
-    return bool(record.spec.failover_s) and shall_run(record) and (is_disposable(record.spec) or record.status.has is None)
+    is_new = record.status.has is None and not record.spec.named_volumes
+    return bool(record.spec.failover_s) and shall_run(record) and (is_disposable(record.spec) or is_new)
 
 
 def outlives_holder(record: VmRecord, *, is_member: bool) -> bool:

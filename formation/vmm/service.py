@@ -51,6 +51,7 @@ from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.devices.shares import labels_of_shares
 from formation.vmm.disks.sets import DiskSets
+from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.eviction import may_begin_elsewhere, migration_blocker, shall_run
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import ConsoleStream
@@ -255,6 +256,18 @@ class VmmService:
             on_discarded=self._report_discarded,
         )
         """The disks on this node that no VM uses."""
+        self._volumes = NamedVolumes(
+            node_id=node_id,
+            state=state,
+            hypervisor=hypervisor,
+            retention=self._observer.retention,
+            data_dir=data_dir,
+            clock=clock,
+            uses_disks=lambda vm_id: self.uses_disks(vm_id) or (vm_id in self._runtimes and self._runtimes[vm_id].must_adopt),
+            restore=lambda record, point, folder, name: self.copies.restorer.restore(record, point, folder, only=name),
+            copy_now=self._copy_last,
+            on_changed=self._count_unused_disks,
+        )
         reporter = StatusReporter(
             node_id=node_id,
             state=state,
@@ -295,6 +308,7 @@ class VmmService:
             admission=self._admission,
             observer=self._observer,
             reporter=reporter,
+            volumes=self._volumes,
             find_secrets=self.secrets.find,
             on_booted=self._on_booted,
         )
@@ -313,6 +327,7 @@ class VmmService:
             observer=self._observer,
             reporter=reporter,
             provisioner=provisioner,
+            volumes=self._volumes,
             traffic=traffic,
             on_booted=self._on_booted,
             wake_at=self._workers.schedule_at,
@@ -334,6 +349,7 @@ class VmmService:
                 nursery.start_soon(self._scaler.run)
                 nursery.start_soon(self._places.watch_holders)
                 nursery.start_soon(self._observer.retention.run)
+                nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
                 task_status.started(None)
                 while True:
@@ -596,6 +612,12 @@ class VmmService:
         runtime = self._runtimes.get(vm_id)
         is_changing = runtime is not None and runtime.doing is not None and runtime.doing[0] in (Step.BOOT, Step.FIT)
         return is_changing or self._running_vm(vm_id) is not None or self._arrivals.is_receiving(vm_id)
+
+    async def _copy_last(self, vm_id: str) -> None:
+        """Take a point of a VM that has copies, before one of its volumes leaves it."""
+        record = self._state.view.vm(vm_id)
+        if record is not None and record.spec.copies is not None and record.spec.copies.count:
+            await self.copies.copier.copy_now(vm_id)
 
     def _on_booted(self, vm_id: str, vm: BootedVm) -> None:
         self._processes.watch_soon(vm_id, vm)

@@ -34,6 +34,7 @@ from formation.vmm.allocator.scoring import (
     shared_port,
     verdicts,
 )
+from formation.vmm.allocator.volumes import volume_rejections, without_stored
 from formation.vmm.dependencies import State
 from formation.vmm.disks.retention import FAILED_OVER
 from formation.vmm.eviction import may_begin_elsewhere, outlives_holder, shall_run
@@ -145,7 +146,7 @@ class Placer:
 
     def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
-        nodes, needs = self.live_nodes(), record.spec.resources
+        nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, record.spec.resources)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
         return place(record.vm_id, needs, nodes=nodes, promises=self._reservations.promises(but=record.vm_id), wants=wants)
 
@@ -157,9 +158,10 @@ class Placer:
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""
         nodes, promises = self.live_nodes(), self._reservations.promises(but=vm_id)
-        wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=spec.resources)
-        decision = place(vm_id, spec.resources, nodes=nodes, promises=promises, wants=wants)
-        return decision, verdicts(spec.resources, nodes=nodes, promises=promises, wants=wants)
+        needs = without_stored(self._state.view, owner, spec, spec.resources)
+        wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
+        decision = place(vm_id, needs, nodes=nodes, promises=promises, wants=wants)
+        return decision, verdicts(needs, nodes=nodes, promises=promises, wants=wants)
 
     def pick(self, record: VmRecord, to: str) -> NodeRecord:
         """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`."""
@@ -309,7 +311,8 @@ class Placer:
             spread_counts=spread,
             taken_ports=taken_ports,
             shares=spec.shares,
-            rejections={node.node_id: why for node in nodes if (why := violation(node))},
+            rejections={node.node_id: why for node in nodes if (why := violation(node))}
+            | volume_rejections(self._state.view, owner, spec, nodes),
         )
 
     def _where_disks_are(self, vm_id: str, spec: VmSpec) -> dict[str, str]:

@@ -27,6 +27,7 @@ from formation.vmm.allocator.limits import (
     usage_of,
 )
 from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fits, free_of, larger, less, promised
+from formation.vmm.allocator.volumes import without_stored
 from formation.vmm.dependencies import State, StateView
 from formation.vmm.runtime_state import RuntimeState
 
@@ -159,6 +160,7 @@ class Reservations:
     def shortfall(self, record: VmRecord, *, had: Resources, needs: Resources) -> str:
         """Return why a placed VM may not grow from `had` to `needs` on its node; empty if it may, or does not grow."""
         node = None if record.placement is None else self.node(record.placement.node_id)
+        needs = without_stored(self._state.view, record.owner, record.spec, needs)
         if node is None or fits(needs, had):
             return ""
         snapshot_mib = self.snapshot_mib(record)

@@ -57,13 +57,18 @@ async def drop_removed_volumes(
     for name in sorted(_removed_volumes(hypervisor, vm_id, spec, removed)):
         try:
             if vm is not None:
-                await _run_in_guest(vm, "remove", name)
+                await unmount_volume(vm, name)
                 await vm.remove_disk(name)
             await hypervisor.drop_volume(vm_id, name)
             log.info("vm.volume_removed", vm_id=vm_id, volume=name)
         except FormationError as exc:
             rest.append(f"volume {name} will be removed ({exc.message})")
     return "; ".join(rest)
+
+
+async def unmount_volume(vm: BootedVm, name: str) -> None:
+    """Unmount a volume in the guest, if it is mounted. Raises `FormationError`, for example if it is in use."""
+    await _run_in_guest(vm, "remove", name)
 
 
 def _removed_volumes(hypervisor: Hypervisor, vm_id: str, spec: VmSpec, removed: Collection[str]) -> set[str]:

@@ -16,7 +16,7 @@ from typing import Annotated
 
 import msgspec
 
-from formation.core.files.atomic_write import disk_errors
+from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
 from formation.core.spec import ROOT_DISK
 from formation.core.units import GIB
@@ -54,6 +54,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     reason: Text = ""
     moved_at: tuple[Count, Count] | None = None
     """Fence of the placement that received a copy by live migration. The disks are deleted once the VM runs under it."""
+    volume_id: Text = ""
+    """The named volume of which the set has the file; `name` is then the volume's."""
 
 
 class DiskSet(msgspec.Struct, frozen=True, kw_only=True):
@@ -168,6 +170,22 @@ class RetainedDirectories:
           HostError: it cannot be written.
         """
         write_durably(self.path(disk_id).with_suffix(".json"), encode_file(origin))
+
+    def open(self, disk_id: str, origin: Origin) -> Path:
+        """Describe a set that is to receive single files, and create its directory. Idempotent; raises `HostError`."""
+        with disk_errors(self._root):
+            self._root.mkdir(mode=0o700, exist_ok=True)
+            self.write_origin(disk_id, origin)
+            self.path(disk_id).mkdir(mode=0o700, exist_ok=True)
+            sync_directory(self._root)
+            sync_directory(self._root.parent)
+        return self.path(disk_id)
+
+    def move_file(self, disk_id: str, target: Path) -> None:
+        """Move a set's file of the same name to `target`. Raises `HostError`."""
+        with disk_errors(target):
+            (self.path(disk_id) / target.name).rename(target)
+            sync_directory(target.parent)
 
     def prune(self, disk_id: str, *, volumes: Collection[str], snapshots: Collection[str]) -> None:
         """Delete all of a set except these volumes and snapshots.

@@ -9,6 +9,8 @@ recover` it is kept.
 4. It is the incomplete or unused copy of a migration, and the source still has the original.
 5. Its owner or this node's operator removes it as a retained set (`DiskSets`).
 
+The file of a named volume is moved out of its VM's directory before any of these applies (`NamedVolumes`).
+
 Every other disk that a VM leaves behind becomes a retained set.
 """
 
@@ -17,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import structlog
@@ -27,6 +30,7 @@ from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.failover import EMPTY_DISKS, HANDED_OVER, is_disposable
 from formation.core.ids import NodeId
 from formation.core.model.restriction import is_within
+from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import Placement, VmPhase, VmRecord, VmStatus
 from formation.vmm.dependencies import State
 from formation.vmm.disks.catalog import DiskCatalog, Entry
@@ -87,9 +91,20 @@ class Retention:
         Raises:
           HostError: the catalog cannot be written.
         """
-        entry = self.catalog.get(record.vm_id).updated(record)
+        entry, replace = self.catalog.get(record.vm_id).updated(record), msgspec.structs.replace
+        if unreleased := self.unreleased(record.vm_id):
+            entry = replace(entry, volumes=replace(entry.volumes, removed=entry.volumes.removed - unreleased))
         await self.catalog.put(record.vm_id, entry)
         return entry
+
+    def releases_of(self, vm_id: str) -> tuple[tuple[VolumeRecord, Release], ...]:
+        """Return the named volumes that a VM no longer has, and that this node has not reported as released."""
+        owed = ((volume, release) for volume in self._state.view.volumes_of(vm_id) for release in volume.releases)
+        return tuple(pair for pair in owed if (pair[1].vm_id, pair[1].node_id) == (vm_id, self._node_id))
+
+    def unreleased(self, vm_id: str) -> set[str]:
+        """Return the names of those volumes. Their files must stay although the VM's spec lacks them."""
+        return {volume.name for volume, _ in self.releases_of(vm_id)}
 
     async def note_deleted(self, vm_id: str) -> None:
         """Forget the removals whose files are gone, so that none can apply to a later volume or snapshot of the same name."""
@@ -146,6 +161,11 @@ class Retention:
                     f"the node has no retained disks {recovery.disk_id} that belong to the VM's owner",
                     hint="formation disk list",
                 )
+            if self.volume_in(recovery.disk_id) is not None:
+                raise ConflictError(
+                    f"{recovery.disk_id} is the named volume {origin.name}",
+                    hint=f"formation volume attach {origin.name} {record.spec.name}",
+                )
             if not is_within(record.spec.only_on, self.restriction_of(origin)):
                 raise ConflictError(
                     f"the disks {recovery.disk_id} are of a restricted VM, and {record.spec.name} may run on other nodes",
@@ -188,6 +208,8 @@ class Retention:
 
     def must_retain(self, vm_id: str) -> bool:
         """Whether any of the VM's disks here must be kept if the VM no longer belongs on this node."""
+        if self.unreleased(vm_id).intersection(self._hypervisor.volumes(vm_id)):
+            return True
         if self._is_unused_copy(vm_id):
             return False
         record = self._state.view.vm(vm_id)
@@ -265,6 +287,20 @@ class Retention:
         holder = view.node(record.placement.node_id)
         verb = "moved to" if record.placement.why == HANDED_OVER else "was started on"
         return f"the VM {verb} {record.placement.node_id if holder is None else holder.name}"
+
+    async def open_set(self, disk_id: str, origin: Origin) -> Path:
+        """Create a retained set for single files, and return its directory. Raises `HostError`."""
+        with trio.CancelScope(shield=True):
+            async with self._lock:
+                folder = await trio.to_thread.run_sync(self.folders.open, disk_id, origin)
+                self.origins[disk_id] = origin
+        return folder
+
+    def volume_in(self, disk_id: str) -> VolumeRecord | None:
+        """Return the named volume whose current file a retained set has."""
+        origin = self.origins.get(disk_id)
+        volume = self._state.view.volume(origin.owner, origin.name) if origin is not None and origin.volume_id else None
+        return volume if volume is not None and volume.disk_id == disk_id else None
 
     async def remove(self, disk_id: str) -> None:
         """Delete a retained set.

@@ -30,6 +30,7 @@ from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
 
 EVICTED = "the node's operator evicted the VM"
+NAMED_VOLUME = "a detached named volume"
 EXPORT_CHUNK_SIZE_BYTES = 256 * 1024
 # tar's last line names the cause.
 _STDERR_SIZE_MAX_BYTES = 4096
@@ -90,7 +91,8 @@ class DiskSets:
     async def retained_bytes(self) -> int:
         """Space that the retained directories take. The originals of migrations in progress do not count."""
         origins = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is None}
-        if origins.keys() != self._sizes.keys():
+        # A named volume's set is empty until its file arrives.
+        if origins.keys() != self._sizes.keys() or not all(self._sizes.values()):
             folders = self._retention.folders
             located = tuple(LocatedDiskSet(id=key, origin=one, folder=folders.path(key)) for key, one in origins.items())
             self._sizes = {one.id: one.size_bytes for one in await trio.to_thread.run_sync(_describe_all, located)}
@@ -195,6 +197,8 @@ class DiskSets:
     def _located(self) -> Iterator[LocatedDiskSet]:
         retention, view = self._retention, self._state.view
         for disk_id, origin in retention.origins.items():
+            if retention.volume_in(disk_id) is not None:
+                origin = msgspec.structs.replace(origin, reason=NAMED_VOLUME)
             yield LocatedDiskSet(id=disk_id, origin=origin, folder=retention.folders.path(disk_id))
         for vm_id in vm_ids_in(self._data_dir):
             folder, record = self._data_dir / vm_id, view.vm(vm_id)
@@ -210,7 +214,7 @@ class DiskSets:
     def _outside_spec(self, record: VmRecord, folder: Path) -> Iterator[LocatedDiskSet]:
         vm_id = record.vm_id
         entry, origin = self._retention.catalog.get(vm_id).updated(record), self._retention.origin_of(vm_id, NOT_IN_SPEC)
-        for name in sorted(entry.volumes.outside_spec(volume_names_in(folder))):
+        for name in sorted(entry.volumes.outside_spec(volume_names_in(folder)) - self._retention.unreleased(vm_id)):
             yield LocatedDiskSet(id=disk_id_of(vm_id, "volume", name), origin=origin, folder=folder, volume=name)
         snapshots = {path.name for path in members_of(folder) if path.parent.name == SNAPSHOTS_FOLDER}
         for name in sorted(entry.snapshots.outside_spec(snapshots)):

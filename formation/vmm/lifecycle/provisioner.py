@@ -11,12 +11,12 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, QuorumError
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
 from formation.core.model.sharing import GROWTH_REJECTED
-from formation.core.spec import Resources, Snapshot, VmRecord
+from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.units import MIB
 from formation.net.service import NetService
 from formation.pack.guest.own_init import has_own_init
@@ -25,6 +25,7 @@ from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
@@ -63,6 +64,7 @@ class Provisioner:
         admission: Admission,
         observer: VmObserver,
         reporter: StatusReporter,
+        volumes: NamedVolumes,
         find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
         on_booted: Callable[[str, BootedVm], None],
     ) -> None:
@@ -77,6 +79,7 @@ class Provisioner:
         self._admission = admission
         self._observer = observer
         self._reporter = reporter
+        self._volumes = volumes
         self._find_secrets = find_secrets
         self._on_booted = on_booted
 
@@ -137,6 +140,7 @@ class Provisioner:
         runtime.is_attached = False  # Ports are checked again before the next boot, even if this one fails.
         runtime.is_stopping = runtime.is_lapse_reported = runtime.is_healthy = False
         assert runtime.image is not None
+        await self._volumes.release(record.vm_id)
         record, rest = self._admission.grant_boot(record, incoming=self._incoming_disks(record))
         spec = record.spec
         retention = self._observer.retention
@@ -159,6 +163,9 @@ class Provisioner:
         await retention.note_deleted(record.vm_id)
         if spec.source and retention.is_first_boot(record):
             await self._copy_source(record)
+        for volume in spec.volumes:
+            if volume.name in spec.named_volumes:
+                await self._volumes.take(record, volume.name)
         secrets = await self._find_secrets(record) if spec.secrets else None
         request = boot_request(
             record,
@@ -214,6 +221,7 @@ class Provisioner:
         runtime, spec = self._observer.runtime(record.vm_id), record.spec
         had = record.status.has or spec.resources
         entry = await self._observer.retention.track(record)
+        deferred = await self._volumes.release(record.vm_id, runtime.vm)
         unkept = await apply_snapshots(
             self._hypervisor,
             record.vm_id,
@@ -229,11 +237,16 @@ class Provisioner:
             if shortfall := self._admission.grant(record, disk_only(self._admission.size_of(record))):
                 fitted = HotplugResult(has=record.status.has or NOTHING, rest=GROWTH_REJECTED + shortfall)
             await drop_removed_volumes(self._hypervisor, record.vm_id, spec, removed=entry.volumes.removed)
+            if not shortfall and record.vm_id in self._hypervisor.inventory():
+                deferred = (await self._take_volumes(record))[1]
         else:
             lack = self._admission.grant(record, self._admission.size_of(record))
+            available, missing = (spec, "") if lack else await self._take_volumes(record)
+            deferred = "; ".join(filter(None, (deferred, missing)))
             fitted = await apply_to_running(
-                self._hypervisor, runtime.vm, spec, had=had, shortfall=lack, removed=entry.volumes.removed
+                self._hypervisor, runtime.vm, available, had=had, shortfall=lack, removed=entry.volumes.removed
             )
+        fitted = replace(fitted, rest="; ".join(filter(None, (deferred, fitted.rest))))
         await self._observer.retention.note_deleted(record.vm_id)
         log.info("vm.fitted", vm_id=record.vm_id, revision=spec.revision, rest=fitted.rest)
         snapshots = await trio.to_thread.run_sync(self._hypervisor.snapshots, record.vm_id)
@@ -252,6 +265,19 @@ class Provisioner:
         runtime.fitted_revision = spec.revision
         runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
         self._admission.release_surplus(record, fitted.has)
+
+    async def _take_volumes(self, record: VmRecord) -> tuple[VmSpec, str]:
+        """Take a VM's named volumes. Returns its spec without those that are not available, and why they are not."""
+        spec, failures = record.spec, {}
+        for name in spec.named_volumes:
+            try:
+                await self._volumes.take(record, name, self._observer.runtime(record.vm_id).vm)
+            except FormationError as exc:
+                if isinstance(exc, QuorumError):
+                    raise
+                failures[name] = f"volume {name} will be attached ({exc.message})"
+        available = tuple(volume for volume in spec.volumes if volume.name not in failures)
+        return msgspec.structs.replace(spec, volumes=available), "; ".join(failures.values())
 
     async def _note_snapshot_sizes(self, vm_id: str, snapshots: tuple[Snapshot, ...], had: Resources) -> None:
         catalog = self._observer.retention.catalog

@@ -32,6 +32,7 @@ from formation.state.change_feed import Level
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.dependencies import State
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
@@ -96,6 +97,7 @@ class Reconciler:
         observer: VmObserver,
         reporter: StatusReporter,
         provisioner: Provisioner,
+        volumes: NamedVolumes,
         traffic: TrafficGate,
         on_booted: Callable[[str, BootedVm], None],
         wake_at: Callable[[str, float], None],
@@ -117,6 +119,7 @@ class Reconciler:
         self._observer = observer
         self._reporter = reporter
         self._provisioner = provisioner
+        self._volumes = volumes
         self._traffic = traffic
         self._on_booted = on_booted
         self._wake_at = wake_at
@@ -237,10 +240,12 @@ class Reconciler:
             case Step.SHUT_DOWN:
                 await self._shut_down(vm_id)
             case Step.REMOVE:
+                await self._volumes.release(vm_id)
                 await self._arrivals.drop(vm_id)
                 await self._hypervisor.remove_vm(vm_id)
                 await self._net.detach_nic(vm_id)
             case Step.RETAIN:
+                await self._volumes.release(vm_id)
                 await self._observer.retention.retain(vm_id)
                 await self._on_retained()
                 await self._arrivals.drop(vm_id)

@@ -1,0 +1,257 @@
+"""Moves the files of named volumes between the VMs on this node and its retained sets.
+
+A detached volume is a retained set with one file, so it is measured, charged and exported like any other. The replicated state
+says what is owed: a release, a take or a deletion. Each is one rename, and is repeated after a crash until the state has
+its report. A file that is in the way is retained, never overwritten and never taken for the volume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+
+from formation.core.clock import NS_PER_MS, Clock
+from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
+from formation.core.event import Event
+from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
+from formation.core.files.atomic_write import disk_errors
+from formation.core.ids import NodeId
+from formation.core.model.copies import PointRef
+from formation.core.model.volume import Release, VolumeRecord
+from formation.core.spec import DISK_GIB_MAX, VmRecord
+from formation.core.units import MIB
+from formation.state.change_feed import Level
+from formation.vmm.dependencies import State
+from formation.vmm.devices.hotplug import unmount_volume
+from formation.vmm.disks.retained import Origin, describe, disk_id_of
+from formation.vmm.disks.retention import Retention
+from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
+from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.vm_directory import remove_tree
+
+log = structlog.get_logger(__name__)
+
+RESTORING_FOLDER = "restoring-volumes"
+LEFT_BY_VOLUME = "an earlier file of a named volume"
+IN_THE_WAY = "a named volume of the same name was attached"
+# The loop is also woken by each release, so this only paces retries and removals.
+SWEEP_S = 2.0
+# With a quorum a report is final within a second.
+REPORT_TIMEOUT_S = 15.0
+# The volume is unmounted meanwhile, and the next VM waits for it. The changes of one copy interval take seconds.
+LAST_POINT_TIMEOUT_S = 45.0
+
+
+class NamedVolumes:
+    """The files of named volumes on this node.
+
+    Args:
+      uses_disks: whether a VM has, or is about to get, a process on this node.
+      restore: writes one disk of a point into a directory, for a VM.
+      copy_now: takes a point of a VM, if it has copies.
+      on_changed: called after a retained set was added or removed.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        state: State,
+        hypervisor: Hypervisor,
+        retention: Retention,
+        data_dir: Path,
+        clock: Clock,
+        uses_disks: Callable[[str], bool],
+        restore: Callable[[VmRecord, PointRef, Path, str], Awaitable[None]],
+        copy_now: Callable[[str], Awaitable[None]],
+        on_changed: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._node_id, self._state, self._hypervisor, self._retention = node_id, state, hypervisor, retention
+        self._restoring, self._clock = data_dir / RESTORING_FOLDER, clock
+        self._uses_disks, self._restore, self._copy_now, self._on_changed = uses_disks, restore, copy_now, on_changed
+        self._lock = trio.Lock()
+        self._woken = trio.Event()
+        self._released: set[str] = set()
+        """The disk ids of the releases that are done but not reported."""
+
+    async def run(self) -> None:
+        """Release the volumes of VMs without a process, report releases and delete removed volumes, until cancelled."""
+        while True:
+            self._woken = trio.Event()
+            volumes = self._state.view.volumes()
+            self._released &= {release.disk_id for volume in volumes for release in volume.releases}
+            for volume in volumes:
+                try:
+                    await self._settle(volume)
+                except FormationError as exc:
+                    log.warning("volume.not_settled", volume_id=volume.volume_id, error=exc.message)
+            with trio.move_on_after(SWEEP_S):
+                await self._woken.wait()
+
+    async def _settle(self, volume: VolumeRecord) -> None:
+        for release in (release for release in volume.releases if release.node_id == self._node_id):
+            if not self._uses_disks(release.vm_id):
+                await self._release(volume, release)
+            if release.disk_id in self._released:
+                await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
+        if volume.is_removed and volume.node_id == self._node_id and volume.release is None:
+            if volume.disk_id in self._retention.origins:
+                await self._retention.remove(volume.disk_id)
+                await self._on_changed()
+                log.info("volume.deleted", volume_id=volume.volume_id)
+            await self._report(VolumePurged(volume_id=volume.volume_id), volume.owner)
+
+    # --- releasing ---
+
+    async def release(self, vm_id: str, vm: BootedVm | None = None) -> str:
+        """Release the volumes that a VM no longer has, and return why some remain in use; empty if none does.
+
+        Raises:
+          HostError: the VM has no process, and a file cannot be moved.
+        """
+        rest = []
+        for volume, release in self._retention.releases_of(vm_id):
+            try:
+                if vm is not None and volume.name in self._hypervisor.volumes(vm_id):
+                    await unmount_volume(vm, volume.name)
+                    if not volume.is_removed:
+                        await self._take_last_point(vm_id)
+                    await vm.remove_disk(volume.name)
+                await self._release(volume, release)
+            except FormationError as exc:
+                if vm is None:
+                    raise
+                rest.append(f"volume {volume.name} will be detached ({exc.message})")
+        return "; ".join(rest)
+
+    async def _take_last_point(self, vm_id: str) -> None:
+        with trio.move_on_after(LAST_POINT_TIMEOUT_S):
+            try:
+                await self._copy_now(vm_id)
+            except FormationError as exc:
+                log.warning("volume.last_point_failed", vm_id=vm_id, error=exc.message)
+
+    async def _release(self, volume: VolumeRecord, release: Release) -> None:
+        async with self._lock:
+            if release.disk_id in self._released:
+                return
+            # The caller's record may be old, and the file may since have become another volume's.
+            if all(release != owed for _, owed in self._retention.releases_of(release.vm_id)):
+                return
+            origin = Origin(
+                name=volume.name, owner=volume.owner, only_on=volume.only_on, reason=LEFT_BY_VOLUME, volume_id=volume.volume_id
+            )
+            if not self._has_file(release.disk_id, volume.name):
+                if volume.name in self._hypervisor.volumes(release.vm_id):
+                    await self._move_out(release.vm_id, volume.name, release.disk_id, origin)
+                elif self._has_file(release.previous_disk_id, volume.name):
+                    target = await self._retention.open_set(release.disk_id, origin) / disk_file(volume.name)
+                    await trio.to_thread.run_sync(self._retention.folders.move_file, release.previous_disk_id, target)
+                    await self._retention.remove(release.previous_disk_id)
+            self._released.add(release.disk_id)
+        await self._on_changed()
+        self._woken.set()
+
+    async def _move_out(self, vm_id: str, name: str, disk_id: str, origin: Origin) -> None:
+        with trio.CancelScope(shield=True):
+            folder = await self._retention.open_set(disk_id, origin)
+            await self._hypervisor.move_volume_out(vm_id, name, folder / disk_file(name))
+        log.info("volume.moved_out", vm_id=vm_id, volume=name, disk_id=disk_id)
+
+    def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
+        report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
+        if not self._has_file(release.disk_id, volume.name):
+            return report(used_mib=None, written_ms=0)
+        path = self._path(release.disk_id, volume.name)
+        with disk_errors(path):
+            found = describe(release.disk_id, Origin(), (path,))
+        return report(used_mib=min(-(-found.size_bytes // MIB), DISK_GIB_MAX * 1024), written_ms=found.written_ms)
+
+    # --- taking ---
+
+    async def take(self, record: VmRecord, name: str, vm: BootedVm | None = None) -> None:
+        """Make a named volume one of the VM's disks. Afterwards its file exists, unless it is to be created empty.
+
+        Raises:
+          FormationError: the volume's data is not available, so the guest must not get a disk of this name.
+        """
+        vm_id, volume = record.vm_id, self._attached(record, name)
+        if not volume.taken_ms:
+            if name in self._hypervisor.volumes(vm_id):
+                await self._set_aside(vm_id, name, vm)
+            taken_ms = max(1, self._clock.now_ns() // NS_PER_MS)
+            await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
+            volume = self._attached(record, name)
+        if name in self._hypervisor.volumes(vm_id):
+            return
+        if self._has_file(volume.disk_id, name):
+            with trio.CancelScope(shield=True):
+                await self._hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
+                await self._retention.remove(volume.disk_id)
+            await self._on_changed()
+            log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
+        elif volume.point is not None and self._state.view.volume_point(volume) is not None:
+            await self._take_from_point(record, name, volume.point)
+        elif volume.disk_id and not self._retention.notice(record):
+            raise NotFoundError(
+                f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
+                f"with formation volume recover {name} --empty"
+            )
+
+    def _attached(self, record: VmRecord, name: str) -> VolumeRecord:
+        volume = self._state.view.volume(record.owner, name)
+        if volume is None or volume.vm_id != record.vm_id:
+            raise _ChangedError(f"volume {name} has been detached")
+        return volume
+
+    async def _set_aside(self, vm_id: str, name: str, vm: BootedVm | None) -> None:
+        if vm is not None:
+            await unmount_volume(vm, name)
+            await vm.remove_disk(name)
+        disk_id = disk_id_of(vm_id, name, self._clock.now_ns())
+        await self._move_out(vm_id, name, disk_id, self._retention.origin_of(vm_id, IN_THE_WAY))
+        await self._on_changed()
+
+    async def _take_from_point(self, record: VmRecord, name: str, point: PointRef) -> None:
+        folder = self._restoring / record.vm_id
+        try:
+            await trio.to_thread.run_sync(_clear, folder, True)
+            await self._restore(record, point, folder, name)
+            await self._hypervisor.move_volume_in(record.vm_id, name, folder / disk_file(name))
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(_clear, folder, False)
+        log.info("volume.restored", vm_id=record.vm_id, volume=name, set_id=point.set_id, number=point.number)
+
+    async def _report(self, event: Event, object_id: str) -> None:
+        with trio.move_on_after(REPORT_TIMEOUT_S):
+            try:
+                await self._state.append_event(event, object_id, level=Level.FINAL)
+            except ConflictError as exc:
+                raise _ChangedError(exc.message) from exc
+            return
+        raise QuorumError("a named volume needs a quorum to change its VM", hint="formation status")
+
+    def _path(self, disk_id: str, name: str) -> Path:
+        return self._retention.folders.path(disk_id) / disk_file(name)
+
+    def _has_file(self, disk_id: str, name: str) -> bool:
+        return disk_id in self._retention.origins and self._path(disk_id, name).exists()
+
+
+class _ChangedError(ConflictError):
+    """The volume's record changed during a step, which is repeated with the new one."""
+
+    retryable = True
+
+
+def _clear(folder: Path, is_needed: bool) -> None:
+    """Remove a directory, and create it again if it is needed. Blocks."""
+    with disk_errors(folder):
+        remove_tree(folder)
+        if is_needed:
+            folder.mkdir(mode=0o700, parents=True)
