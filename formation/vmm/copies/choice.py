@@ -2,7 +2,7 @@
 
 Rules:
 1. A node with a problem is not chosen. A holder that is only away for a while, as in a reboot, keeps its place.
-2. The named nodes of a restricted VM come first, and with failover so do the nodes that could run the VM.
+2. A draining node comes last. The named nodes of a restricted VM come first, and with failover so do those that could run it.
 3. Otherwise the data stays where it is, because moving it takes the bandwidth of a first copy.
 4. Among new nodes, prefer one that could start the VM now, and then one in another failure domain.
 5. A replaced holder that still works keeps receiving points until its successors have one.
@@ -35,6 +35,8 @@ class Candidate:
     """Why it cannot hold points, as a phrase that follows its name; empty if it can."""
     is_away: bool = False
     """It is unreachable, but not for long enough to be replaced."""
+    is_leaving: bool = False
+    """It is being drained."""
     is_named: bool = True
     """The VM's restriction permits it."""
     can_run: bool = True
@@ -79,6 +81,7 @@ def choose_holders(
         taken = [runner_domains or {}, *(other.domains for other in chosen)]
         shared_count = sum(len(one.domains.items() & domains.items()) for domains in taken)
         return (
+            not one.is_leaving,
             one.is_named,
             one.can_run and has_failover,
             one.has_data,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from formation.vmm.copies.cadence import PAUSE_SHARE_MAX, RETRY_PAUSE_S_MAX, Cadence
+from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX, RETRY_PAUSE_S_MAX, Cadence
 
 
 def starts(pauses_s, every_s=10):

@@ -65,7 +65,7 @@ def test_more_data_is_awaited_longer():
     assert AWAY_S_MIN == away_limit_s(0) < away_limit_s(500_000_000) < away_limit_s(1 << 40) == AWAY_S_MAX
 
 
-FLAGS = dict.fromkeys(("is_away", "is_named", "can_run", "has_capacity", "has_data"), st.booleans())
+FLAGS = dict.fromkeys(("is_away", "is_leaving", "is_named", "can_run", "has_capacity", "has_data"), st.booleans())
 
 
 @given(
@@ -82,3 +82,10 @@ def test_a_choice_is_stable(candidates, count, current, has_failover):
     first = choose(*candidates, count=count, current=tuple(current), has_failover=has_failover)
     assert first
     assert choose(*reversed(candidates), count=count, current=first, has_failover=has_failover) == first
+
+
+def test_a_draining_holder_serves_until_its_successor_has_the_data():
+    old = node("old", has_data=True, is_leaving=True)
+    assert choose(old, current=("old",)) == ("old",)
+    assert choose(old, node("new"), current=("old",)) == ("new", "old")
+    assert choose(old, node("new", has_data=True), current=("new", "old")) == ("new",)

@@ -1,0 +1,214 @@
+"""The runner's side of copies: one `CopyJob` for each VM whose current disks are on this node.
+
+A job ends as soon as its disks stop being the VM's current ones, and nothing else on the node waits for it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+import trio
+
+from formation.core.clock import NS_PER_MS
+from formation.core.errors import ConflictError
+from formation.core.ids import NodeId
+from formation.core.model.copies import PointRef
+from formation.core.spec import VmRecord
+from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases
+from formation.vmm.copies.runner.job import CopierStatistics, CopyJob, Parts
+from formation.vmm.copies.runner.progress import CopyReporter
+from formation.vmm.copies.runner.staging import Base, Stager
+from formation.vmm.copies.stores import Stores
+from formation.vmm.copies.transfer import Transfer
+from formation.vmm.plan import Step
+
+log = structlog.get_logger(__name__)
+
+SWEEP_S = 1.0
+# A first point waits for the guest to be ready, but a guest that never is may still write data.
+BOOT_WAIT_S = 30.0
+# Backoff after a bug in a job.
+FAULT_PAUSE_S = 30.0
+# These steps create, replace or remove disks.
+_DISK_STEPS = frozenset({Step.BOOT, Step.REMOVE, Step.RETAIN})
+
+
+@dataclass(slots=True, kw_only=True)
+class _Entry:
+    job: CopyJob
+    reporter: CopyReporter
+    origin: tuple[object, ...]
+    """Changes whenever the disks are replaced."""
+    stopped_at: int | None = None
+    """The generation at which the VM was last seen without a process."""
+
+
+class Copier:
+    """Takes points of this node's VMs, and gets them to their holders.
+
+    Args:
+      suspects: returns a set's holders that failed their samples, each with the reason.
+    """
+
+    def __init__(
+        self,
+        context: CopyContext,
+        *,
+        stores: Stores,
+        transfer: Transfer,
+        keys: Keys,
+        suspects: Callable[[str], Mapping[str, str]],
+    ) -> None:
+        self.statistics = CopierStatistics()
+        self._context = context
+        self._parts = Parts(
+            context=context,
+            stores=stores,
+            transfer=transfer,
+            keys=keys,
+            suspects=suspects,
+            stager=Stager(context, stores.spare_bytes),
+            bases=Bases(context.ledger.folder / BASES_FOLDER),
+            statistics=self.statistics,
+        )
+        self._entries: dict[str, _Entry] = {}
+        self._suspensions = Counter[str]()
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self) -> None:
+        """Start, watch and end the jobs until cancelled."""
+        held: tuple[str, ...] | None = None
+        try:
+            async with trio.open_nursery() as self._nursery:
+                while True:
+                    if held != (held := self._context.ledger.vm_ids()):
+                        await self._parts.bases.keep_only(held)
+                    for vm_id in sorted({*held, *self._entries}):
+                        self._sweep(vm_id)
+                    await trio.sleep(SWEEP_S)
+        finally:
+            self._nursery = None
+
+    async def copy_now(self, vm_id: str, *, also_to: NodeId | None = None) -> PointRef:
+        """Return a final point with the present content of a local VM's disks; the head, if nothing has changed.
+
+        The VM may be stopped or suspended, and needs no policy. The caller sets the timeout.
+
+        Args:
+          also_to: a node that must have the point too.
+
+        Raises:
+          ConflictError: the VM's current disks are not on this node.
+          QuorumError: the cluster has no quorum.
+          FormationError: the disks cannot be read, or no holder takes the point.
+        """
+        return await self._entry(self._local(vm_id)).job.take_point(also_to)
+
+    @contextmanager
+    def suspended(self, vm_id: str) -> Iterator[None]:
+        """Interrupt and prevent a VM's automatic points. `copy_now` still works."""
+        self._suspensions[vm_id] += 1
+        if (entry := self._entries.get(vm_id)) is not None:
+            entry.job.interrupt()
+        try:
+            yield
+        finally:
+            self._suspensions -= Counter([vm_id])
+
+    def base(self, vm_id: str) -> Base | None:
+        """Return the root and capture token of the VM's newest point, if it was written here and is recorded."""
+        entry = self._entries.get(vm_id)
+        return None if entry is None else entry.job.base
+
+    def _sweep(self, vm_id: str) -> None:
+        entry = self._entries.get(vm_id)
+        try:
+            record = self._local(vm_id)
+        except ConflictError:
+            if entry is not None:
+                self._entries.pop(vm_id).job.scope.cancel()
+            return
+        if entry is None and record.spec.copies is None:
+            return
+        entry = self._entry(record)
+        runtime = self._context.runtimes.get(vm_id)
+        before, entry.stopped_at = entry.stopped_at, record.spec.generation if runtime is None or runtime.vm is None else None
+        if entry.stopped_at not in (None, before):
+            entry.job.cadence.hurry()
+            entry.job.wake()
+        entry.reporter.report(record)
+
+    def _entry(self, record: VmRecord) -> _Entry:
+        """Return the job for a VM's present disks, starting it if needed."""
+        vm_id, held = record.vm_id, self._context.ledger.get(record.vm_id)
+        assert held is not None
+        if self._nursery is None:
+            raise ConflictError("the node is starting or stopping", hint="try again in a moment")
+        origin = (held.fence, held.restored)
+        if (entry := self._entries.get(vm_id)) is not None:
+            if entry.origin == origin:
+                return entry
+            entry.job.scope.cancel()
+        job = CopyJob(
+            self._parts,
+            vm_id,
+            fence=held.fence,
+            current=partial(self._current, vm_id, origin),
+            is_suspended=partial(self._is_suspended, vm_id),
+        )
+        entry = self._entries[vm_id] = _Entry(job=job, reporter=CopyReporter(self._context, job), origin=origin)
+        self._nursery.start_soon(self._run_job, job)
+        return entry
+
+    async def _run_job(self, job: CopyJob) -> None:
+        with job.scope:
+            while True:
+                try:
+                    await job.run()
+                except Exception:
+                    log.exception("copy.fault", vm_id=job.vm_id)
+                    self.statistics.failure_count += 1
+                    job.problem = "an internal error occurred; see the node's log"
+                    await trio.sleep(FAULT_PAUSE_S)
+        job.fail_requests()
+
+    def _is_suspended(self, vm_id: str) -> bool:
+        if vm_id in self._suspensions:
+            return True
+        if (runtime := self._context.runtimes.get(vm_id)) is None:
+            return False
+        if runtime.must_adopt or (runtime.doing is not None and runtime.doing[0] in _DISK_STEPS):
+            return True
+        vm, now_ms = runtime.vm, self._context.clock.now_ns() // NS_PER_MS
+        return vm is not None and vm.boot_ms is None and 0 <= now_ms - vm.started_ms < BOOT_WAIT_S * 1000
+
+    def _current(self, vm_id: str, origin: tuple[object, ...]) -> VmRecord:
+        """Return a VM's record. Raises `ConflictError` unless its current disks are here, and have this origin."""
+        record, held = self._local(vm_id), self._context.ledger.get(vm_id)
+        assert held is not None
+        if origin != (held.fence, held.restored):
+            raise ConflictError(f"the disks of {record.spec.name} were replaced", hint="try again in a moment")
+        return record
+
+    def _local(self, vm_id: str) -> VmRecord:
+        context = self._context
+        record, held = context.state.view.vm(vm_id), context.ledger.get(vm_id)
+        if record is None or record.placement is None or record.placement.node_id != context.node_id:
+            raise ConflictError(f"{vm_id} is not placed on this node", hint="find its node with: formation vm list --all")
+        spec = record.spec
+        is_placed = held is not None and held.fence == record.placement.fence and not held.comes_from
+        if held is None or not is_placed or (spec.recovery is not None and held.fence < spec.recovery.fence):
+            raise ConflictError(f"the disks of {spec.name} have not arrived on its node yet", hint="try again in a moment")
+        if spec.restore and held.restored < spec.boot_generation:
+            raise ConflictError(f"a snapshot is about to replace the disks of {spec.name}", hint="try again once it runs")
+        runtime = context.runtimes.get(vm_id)
+        if (runtime is None or runtime.vm is None) and vm_id not in context.hypervisor.inventory():
+            raise ConflictError(f"{spec.name} has no disks yet", hint="start it with: formation vm start")
+        return record

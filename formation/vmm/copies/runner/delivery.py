@@ -1,0 +1,133 @@
+"""Asks holders to pull a point, each at its own pace, and collects their receipts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from formation.core.errors import FormationError, NotFoundError
+from formation.core.event.copies import Receipt
+from formation.core.ids import NodeId
+from formation.p2p.transport import TaskStatus
+from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.runner.candidates import Candidates
+from formation.vmm.copies.stores import Stores
+from formation.vmm.copies.transfer import Transfer
+
+log = structlog.get_logger(__name__)
+
+# An older receipt is requested again, because its holder may have lost the point since.
+RECEIPT_AGE_S_MAX = 30.0
+# A holder that does not get the keys in this time still gets the point.
+SHARE_TIMEOUT_S = 10.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Sending:
+    """A request in progress."""
+
+    root: bytes
+    started_s: float
+    done_bytes: int = 0
+    total_bytes: int = 0
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class Delivery:
+    """The requests of one VM's runner, at most one for each holder.
+
+    Args:
+      on_change: called when a request has ended.
+    """
+
+    def __init__(
+        self,
+        set_id: str,
+        *,
+        stores: Stores,
+        transfer: Transfer,
+        keys: Keys,
+        candidates: Candidates,
+        nursery: trio.Nursery,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.sending: dict[str, Sending] = {}
+        """By node id."""
+        self.unserved: bytes | None = None
+        """A point with an object for which a holder found no source. It is not offered again until the caller resets this."""
+        self.errors: dict[str, FormationError] = {}
+        """Node id -> why its last request failed. The caller may clear this."""
+        self._set_id = set_id
+        self._stores = stores
+        self._transfer = transfer
+        self._keys = keys
+        self._candidates = candidates
+        self._nursery = nursery
+        self._on_change = on_change
+        self._receipts: dict[str, tuple[bytes, float, Receipt]] = {}
+
+    def receipts(self, root: bytes) -> dict[str, Receipt]:
+        """Return the recent receipts for a point, by node id."""
+        oldest_s = trio.current_time() - RECEIPT_AGE_S_MAX
+        return {node_id: receipt for node_id, (of, at_s, receipt) in self._receipts.items() if of == root and at_s > oldest_s}
+
+    def has_outcome(self, node_id: str) -> bool:
+        """Whether a node's last request has ended with a receipt or an error."""
+        return node_id in self._receipts or node_id in self.errors
+
+    def forget_receipts(self) -> None:
+        """Drop all receipts."""
+        self._receipts.clear()
+
+    def keep_only(self, node_ids: Collection[str]) -> None:
+        """Cancel the requests to all other nodes."""
+        self._receipts = {node_id: entry for node_id, entry in self._receipts.items() if node_id in node_ids}
+        self.errors = {node_id: error for node_id, error in self.errors.items() if node_id in node_ids}
+        for node_id, sending in self.sending.items():
+            if node_id not in node_ids:
+                sending.scope.cancel()
+
+    async def offer(self, root: bytes, size_bytes: int, node_ids: Collection[str], *, is_whole: bool) -> None:
+        """Start a request to each of these nodes that is idle and lacks the point. Its objects are kept until that ends.
+
+        Args:
+          is_whole: the runner has all of the point's objects, so a holder that does not get them is at fault.
+        """
+        for node_id in () if root == self.unserved else node_ids:
+            if node_id not in self.sending and node_id not in self.receipts(root) and self._candidates.is_ready(node_id):
+                await self._nursery.start(self._send, NodeId(node_id), root, size_bytes, is_whole)
+
+    async def _send(
+        self, node_id: NodeId, root: bytes, size_bytes: int, is_whole: bool, *, task_status: TaskStatus[None]
+    ) -> None:
+        sending = Sending(root=root, started_s=trio.current_time())
+        async with self._stores.pin(self._set_id, root):
+            self.sending[node_id] = sending
+            try:
+                task_status.started(None)
+                with sending.scope:
+                    receipt = await self._request(node_id, sending, size_bytes)
+                    self._receipts[node_id] = (root, trio.current_time(), receipt)
+                    self.errors.pop(node_id, None)
+                    self._candidates.note_success(node_id)
+            except FormationError as exc:
+                log.info("copy.not_sent", vm_id=self._set_id, to=node_id, error=exc.message)
+                if isinstance(exc, NotFoundError) and not is_whole:
+                    self.unserved = root
+                else:
+                    self.errors[node_id] = exc
+                    self._candidates.note_failure(node_id, exc)
+            finally:
+                del self.sending[node_id]
+                self._on_change()
+
+    async def _request(self, node_id: NodeId, sending: Sending, size_bytes: int) -> Receipt:
+        def progress(done_bytes: int, total_bytes: int) -> None:
+            sending.done_bytes, sending.total_bytes = done_bytes, total_bytes
+
+        with trio.move_on_after(SHARE_TIMEOUT_S):
+            await self._keys.share(self._set_id, node_id)
+        return await self._transfer.request_copy(node_id, self._set_id, sending.root, size_bytes, progress)

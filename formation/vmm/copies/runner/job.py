@@ -1,0 +1,519 @@
+"""Takes the points of one VM while its disks are on this node, under one fence.
+
+A round plans the holders, stages a point if one is due, offers it to the holders, and records it once one of them has it. It
+never waits for a transfer: a staged point stays pending over many rounds, and no newer one is taken while it is being sent.
+If every request fails, the next point is staged on top of it, so the holders keep what they have received.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from formation.backup.keyring import Keyring
+from formation.core.clock import NS_PER_MS
+from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.event.copies import CopiesPlanned, PointRecorded, Receipt
+from formation.core.ids import NodeId
+from formation.core.model.copies import BackupSet, CopyPolicy, Point, PointRef
+from formation.core.spec import VmRecord
+from formation.state.change_feed import Level
+from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.runner.bases import Bases
+from formation.vmm.copies.runner.cadence import Cadence
+from formation.vmm.copies.runner.candidates import Candidates
+from formation.vmm.copies.runner.delivery import Delivery, Sending
+from formation.vmm.copies.runner.staging import Base, Staged, Stager
+from formation.vmm.copies.stores import Stores
+from formation.vmm.copies.transfer import Transfer
+from formation.vmm.hypervisor.capture import CaptureInterruptedError
+
+log = structlog.get_logger(__name__)
+
+# The longest pause between rounds, which notice absent holders and lost points.
+ROUND_S_MAX = 3.0
+# The pause while a caller waits, or the VM boots.
+ROUND_S_MIN = 0.5
+# Holders that work are compared with the other nodes this often.
+CHOICE_INTERVAL_S = 60.0
+# A point that only its runner holds is no copy, so it is worth less load.
+OWN_INTERVAL_S = 3600.0
+# After the first receipt, others may join the same operation for this long.
+RECEIPT_WAIT_S = 0.25
+
+
+@dataclass(slots=True, kw_only=True)
+class CopierStatistics:
+    """Counters of all VMs, for the metrics."""
+
+    point_count: int = 0
+    """Points recorded."""
+    staged_bytes: int = 0
+    """The stored size of new objects, which each holder pulls once."""
+    failure_count: int = 0
+    capture_count: int = 0
+    pause_ms: int = 0
+    """The sum over all captures."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parts:
+    """What all jobs share."""
+
+    context: CopyContext
+    stores: Stores
+    transfer: Transfer
+    keys: Keys
+    suspects: Callable[[str], Mapping[str, str]]
+    stager: Stager
+    bases: Bases
+    statistics: CopierStatistics
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class Request:
+    """A caller's wait for a point with the disks' present content."""
+
+    also_to: NodeId | None
+    is_staged: bool = False
+    outcome: PointRef | FormationError | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+
+    def finish(self, outcome: PointRef | FormationError) -> None:
+        """Wake the caller, unless there is an outcome already."""
+        self.outcome = self.outcome or outcome
+        self.done.set()
+
+
+class CopyJob:
+    """One VM's loop.
+
+    Args:
+      current: returns the VM's record, or raises `ConflictError` if the disks here are not its current ones.
+      is_suspended: whether only requested points may be taken.
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        vm_id: str,
+        *,
+        fence: tuple[int, int],
+        current: Callable[[], VmRecord],
+        is_suspended: Callable[[], bool],
+    ) -> None:
+        self.vm_id = vm_id
+        self.fence = fence
+        self.scope = trio.CancelScope()
+        self.requests: list[Request] = []
+        self.cadence = Cadence()
+        self.candidates = Candidates(parts.context, vm_id)
+        self.problem = ""
+        """Why the last round failed."""
+        self.reading: Sending | None = None
+        self.copied_ms = 0
+        """The last time at which the disks are known to have equalled a copy; 0: not during this job."""
+        self.has_planned = False
+        self._parts = parts
+        self._context = parts.context
+        self._current = current
+        self._is_suspended = is_suspended
+        self._wake = trio.Event()
+        self._round_scope = trio.CancelScope()
+        self._delivery: Delivery | None = None
+        self._base: Base | None = None
+        self._pending: Staged | None = None
+        """Staged, but not recorded yet."""
+        self._pin = AsyncExitStack()
+        """Keeps the objects of the pending point."""
+        self._is_whole = False
+        """This node has every block of the base."""
+        self._partial_holders: tuple[str, ...] = ()
+        """The nodes that have the last partial point, until a point is recorded."""
+        self._chosen: tuple[float, object] = (-math.inf, None)
+        """When holders were last chosen, and for which settings."""
+        self._invited: list[NodeId] = []
+        self._extras: set[NodeId] = set()
+        """The planned holders that are there only for a caller."""
+        self._own_due_s = -math.inf
+
+    @property
+    def base(self) -> Base | None:
+        """The newest recorded point that was written here, unless a later one is pending."""
+        return self._base if self._pending is None and not self._partial_holders else None
+
+    @property
+    def sending(self) -> dict[str, Sending]:
+        """The requests in progress, by node id."""
+        return {} if self._delivery is None else self._delivery.sending
+
+    async def take_point(self, also_to: NodeId | None) -> PointRef:
+        """See `Copier.copy_now`."""
+        # Holders that failed earlier get another chance.
+        self.candidates.retry_now()
+        if self._delivery is not None:
+            self._delivery.errors.clear()
+        if also_to is not None:
+            await self._send_bulk(also_to)
+        request = Request(also_to=also_to)
+        self.requests.append(request)
+        self.wake()
+        if self.scope.cancel_called:
+            self.fail_requests()
+        try:
+            await request.done.wait()
+        finally:
+            with suppress(ValueError):
+                self.requests.remove(request)
+        if isinstance(request.outcome, FormationError):
+            raise request.outcome
+        assert request.outcome is not None
+        return request.outcome
+
+    async def _send_bulk(self, node_id: NodeId) -> None:
+        """Let a node catch up as an ordinary holder first, because regular points wait while a request does."""
+        self._invited.append(node_id)
+        self.wake()
+        try:
+            while not (self.scope.cancel_called or self.problem or self._is_suspended() or self._delivery is None):
+                record, head = self._current(), self._head()
+                if head is None or not is_automatic(record.spec.copies) or not self.candidates.is_live(node_id):
+                    return
+                if node_id in head.holders or self._delivery.has_outcome(node_id):
+                    return
+                await trio.sleep(ROUND_S_MIN)
+        finally:
+            self._invited.remove(node_id)
+
+    def fail_requests(self, error: FormationError | None = None) -> None:
+        """End all requests with an error; by default, that the job has ended."""
+        for request in self.requests:
+            request.finish(error or ConflictError("the VM's disks were moved, replaced or deleted meanwhile", hint="try again"))
+        self.requests.clear()
+
+    def wake(self) -> None:
+        """Start a round soon."""
+        self._wake.set()
+
+    def interrupt(self) -> None:
+        """Cancel the round in progress, unless it serves a request."""
+        if not self.requests:
+            self._round_scope.cancel()
+
+    async def run(self) -> None:
+        """Run rounds until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                delivery = self._delivery = Delivery(
+                    self.vm_id,
+                    stores=self._parts.stores,
+                    transfer=self._parts.transfer,
+                    keys=self._parts.keys,
+                    candidates=self.candidates,
+                    nursery=nursery,
+                    on_change=self.wake,
+                )
+                while True:
+                    self._wake = trio.Event()
+                    if self.requests or not (self._is_suspended() or trio.current_time() < self.cadence.retry_at_s):
+                        with trio.CancelScope() as self._round_scope:
+                            await self._guarded_round(delivery, nursery)
+                    with trio.move_on_at(self._next_round_s()):
+                        await self._wake.wait()
+        finally:
+            self.fail_requests()
+            self._base, self._pending, self._is_whole, self._partial_holders = None, None, False, ()
+            with trio.CancelScope(shield=True):
+                await self._pin.aclose()
+
+    def _next_round_s(self) -> float:
+        now_s, record = trio.current_time(), self._context.state.view.vm(self.vm_id)
+        policy = None if record is None else record.spec.copies
+        due_s = math.inf if policy is None else self.cadence.due_s(policy.every_s)
+        pause_s = ROUND_S_MIN if self.requests or self._is_suspended() else ROUND_S_MAX
+        return min(at_s for at_s in (due_s, self.cadence.retry_at_s, now_s + pause_s) if at_s > now_s)
+
+    async def _guarded_round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
+        try:
+            await self._round(delivery, nursery)
+        except CaptureInterruptedError as exc:
+            log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
+            self.cadence.note_failure(trio.current_time())
+        except FormationError as exc:
+            if exc.message != self.problem:
+                log.warning("copy.failed", vm_id=self.vm_id, error=exc.message)
+            self.problem = exc.message
+            self.fail_requests(exc)
+            # Copying resumes as soon as there is a quorum.
+            if not isinstance(exc, QuorumError):
+                self._parts.statistics.failure_count += 1
+                self.cadence.note_failure(trio.current_time())
+        else:
+            self.problem = ""
+            self.cadence.note_success()
+
+    async def _round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
+        record = self._current()
+        if not self.requests and not is_automatic(record.spec.copies):
+            return
+        if not self._context.state.status().has_quorum:
+            raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
+        keyring = await self._parts.keys.for_runner(record)
+        holders = await self._plan(record, keyring, delivery)
+        delivery.keep_only(holders)
+        targets = self._targets(holders)
+        if self._is_due(record, targets, delivery):
+            await self._stage(record, keyring, delivery, nursery)
+        if self._pending is not None:
+            await self._deliver(self._pending, targets, delivery)
+        elif (head := self._head()) is not None and any(map(self.candidates.is_source, head.holders)):
+            lacking = [one for one in targets if one not in head.holders and one != self._context.node_id]
+            await delivery.offer(head.root, head.size_bytes, lacking, is_whole=False)
+
+    # --- holders ---
+
+    async def _plan(self, record: VmRecord, keyring: Keyring, delivery: Delivery) -> tuple[str, ...]:
+        """Choose the holders, and record them and the keys if either has changed."""
+        backup_set, keys = self._set(), self._parts.keys
+        current = () if backup_set is None else backup_set.holders
+        self.candidates.refresh(current, self._parts.suspects(self.vm_id))
+        holders = self._choose(record, backup_set)
+        extras = {*self._invited, *(request.also_to for request in self.requests if request.also_to is not None)}
+        is_usable = any(self.candidates.is_live(one) and one not in delivery.errors for one in holders)
+        if self.requests and not (extras or is_usable):
+            # A requested point on the runner alone is better than none.
+            extras.add(self._context.node_id)
+        extras.difference_update(holders)
+        holders = tuple(sorted({*holders, *extras}))
+        boxes = () if keys.is_recorded(self.vm_id, keyring) else keys.sealed_for(record.owner, keyring)
+        if backup_set is None or set(holders) != set(current) or boxes:
+            event = CopiesPlanned(fence=self.fence, holders=holders, sealed_keys=boxes)
+            await self._context.state.append_event(event, self.vm_id, level=Level.FINAL)
+            log.info("copy.planned", vm_id=self.vm_id, holders=holders)
+        self.has_planned, self._extras = True, extras
+        return holders
+
+    def _choose(self, record: VmRecord, backup_set: BackupSet | None) -> tuple[str, ...]:
+        policy, head, now_s = record.spec.copies, self._head(), trio.current_time()
+        if policy is None and any(request.also_to for request in self.requests):
+            return ()
+        count = (policy or CopyPolicy()).count
+        current = tuple(one for one in (() if backup_set is None else backup_set.holders) if one not in self._extras)
+        is_recent = now_s < self._chosen[0] + CHOICE_INTERVAL_S and self._chosen[1] == (record.spec, current)
+        if is_recent and count and len(current) == count and self.candidates.is_well_served(current):
+            return current
+        self._chosen = (now_s, (record.spec, current))
+        newest = self._pending or head
+        points = () if backup_set is None else backup_set.points
+        return self.candidates.choose(record, points, current, count=count, size_bytes=newest.size_bytes if newest else 0)
+
+    def _targets(self, holders: tuple[str, ...]) -> list[str]:
+        """Return the holders to which a point would be sent now."""
+        own_id, head = self._context.node_id, self._head()
+        is_recent = head is not None and self._now_ms() < head.recorded_ms + OWN_INTERVAL_S * 1000
+        is_own_due = bool(self.requests) or not (is_recent or trio.current_time() < self._own_due_s)
+        return [one for one in holders if self.candidates.is_live(one) and (one != own_id or is_own_due)]
+
+    # --- staging ---
+
+    def _is_due(self, record: VmRecord, targets: list[str], delivery: Delivery) -> bool:
+        if not any(self.candidates.is_ready(one) and one not in delivery.sending for one in targets):
+            return False
+        if any(not request.is_staged for request in self.requests):
+            return True
+        pending = self._pending
+        if pending is not None and (delivery.receipts(pending.root) or self._is_sending(pending, delivery)):
+            return False
+        if self._base is not None and not self._is_base_available(delivery):
+            return True
+        policy = record.spec.copies
+        return not self.requests and policy is not None and trio.current_time() >= self.cadence.due_s(policy.every_s)
+
+    def _is_sending(self, staged: Staged, delivery: Delivery) -> bool:
+        return any(sending.root == staged.root for sending in delivery.sending.values())
+
+    def _is_base_available(self, delivery: Delivery) -> bool:
+        """Whether a holder can get the blocks of the base that this node has dropped."""
+        head = self._head()
+        sources = self._partial_holders or (() if head is None else head.holders)
+        newest = self._base or head
+        is_served = newest is not None and newest.root != delivery.unserved
+        return self._is_whole or (is_served and any(map(self.candidates.is_source, sources)))
+
+    async def _stage(self, record: VmRecord, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
+        requests = list(self.requests)
+        self.cadence.note_start(trio.current_time())
+        reading = self.reading = Sending(root=b"", started_s=trio.current_time())
+
+        def progress(done_bytes: int, total_bytes: int) -> None:
+            reading.done_bytes, reading.total_bytes = done_bytes, total_bytes
+
+        stores, stager, statistics = self._parts.stores, self._parts.stager, self._parts.statistics
+        try:
+            async with stores.pin(self.vm_id, None):
+                base = await self._find_base(delivery)
+                runtime = self._context.runtimes.get(self.vm_id)
+                if runtime is not None and (vm := runtime.vm) is not None and not (vm.has_ended or vm.is_paused):
+                    await stager.sync_guest(vm, nursery)
+                record = self._current()
+                try:
+                    staged = await stager.stage(record, stores.open(self.vm_id), keyring, base, progress)
+                except (ConflictError, DecodeError, NotFoundError) as exc:
+                    if base is None:
+                        raise
+                    log.warning("copy.base_unreadable", vm_id=self.vm_id, error=exc.message)
+                    base = None
+                    staged = await stager.stage(record, stores.open(self.vm_id), keyring, None, progress)
+                await self._repin(staged.root)
+        except BaseException:
+            self.cadence.hurry()
+            raise
+        finally:
+            self.reading = None
+        self._is_whole = self._is_whole or base is None or base.is_lost
+        self._base, self._pending, delivery.unserved = staged.base, staged, None
+        self.cadence.note_pause(staged.pause_ms / 1000)
+        statistics.capture_count += 1
+        statistics.pause_ms += staged.pause_ms
+        statistics.staged_bytes += staged.new_bytes
+        for request in requests:
+            request.is_staged = True
+        log.debug("copy.staged", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms)
+
+    async def _find_base(self, delivery: Delivery) -> Base | None:
+        """Return the point to write against, if any."""
+        if not self._is_base_available(delivery):
+            return None if self._base is None else Base(root=self._base.root, is_lost=True)
+        head = self._head()
+        if self._base is not None or head is None:
+            return self._base
+        sources = [NodeId(one) for one in head.holders if self.candidates.is_source(one)]
+        try:
+            await self._parts.transfer.fetch(self.vm_id, head.root, sources, index_only=True)
+        except FormationError as exc:
+            log.info("copy.base_not_fetched", vm_id=self.vm_id, error=exc.message)
+            return None
+        return await self._parts.bases.load(self.vm_id, head.root, fence=self.fence)
+
+    async def _repin(self, root: bytes | None) -> None:
+        with trio.CancelScope(shield=True):
+            old, self._pin = self._pin, AsyncExitStack()
+            if root is not None:
+                await self._pin.enter_async_context(self._parts.stores.pin(self.vm_id, root))
+            await old.aclose()
+
+    # --- recording ---
+
+    async def _deliver(self, staged: Staged, targets: list[str], delivery: Delivery) -> None:
+        """Offer the pending point, and complete it if enough holders have it."""
+        held = self._holders_of(staged)
+        await delivery.offer(
+            staged.root, staged.size_bytes, [one for one in targets if one not in held], is_whole=self._is_whole
+        )
+        has_it = held | delivery.receipts(staged.root).keys()
+        for request in list(self.requests):
+            wanted = targets if request.also_to is None else [request.also_to]
+            if request.is_staged and not has_it.intersection(wanted) and (error := self._dead_end(request, delivery)):
+                request.finish(error)
+                self.requests.remove(request)
+        awaited = {request.also_to for request in self.requests if request.also_to is not None} - has_it
+        # A point on the runner alone waits while another node may still take it.
+        others = has_it - {self._context.node_id}
+        if awaited or not has_it.intersection(targets) or (not others and self._is_sending(staged, delivery)):
+            return
+        if staged.is_partial:
+            self._partial_holders = tuple(has_it)
+            await self._release(staged)
+            self.cadence.hurry()
+            for request in self.requests:
+                request.is_staged = False
+            self.wake()
+            return
+        if not self._holders_of(staged).intersection(others or has_it):
+            if self._is_sending(staged, delivery):
+                await trio.sleep(RECEIPT_WAIT_S)
+            await self._record(staged, delivery)
+        await self._complete(staged, is_copy=bool(others))
+
+    def _dead_end(self, request: Request, delivery: Delivery) -> FormationError | None:
+        """Return why a request cannot succeed; None if it still may."""
+        node_id = request.also_to or self._context.node_id
+        if not self.candidates.is_live(node_id):
+            return UnavailableError("the node that is to receive the point is unreachable", hint="formation node list")
+        return None if node_id in delivery.sending else delivery.errors.get(node_id)
+
+    def _holders_of(self, staged: Staged) -> set[str]:
+        """Return the usable holders of the head, if the disks have not changed since."""
+        head = self._head()
+        is_same = head is not None and head.root == staged.root
+        return set(filter(self.candidates.is_source, head.holders)) if head is not None and is_same else set()
+
+    async def _record(self, staged: Staged, delivery: Delivery) -> None:
+        receipts: tuple[Receipt, ...] = tuple(delivery.receipts(staged.root).values())
+        delivery.forget_receipts()
+        self._current()
+        event = PointRecorded(
+            fence=self.fence,
+            root=staged.root,
+            taken_ms=staged.taken_ms,
+            size_bytes=staged.size_bytes,
+            image=staged.image,
+            disks=staged.disks,
+            receipts=receipts,
+        )
+        # No timeout: without a quorum, a retry would only queue another operation.
+        await self._context.state.append_event(event, self.vm_id, level=Level.FINAL)
+        self._parts.statistics.point_count += 1
+        log.info("copy.recorded", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms, holders=len(receipts))
+
+    async def _complete(self, staged: Staged, *, is_copy: bool) -> None:
+        head = self._head()
+        if head is None or head.root != staged.root:
+            raise ConflictError("the point was removed as soon as it was recorded", hint="try again")
+        if is_copy:
+            self.copied_ms = staged.taken_ms
+        else:
+            self._own_due_s = trio.current_time() + OWN_INTERVAL_S
+        self._partial_holders = ()
+        await self._parts.bases.save(self.vm_id, staged.base, fence=self.fence)
+        await self._release(staged)
+        for request in [request for request in self.requests if request.is_staged]:
+            request.finish(PointRef(self.vm_id, head.number))
+            self.requests.remove(request)
+        # The next point may be due already.
+        self.wake()
+
+    async def _release(self, staged: Staged) -> None:
+        """Drop the blocks of a point that a holder has, and keep its index as the next base."""
+        self._parts.stores.keep_index(self.vm_id, staged.root)
+        self._pending, self._is_whole = None, False
+        await self._repin(None)
+        if staged.is_partial:
+            await self._parts.stores.collect(self.vm_id)
+
+    def _set(self) -> BackupSet | None:
+        return self._context.state.view.backup_set(self.vm_id, Level.FINAL)
+
+    def _head(self) -> Point | None:
+        return own_head(self._set())
+
+    def _now_ms(self) -> int:
+        return self._context.clock.now_ns() // NS_PER_MS
+
+
+def is_automatic(policy: CopyPolicy | None) -> bool:
+    """Whether a policy asks for points without a request."""
+    return policy is not None and policy.count > 0
+
+
+def own_head(backup_set: BackupSet | None) -> Point | None:
+    """Return a set's head, unless that is in another set."""
+    if backup_set is None or backup_set.head is None or backup_set.head.set_id != backup_set.set_id:
+        return None
+    return backup_set.point(backup_set.head.number)

@@ -1,0 +1,221 @@
+"""Reads a VM's disks into the runner's own object store, from which the holders pull the point.
+
+Staging leaves the space that guests need. When space is short it stops early, and the result is a *partial* point: the base
+with only some of the changes. The holders store it like any other, but it is never recorded. The next pass starts from it, so a
+disk larger than the free space is copied in several passes.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import msgspec
+import structlog
+import trio
+
+from formation.backup.attachment import Attachment, encode_attachment
+from formation.backup.keyring import Keyring
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.store import ObjectStore
+from formation.backup.writer import WrittenPoint, write_point
+from formation.core.errors import FormationError, HostError
+from formation.core.model.secret import encode_secrets
+from formation.core.spec import Desired, VmRecord, VmSpec
+from formation.pack.guest import SYNC_PROGRAM
+from formation.vmm.copies.context import CopyContext
+from formation.vmm.hypervisor.interface import BootedVm
+
+log = structlog.get_logger(__name__)
+
+# VMs that are captured, and VMs that are read, at once. More would only compete with the guests for the disk.
+CONCURRENCY_MAX = 2
+# A read then lets waiting ones take a turn, so that a large first copy does not starve them.
+TURN_S = 1.0
+# Threads of reads that have started, most of them waiting for a turn.
+THREAD_COUNT_MAX = 32
+# A point is crash-consistent without the guest's sync, so it does not wait longer for it.
+SYNC_WAIT_S = 1.0
+# Only one sync runs at a time, because each takes one of the guest agent's few slots.
+SYNC_TIMEOUT_S = 600.0
+# The free space is checked after this many blocks, or 4 MiB.
+SPACE_CHECK_BLOCK_COUNT = 16
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Base:
+    """The point against which the next one is written."""
+
+    root: bytes
+    token: str = ""
+    """Identifies a capture since which the hypervisor knows the changes; empty: the disks are read in full."""
+    is_lost: bool = False
+    """No holder can provide its blocks, so the unchanged ones are staged too."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Staged:
+    """A point in the runner's store. Blocks that it shares with its base may be only at the holders."""
+
+    base: Base
+    """This point, as the base of the next one."""
+    size_bytes: int
+    new_bytes: int
+    taken_ms: int
+    pause_ms: int
+    image: str
+    disks: tuple[str, ...]
+    is_partial: bool
+
+    @property
+    def root(self) -> bytes:
+        """The id of its root object."""
+        return self.base.root
+
+
+class Stager:
+    """Stages the points of all VMs on a node.
+
+    Args:
+      spare_bytes: returns the free disk space above the node's reserve. It blocks.
+    """
+
+    def __init__(self, context: CopyContext, spare_bytes: Callable[[], int]) -> None:
+        self._context = context
+        self._spare_bytes = spare_bytes
+        self._capturing = trio.CapacityLimiter(CONCURRENCY_MAX)
+        self._reading = trio.CapacityLimiter(CONCURRENCY_MAX)
+        self._threads = trio.CapacityLimiter(THREAD_COUNT_MAX)
+        self._syncs: dict[str, trio.Event] = {}
+
+    async def sync_guest(self, vm: BootedVm, nursery: trio.Nursery) -> None:
+        """Ask a guest to flush its file systems, and wait briefly. A slow sync continues in `nursery`."""
+        if vm.vm_id in self._syncs:
+            return
+        done = self._syncs[vm.vm_id] = trio.Event()
+        nursery.start_soon(self._sync, vm, done)
+        with trio.move_on_after(SYNC_WAIT_S):
+            await done.wait()
+
+    async def _sync(self, vm: BootedVm, done: trio.Event) -> None:
+        try:
+            await vm.agent.run(SYNC_PROGRAM, timeout_s=SYNC_TIMEOUT_S)
+        except (FormationError, trio.TooSlowError) as exc:
+            log.debug("copy.guest_not_synced", vm_id=vm.vm_id, reason=str(exc))
+        finally:
+            del self._syncs[vm.vm_id]
+            done.set()
+
+    async def stage(
+        self, record: VmRecord, store: ObjectStore, keyring: Keyring, base: Base | None, progress: Callable[[int, int], None]
+    ) -> Staged:
+        """Capture the disks and write a point. `progress` is called in a thread.
+
+        Raises:
+          CaptureInterruptedError: another operation on the VM took precedence.
+          ConflictError, DecodeError, NotFoundError: the base cannot be read, or the capture does not continue it.
+          HostError: the node has no space, or a disk fails.
+        """
+        secrets = await self._context.secrets.find(record)
+        attachment = Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
+        since, root, is_lost = ("", None, False) if base is None else (base.token, base.root, base.is_lost)
+        budget = _Budget(self._spare_bytes)
+        loop_thread = threading.get_ident()
+        turn_ends_s = 0.0
+
+        def on_progress(done_bytes: int, total_bytes: int) -> None:
+            nonlocal turn_ends_s
+            progress(done_bytes, total_bytes)
+            # Simulations run this in trio's own thread.
+            if threading.get_ident() == loop_thread:
+                return
+            trio.from_thread.check_cancelled()
+            if time.monotonic() >= turn_ends_s:
+                trio.from_thread.run(self._pass_turn)
+                turn_ends_s = time.monotonic() + TURN_S
+
+        def write(disks: Sequence[DiskSource]) -> WrittenPoint:
+            nonlocal turn_ends_s
+            turn_ends_s = time.monotonic() + TURN_S
+            limited = [_LimitedDisk(disk, budget) for disk in disks]
+            return write_point(
+                store,
+                keyring,
+                limited,
+                base=root,
+                attachment=encode_attachment(attachment),
+                progress=on_progress,
+                repair=is_lost,
+            )
+
+        try:
+            await self._capturing.acquire()
+            async with self._context.hypervisor.capture(record.vm_id, since=since) as capture:
+                self._capturing.release()
+                async with self._threads:
+                    await self._reading.acquire()
+                    written = await trio.to_thread.run_sync(write, capture.disks, limiter=trio.CapacityLimiter(1))
+        finally:
+            for limiter in (self._capturing, self._reading):
+                if trio.lowlevel.current_task() in limiter.statistics().borrowers:
+                    limiter.release()
+        if budget.is_spent and (written.root == root or not budget.block_count):
+            raise HostError("its node has no space to prepare a point", hint="free some disk space on that node")
+        return Staged(
+            # A partial point differs from the disks only in blocks that changed since the old token.
+            base=Base(root=written.root, token=since if budget.is_spent else capture.token),
+            size_bytes=written.size_bytes,
+            new_bytes=written.new_bytes,
+            taken_ms=capture.taken_ms,
+            pause_ms=capture.pause_ms,
+            image=record.spec.image,
+            disks=tuple(disk.name for disk in capture.disks),
+            is_partial=budget.is_spent,
+        )
+
+    async def _pass_turn(self) -> None:
+        self._reading.release()
+        await self._reading.acquire()
+
+
+class _Budget:
+    """Lets one pass use half of the spare space, which leaves the other half to the guests and other passes."""
+
+    def __init__(self, spare_bytes: Callable[[], int]) -> None:
+        self.is_spent = False
+        self._spare_bytes = spare_bytes
+        self._floor_bytes: int | None = None
+        self.block_count = 0
+
+    def allows_block(self) -> bool:
+        if not self.is_spent and self.block_count % SPACE_CHECK_BLOCK_COUNT == 0:
+            spare_bytes = self._spare_bytes()
+            if self._floor_bytes is None:
+                self._floor_bytes = spare_bytes // 2
+            self.is_spent = spare_bytes < max(self._floor_bytes, SPACE_CHECK_BLOCK_COUNT * BLOCK_SIZE_BYTES)
+        self.block_count += not self.is_spent
+        return not self.is_spent
+
+
+class _LimitedDisk:
+    """A `DiskSource` that omits the blocks for which there is no space."""
+
+    def __init__(self, disk: DiskSource, budget: _Budget) -> None:
+        self.name, self.size_bytes, self.is_incremental = disk.name, disk.size_bytes, disk.is_incremental
+        self.read = disk.read
+        self._disk, self._budget = disk, budget
+
+    def blocks(self) -> Iterator[int]:
+        for block in self._disk.blocks():
+            if not self._budget.allows_block():
+                return
+            yield block
+
+
+def _at_rest(spec: VmSpec) -> VmSpec:
+    """Return a spec without its requests to start, stop or restore, so that those alone make no new point."""
+    return msgspec.structs.replace(
+        spec, desired=Desired.RUNNING, generation=0, boot_generation=0, restore="", revision=0, recovery=None, snapshots=()
+    )
