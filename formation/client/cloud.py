@@ -346,6 +346,41 @@ class Vm(VmFacts):
         self._cloud.submit(VmCopiesSet(policy=policy), self.id)
         return self.refresh()
 
+    def recover(self, *, point: int | str | None = None, to: str = "", empty: bool = False) -> Vm:
+        """Give up the VM's current disks, which are retained, and start it from its newest copy that a reachable node holds.
+
+        A VM without points starts with empty disks. `wait_ready` waits for the boot.
+
+        Args:
+          point: the number or name of another point.
+          to: the name or id of the node to start on.
+          empty: start with empty disks even if there is a copy.
+
+        Raises:
+          UsageError: both `point` and `empty` are given.
+          NotFoundError: there is no such point or node.
+          ConflictError: no reachable node holds the point or can take the VM. Or its own node is reachable, and neither `point`
+            nor `to` is given.
+        """
+        from formation.client.recovery import check_needs_recovery, find_point, fitting_nodes, prepare_recovery
+        from formation.client.restriction import resolve_only_on
+        from formation.core.event import VmRecovered
+
+        if empty and point is not None:
+            raise UsageError("point and empty exclude each other", hint="give one of them")
+        api, record = self._cloud.api, self.refresh().record
+        node_id = resolve_only_on(api, (to,))[0] if to else ""
+        if point is None and not to:
+            check_needs_recovery(api, record)
+        source = None if empty else find_point(api, record, "" if point is None else str(point))
+        event: CoreEvent = VmRecovered(node_id=node_id, disk_id="")
+        if source is None:
+            fitting_nodes(api, record, to=node_id)
+        else:
+            event = prepare_recovery(api, record, source[0], source[1].number, self._cloud._find_signer().key, to=node_id)
+        self._cloud.submit(event, self.id)
+        return self.start()
+
     def delete(self) -> None:
         """Request that the VM and its disks are deleted. Its backups stay for `keep_deleted_s`."""
         from formation.core.event import VmDeleted

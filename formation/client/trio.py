@@ -102,6 +102,7 @@ class Vm(VmFacts):
     start = _awaited_vm(cloud.Vm.start)
     stop = _awaited_vm(cloud.Vm.stop)
     restrict = _awaited_vm(cloud.Vm.restrict)
+    recover = _awaited_vm(cloud.Vm.recover)
     set_copies = _awaited_vm(cloud.Vm.set_copies)
     delete = _awaited(cloud.Vm.delete)
     run = _awaited(cloud.Vm.run)

@@ -60,6 +60,8 @@ class Step(StrEnum):
     """Reserve vCPUs and memory for a VM that holds none, or report that it cannot start."""
     HOLD = "hold"
     """Add the VM to the ledger, and report it as scheduled."""
+    RESTORE = "restore"
+    """Rebuild the VM's disks from a point."""
     FETCH = "fetch"
     ATTACH = "attach"
     BOOT = "boot"
@@ -126,6 +128,8 @@ class Observed:
     has_nic: bool = False
     has_files: bool = False
     """The VM's directory exists."""
+    must_restore: bool = False
+    """The VM has no disks here, and has a point to start from."""
     must_retain: bool = False
     """If the VM leaves this node, its disks must be kept; see `Retention`."""
     is_attached: bool = False
@@ -234,6 +238,8 @@ def _raise(seen: Observed) -> Step | None:
         if not seen.is_ready:
             return Step.WAIT
         return _fit(seen) if seen.said is ReportedStatus.READY else Step.REPORT_READY
+    if seen.must_restore:
+        return Step.RESTORE
     if not seen.has_image:
         return Step.FETCH
     return Step.BOOT if seen.is_attached else Step.ATTACH
@@ -269,7 +275,10 @@ def _settle(seen: Observed) -> Step | None:
 def _bar(seen: Observed) -> Step | None:
     if seen.has_process:
         return Step.STOP
-    return _fit(seen) if seen.is_bar_reported else Step.REPORT_BARRED
+    if not seen.is_bar_reported:
+        return Step.REPORT_BARRED
+    # Its disks may not come back either.
+    return None if seen.must_restore else _fit(seen)
 
 
 def _halt(seen: Observed) -> Step | None:
@@ -290,6 +299,9 @@ def _halt(seen: Observed) -> Step | None:
 
 
 def _fit(seen: Observed) -> Step | None:
+    if seen.must_restore and not seen.has_process:
+        # A stopped VM needs its disks too: for snapshots, and so that its previous node can delete the originals.
+        return Step.RESTORE
     return None if seen.is_fitted else Step.FIT
 
 
@@ -322,6 +334,8 @@ def apply_step(observed: Observed, step: Step) -> Observed:
             return replace(observed, said=ReportedStatus.STOPPED, is_bar_reported=True, is_bar_outdated=False)
         case Step.HOLD:
             return replace(observed, is_held=True, is_recorded=True, said=ReportedStatus.UNDER_WAY)
+        case Step.RESTORE:
+            return replace(observed, is_held=True, has_files=True, must_restore=False)
         case Step.FETCH:
             return replace(observed, has_image=True)
         case Step.ATTACH:

@@ -60,6 +60,7 @@ from formation.vmm.hypervisor.interface import BootedVm, Capabilities, Hyperviso
 from formation.vmm.leases import LAPSED_REASON, Leases, shutdown_grace_s
 from formation.vmm.ledger import Ledger
 from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.lifecycle.disk_restore import DiskRestore
 from formation.vmm.lifecycle.image_prefetch import ImagePrefetcher
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
@@ -327,6 +328,16 @@ class VmmService:
             observer=self._observer,
             reporter=reporter,
             provisioner=provisioner,
+            disk_restore=DiskRestore(
+                node_id=node_id,
+                hypervisor=hypervisor,
+                ledger=self._ledger,
+                restorer=self.copies.restorer,
+                admission=self._admission,
+                observer=self._observer,
+                reporter=reporter,
+                clock=clock,
+            ),
             volumes=self._volumes,
             traffic=traffic,
             on_booted=self._on_booted,

@@ -18,7 +18,6 @@ from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
     from formation.core.model.copies import BackupSet, Point
 
@@ -54,7 +53,7 @@ def recover_vm(
     Starts the VM from the newest copy of its disks that a reachable node holds, or with empty disks if it has no copies. Its
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
-    from formation.client.recovery import find_point, fitting_nodes, prepare_recovery
+    from formation.client.recovery import check_needs_recovery, find_point, fitting_nodes, prepare_recovery
     from formation.core.event import VmRecovered
 
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
@@ -64,11 +63,8 @@ def recover_vm(
     if bool(disk) + bool(point) + empty > 1:
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
     node_id, disk_id = _retained(cli, found, disk) if disk else (_target(cli, to), "")
-    if not (disk or to or point) and _is_reachable(cli, found) and not _awaits_restore(found):
-        raise ConflictError(
-            f"{label} does not need to be recovered: its node {found['node']} is reachable",
-            hint=f"move it with its data: formation vm migrate {label}; or give up its current disks: --to NODE",
-        )
+    if not (disk or to or point):
+        check_needs_recovery(cli.client, found)
     source = None if disk or empty else find_point(cli.client, found, point)
     fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
     start = _from_point(*source) if source else f"from {disk_id}" if disk_id else "with empty disks"
@@ -91,25 +87,16 @@ def recover_vm(
 
 
 def recover_from_point(
-    cli: Cli,
-    vm: dict[str, Any],
-    backup_set: BackupSet,
-    number: int,
-    *,
-    to: str = "",
-    key: KeyPair | None = None,
-    no_wait: bool,
-    timeout_s: float,
+    cli: Cli, vm: dict[str, Any], backup_set: BackupSet, number: int, *, to: str = "", no_wait: bool, timeout_s: float
 ) -> int:
     """Start a VM from a point without asking, and return the exit status. Its current disks are retained.
 
     Args:
       to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a holder of the point.
-      key: opens the set's keys; by default the account's.
     """
     from formation.client.recovery import prepare_recovery
 
-    event = prepare_recovery(cli.client, vm, backup_set, number, key or cli.signer().key, to=_target(cli, to))
+    event = prepare_recovery(cli.client, vm, backup_set, number, cli.signer().key, to=_target(cli, to))
     return _recover(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
 
 
@@ -123,7 +110,9 @@ def _recover(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeo
 
 
 def _stop(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> None:
-    if vm.get("phase") in ("running", "paused") and _is_reachable(cli, vm):
+    from formation.client.recovery import is_reachable
+
+    if vm.get("phase") in ("running", "paused") and is_reachable(cli.client, vm):
         change_vm(cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
 
 
@@ -131,18 +120,6 @@ def _from_point(backup_set: BackupSet, point: Point) -> str:
     age = format_duration(max(0, int(time.time()) - point.taken_ms // 1000))
     newest = backup_set.points[-1].number
     return f"from point {point.number}, which is {age} old" + (f" (the newest is {newest})" if newest != point.number else "")
-
-
-def _is_reachable(cli: Cli, vm: dict[str, Any]) -> bool:
-    holder = (vm.get("placement") or {}).get("node_id")
-    return any(node["node_id"] == holder and node.get("live") for node in cli.client.rows("/v1/nodes", "nodes"))
-
-
-def _awaits_restore(vm: dict[str, Any]) -> bool:
-    """Whether the VM's node has no disks of it, and has failed to restore them."""
-    from formation.core.failover import CANNOT_RESTORE
-
-    return CANNOT_RESTORE in f"{vm.get('reason')} {(vm.get('status') or {}).get('copy')}"
 
 
 def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:

@@ -23,6 +23,7 @@ from formation.core.ids import NodeId
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
+from formation.vmm.allocator.data import copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
 from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
 from formation.vmm.allocator.restriction import NamedNode, restricted_to
@@ -146,6 +147,8 @@ class Placer:
 
     def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
+        if why := self._data_blocker(record):
+            return Decision(node_id=None, why=why)
         nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, record.spec.resources)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
         return place(record.vm_id, needs, nodes=nodes, promises=self._reservations.promises(but=record.vm_id), wants=wants)
@@ -161,6 +164,8 @@ class Placer:
         needs = without_stored(self._state.view, owner, spec, spec.resources)
         wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
         decision = place(vm_id, needs, nodes=nodes, promises=promises, wants=wants)
+        if (record := self._state.view.vm(vm_id)) is not None and (why := self._data_blocker(record)):
+            decision = Decision(node_id=None, why=why)
         return decision, verdicts(needs, nodes=nodes, promises=promises, wants=wants)
 
     def pick(self, record: VmRecord, to: str) -> NodeRecord:
@@ -201,6 +206,15 @@ class Placer:
         if not named or any(node.is_member and key != holder and self.is_up(key) for key, node in named.items()):
             return ""
         return restricted_to(named.values()) + (", and none of the others is up" if len(named) > 1 else "")
+
+    def _data_blocker(self, record: VmRecord) -> str:
+        """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
+        holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
+        points = start_points_of(self._state.view, record.vm_id)
+        if points is None or (holder and self.is_up(holder)):
+            return ""
+        # Without a placement, the owner has just chosen the point, and sends the keys.
+        return data_blocker(points, record.spec, is_up=self.is_up, needs_standby=bool(holder))
 
     def _named_nodes(self, spec: VmSpec) -> dict[str, NamedNode]:
         view = self._state.view
@@ -311,6 +325,7 @@ class Placer:
             spread_counts=spread,
             taken_ports=taken_ports,
             shares=spec.shares,
+            copy_ranks=copy_ranks(start_points_of(self._state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self._state.view, owner, spec, nodes),
         )

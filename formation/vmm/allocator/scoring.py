@@ -7,7 +7,8 @@ Rules:
 the choices that it wins or had won.
 4. The owner's named nodes, required labels and anti-affinity groups are hard constraints. A spread group is a preference.
 5. A GPU, and a fixed host port, belong to one VM.
-6. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
+6. Among the nodes that fit, those that hold a copy of the VM's disks come first, even before a spread group.
+7. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class Constraints:
     """Shared directories that the node must offer."""
     rejections: Mapping[str, str] = field(default_factory=dict)
     """Node id -> why its sharing policy rejects the VM."""
+    copy_ranks: Mapping[str, int] = field(default_factory=dict)
+    """Node id -> how much of the VM's data it holds; higher is better, and 0 is none."""
 
 
 NO_CONSTRAINTS = Constraints()
@@ -151,12 +154,15 @@ def _place_among_willing(
     fitting = [node for node in free_of_group if fits(needs, free[node.node_id])]
     if not fitting:
         return Decision(node_id=None, why=_shortage(needs, free_of_group, free))
-    fewest = min(wants.spread_counts.get(node.node_id, 0) for node in fitting)
-    even = [node for node in fitting if wants.spread_counts.get(node.node_id, 0) == fewest]
+    rank = max(wants.copy_ranks.get(node.node_id, 0) for node in fitting)
+    nearest = [node for node in fitting if wants.copy_ranks.get(node.node_id, 0) == rank]
+    fewest = min(wants.spread_counts.get(node.node_id, 0) for node in nearest)
+    even = [node for node in nearest if wants.spread_counts.get(node.node_id, 0) == fewest]
     best = max(even, key=lambda node: weight(vm_id, node.node_id))
+    has = "a copy and capacity" if rank else "capacity"
     return Decision(
         node_id=best.node_id,
-        why=f"{best.name} has capacity ({_free_text(free[best.node_id])} free); {len(fitting)} of {host_count} fit",
+        why=f"{best.name} has {has} ({_free_text(free[best.node_id])} free); {len(fitting)} of {host_count} fit",
     )
 
 

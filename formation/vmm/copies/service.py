@@ -7,6 +7,7 @@ import trio
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.restorer import Restorer
 from formation.vmm.copies.runner.copier import Copier
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
@@ -22,6 +23,7 @@ class Copies:
         self.stores = Stores(context)
         self.transfer = Transfer(context, self.stores)
         self.holder = Holder(context, self.stores, self.transfer, local_keys=self.keys.local)
+        self.restorer = Restorer(context, stores=self.stores, transfer=self.transfer, keys=self.keys)
         self.upkeep = Upkeep(context, self.stores, self.transfer, self.holder)
         self.copier = Copier(context, stores=self.stores, transfer=self.transfer, keys=self.keys, suspects=self.upkeep.suspects)
 
@@ -29,5 +31,6 @@ class Copies:
         """Run until cancelled. Call it after the running VMs have been adopted."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.keys.run)
+            nursery.start_soon(self.restorer.run)
             nursery.start_soon(self.upkeep.run)
             nursery.start_soon(self.copier.run)

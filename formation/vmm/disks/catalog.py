@@ -59,8 +59,10 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     began_at_revision: int = 0
     """The revision at which these disks replaced others. Snapshots requested until then were of the other disks."""
     notice: str = ""
-    """Why the VM started with empty disks. It is shown until the owner starts or stops the VM."""
+    """Why the VM started with empty disks, or from which point. It is shown until the owner starts or stops the VM."""
     notice_generation: int = 0
+    is_restored: bool = False
+    """Whether the disks were rebuilt from a point."""
 
     def updated(self, record: VmRecord) -> Entry:
         """Return the entry after seeing the record."""

@@ -53,7 +53,9 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     """The fence of the placement under which the VM last used the disks."""
     reason: Text = ""
     moved_at: tuple[Count, Count] | None = None
-    """Fence of the placement that received a copy by live migration. The disks are deleted once the VM runs under it."""
+    """Fence of the placement that received a copy by migration. The disks are deleted once the VM runs under it."""
+    awaits_restore: bool = False
+    """Whether the VM was stopped when it moved. Its new node may then report it as stopped before it has the disks."""
     volume_id: Text = ""
     """The named volume of which the set has the file; `name` is then the volume's."""
 

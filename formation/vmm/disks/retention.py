@@ -3,7 +3,7 @@
 A disk, volume or snapshot is deleted only in these cases:
 
 1. Its owner deleted the VM while the disk was the VM's current one, or removed the volume or snapshot (`DiskCatalog`).
-2. The VM was live-migrated, and its new node has reported it running.
+2. The VM was migrated, and its new node has reported that it runs, or that it has restored the disks.
 3. It belongs to a replica without volumes or snapshots that failed over, was evicted or was scaled in. After the owner's `vm
 recover` it is kept.
 4. It is the incomplete or unused copy of a migration, and the source still has the original.
@@ -27,8 +27,9 @@ import trio
 
 from formation.core.clock import hlc_ms
 from formation.core.errors import ConflictError, FormationError, NotFoundError
-from formation.core.failover import EMPTY_DISKS, HANDED_OVER, is_disposable
+from formation.core.failover import EMPTY_DISKS, HANDED_OVER, RESTORED, is_disposable
 from formation.core.ids import NodeId
+from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import Placement, VmPhase, VmRecord, VmStatus
@@ -49,7 +50,8 @@ MOVING_TO = "it moves to "
 # A migration's target usually reports within a second. If the VM moves on before this node has seen that, the disks stay.
 _MOVE_POLL_S_MIN = 0.05
 _MOVE_POLL_S_MAX = 5.0
-_TAKEN_OVER_PHASES = (VmPhase.RUNNING, VmPhase.PAUSED, VmPhase.STOPPING, VmPhase.STOPPED)
+_LIVE_PHASES = (VmPhase.RUNNING, VmPhase.PAUSED, VmPhase.STOPPING)
+_TAKEN_OVER_PHASES = (*_LIVE_PHASES, VmPhase.STOPPED)
 
 
 class Retention:
@@ -116,6 +118,18 @@ class Retention:
             replace(entry, volumes=volumes, snapshots=replace(entry.snapshots, removed=entry.snapshots.removed & snapshots)),
         )
 
+    def head_to_restore(self, record: VmRecord) -> PointRef | None:
+        """Return the point from which a VM that is placed here must get its disks; None if it has disks, or starts empty."""
+        backup_set = self._state.view.backup_set(record.vm_id)
+        if backup_set is None or backup_set.head is None or record.placement is None or self.has_disks(record.vm_id):
+            return None
+        return None if self._set_from_same_placement(record.vm_id, record.placement) else backup_set.head
+
+    def has_disks(self, vm_id: str) -> bool:
+        """Whether a VM has disks here. Its directory may hold only a console log."""
+        folder = self._ledger.folder / vm_id
+        return bool(members_of(folder)) if folder.is_dir() else vm_id in self._hypervisor.inventory()
+
     async def prepare_boot(self, record: VmRecord) -> None:
         """Bring back retained disks if the VM is to start from them, or record that it lost its disks.
 
@@ -142,10 +156,12 @@ class Retention:
     def is_first_boot(self, record: VmRecord) -> bool:
         """Whether a VM has not run under its placement yet. A change that is applied after a failed start also sets `has`."""
         status = record.status
+        if self.catalog.get(record.vm_id).is_restored:
+            return False
         return status.has is None or not (status.boot_ms or record.vm_id in self._hypervisor.inventory())
 
     def notice(self, record: VmRecord) -> str:
-        """Return the notice that the VM started with empty disks in this generation; empty if it did not."""
+        """Return the notice that the VM started with empty or restored disks in this generation; empty if it did not."""
         entry = self.catalog.get(record.vm_id)
         return entry.notice if entry.notice_generation == record.spec.generation else ""
 
@@ -172,8 +188,11 @@ class Retention:
                     hint=f"restrict it to the same nodes first: formation vm update {record.spec.name} --only-on NODE",
                 )
             return recovery.disk_id
-        # The state lacked the VM for a while, and has it again with the same placement.
-        same = (record.vm_id, placement.fence, UNKNOWN_VM)
+        return self._set_from_same_placement(record.vm_id, placement)
+
+    def _set_from_same_placement(self, vm_id: str, placement: Placement) -> str:
+        """Return the disks of a VM that the state lacked for a while, and has again with the same placement."""
+        same = (vm_id, placement.fence, UNKNOWN_VM)
         return next((disk_id for disk_id, one in self.origins.items() if (one.vm_id, one.fence, one.reason) == same), "")
 
     def restriction_of(self, origin: Origin) -> tuple[str, ...]:
@@ -262,7 +281,12 @@ class Retention:
         # A migration carries only the disks in the spec.
         is_copied = self._moved_to(vm_id) and not volumes and not snapshots
         origin = self.origin_of(vm_id, NOT_IN_SPEC if is_deleted_here else self._why_left(vm_id))
-        origin = msgspec.structs.replace(origin, moved_at=placement.fence if placement and is_copied else None)
+        record = self._state.view.vm(vm_id)
+        origin = msgspec.structs.replace(
+            origin,
+            moved_at=placement.fence if placement and is_copied else None,
+            awaits_restore=record is not None and record.status.phase not in _LIVE_PHASES,
+        )
         with trio.CancelScope(shield=True):
             async with self._lock:
                 disk_id = await trio.to_thread.run_sync(self.folders.prepare, origin)
@@ -338,10 +362,12 @@ class Retention:
                 if disk_id in self.origins:
                     self.origins[disk_id] = kept
                     await trio.to_thread.run_sync(self.folders.write_origin, disk_id, kept)
-        elif record is None or _is_taken_over(record.status, placement):
+        elif record is None or _is_taken_over(record.status, placement, awaits_restore=origin.awaits_restore):
             await self.remove(disk_id)
 
 
-def _is_taken_over(status: VmStatus, placement: Placement) -> bool:
+def _is_taken_over(status: VmStatus, placement: Placement, *, awaits_restore: bool) -> bool:
+    if status.phase is VmPhase.STOPPED and awaits_restore and not status.reason.startswith(RESTORED):
+        return False
     is_targets_report = status.since_ms >= hlc_ms(placement.hlc) and not status.reason.startswith(MOVING_TO)
     return is_targets_report and status.phase in _TAKEN_OVER_PHASES

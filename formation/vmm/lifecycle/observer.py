@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import trio
 
+from formation.core.failover import HANDED_OVER
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec
 from formation.net.service import NetService
@@ -123,7 +124,17 @@ class VmObserver:
         if held is not None and recovery is not None and held.fence < recovery.fence:
             # The local files predate the recovery.
             return Goal.ELSEWHERE
+        if held is not None and self._has_been_away(held, vm_id, record.placement):
+            return Goal.ELSEWHERE
         return self._held_goal(vm_id, record, record.placement)
+
+    def _has_been_away(self, held: LedgerEntry, vm_id: str, placement: Placement) -> bool:
+        """Whether a stopped VM was moved here from a node that took a point after the local files were last used."""
+        if placement.why != HANDED_OVER or held.comes_from or held.fence == placement.fence:
+            return False
+        backup_set = self._state.view.backup_set(vm_id)
+        newest = backup_set.points[-1] if backup_set is not None and backup_set.points else None
+        return newest is not None and newest.runner != self._node_id and newest.fence > held.fence
 
     def _held_goal(self, vm_id: str, record: VmRecord, placement: Placement) -> Goal:
         may_run, holds = self._leases.may_run(vm_id, placement), self._leases.holds(vm_id, placement)
@@ -204,6 +215,7 @@ class VmObserver:
             has_image=runtime.image is not None and is_gathered,
             has_nic=self._net.lease(vm_id) is not None,
             has_files=has_files,
+            must_restore=record is not None and vm is None and self.retention.head_to_restore(record) is not None,
             must_retain=has_files and self.retention.must_retain(vm_id),
             is_attached=runtime.is_attached and is_gathered,
             is_coming=self._arrivals.is_receiving(vm_id),

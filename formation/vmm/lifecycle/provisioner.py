@@ -11,7 +11,7 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, QuorumError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
@@ -32,7 +32,7 @@ from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
 from formation.vmm.lifecycle.observer import VmObserver, is_restore_pending
-from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
+from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
 from formation.vmm.plan import ReportedStatus
 
 log = structlog.get_logger(__name__)
@@ -144,6 +144,11 @@ class Provisioner:
         record, rest = self._admission.grant_boot(record, incoming=self._incoming_disks(record))
         spec = record.spec
         retention = self._observer.retention
+        if retention.head_to_restore(record) is not None:
+            raise UnavailableError("the VM's disks must be restored first")
+        if spec.copies is not None and not (retention.has_disks(record.vm_id) or self._state.status().is_level):
+            # A node whose data directory was wiped may not have learned of the VM's points yet.
+            raise ReportError("this node's state is not up to date, so it cannot tell whether the VM has a copy")
         await retention.prepare_boot(record)
         entry = retention.catalog.get(record.vm_id)
         if notice := retention.notice(record):

@@ -37,6 +37,7 @@ from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.admission import BAR_LIFTED, Admission
+from formation.vmm.lifecycle.disk_restore import DiskRestore
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED, VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
@@ -97,6 +98,7 @@ class Reconciler:
         observer: VmObserver,
         reporter: StatusReporter,
         provisioner: Provisioner,
+        disk_restore: DiskRestore,
         volumes: NamedVolumes,
         traffic: TrafficGate,
         on_booted: Callable[[str, BootedVm], None],
@@ -120,6 +122,7 @@ class Reconciler:
         self._reporter = reporter
         self._provisioner = provisioner
         self._volumes = volumes
+        self._disk_restore = disk_restore
         self._traffic = traffic
         self._on_booted = on_booted
         self._wake_at = wake_at
@@ -272,6 +275,8 @@ class Reconciler:
                 await self._report_barred(record)
             case Step.HOLD:
                 await self._provisioner.hold(record)
+            case Step.RESTORE:
+                await self._disk_restore.run(record)
             case Step.FETCH:
                 async with self._fetching:
                     await self._provisioner.fetch(record)

@@ -28,7 +28,7 @@ from formation.vmm.plan import Goal, ReportedStatus, Step
 log = structlog.get_logger(__name__)
 
 # Steps of a VM that is not running yet.
-_PROVISIONING_STEPS = frozenset({Step.ADOPT, Step.HOLD, Step.FETCH, Step.ATTACH, Step.BOOT, Step.FAIL})
+_PROVISIONING_STEPS = frozenset({Step.ADOPT, Step.HOLD, Step.RESTORE, Step.FETCH, Step.ATTACH, Step.BOOT, Step.FAIL})
 
 
 class ReportError(FormationError):

@@ -1,0 +1,375 @@
+"""Rebuilds a VM's disks from a point.
+
+The point's objects are fetched into the local store, and the disks are written into `restoring/VM_ID.ROOT/`, which becomes the
+VM's directory by one rename. Fetched objects and finished disks survive a failed attempt and a restart. There is no deadline.
+
+An attempt that cannot use the head tries earlier points only in these cases:
+
+| the head | is given up |
+|---|---|
+| does not decrypt with its own keys, or has no holder left | at once |
+| is not delivered whole, although its holders are reachable | after `WITHHELD_S_MAX` without progress |
+| has an unreachable holder, or needs keys that no node provides | after `UNREACHABLE_S_MAX` without progress |
+| was chosen by the owner, or is the only copy of a migration | never |
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+import trio
+
+from formation.backup.attachment import Attachment, decode_attachment
+from formation.backup.cipher import MissingKeyError
+from formation.backup.keyring import Keyring
+from formation.backup.reader import PointManifest, read_manifest, restore_disk
+from formation.backup.store import ObjectStore
+from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
+from formation.core.event import CopyReported
+from formation.core.failover import CANNOT_RESTORE, HANDED_OVER
+from formation.core.files.atomic_write import disk_errors, sync_directory
+from formation.core.ids import NodeId, digest_of
+from formation.core.model.copies import BackupSet, CopyStatus, Point, PointRef
+from formation.core.model.restore_choice import start_points
+from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
+from formation.core.units import GIB
+from formation.p2p.router.handlers import run_while
+from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.stores import Stores
+from formation.vmm.copies.transfer import Transfer
+from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.vm_directory import remove_tree
+
+log = structlog.get_logger(__name__)
+
+RESTORING_FOLDER = "restoring"
+"""Subdirectory of the VM manager's data directory."""
+# Long enough for a holder to reboot, like the default failover delay.
+UNREACHABLE_S_MAX = 300.0
+# Long enough for an overloaded holder to respond to a retry.
+WITHHELD_S_MAX = 60.0
+# Each report is an operation that every node stores.
+PROGRESS_EVERY_S = 5.0
+SWEEP_S = 60.0
+# More concurrent restores would only share the disk.
+WRITE_CONCURRENCY_MAX = 2
+_CAUSE_LENGTH_MAX = 120
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restored:
+    """Disks that are ready to become a VM's directory."""
+
+    folder: Path
+    point: Point
+    skipped: str
+    """Why the head was not used; empty: it was."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Job:
+    """The restore of one VM under one placement, across attempts."""
+
+    fence: tuple[int, int]
+    stalled_since_s: float = math.inf
+    damaged: dict[bytes, str] = field(default_factory=dict)
+    """Root -> why that point can never be restored."""
+    done_bytes: int = 0
+    total_bytes: int = 0
+    has_fetched_keys: bool = False
+    """Whether the current attempt has asked other nodes for keys."""
+    is_cancelled: bool = False
+    """Read by the thread that writes the disks."""
+    reported: CopyStatus = field(default_factory=CopyStatus)
+
+
+class _DamagedPointError(ConflictError):
+    """A point's content is invalid, whichever node delivers it."""
+
+
+class _KeysMissingError(UnavailableError):
+    """This node lacks keys that the point may need."""
+
+
+class _StoppedError(Exception):
+    """Ends the thread of a cancelled restore."""
+
+
+class Restorer:
+    """Restores points on this node."""
+
+    def __init__(self, context: CopyContext, *, stores: Stores, transfer: Transfer, keys: Keys) -> None:
+        self._context = context
+        self._stores = stores
+        self._transfer = transfer
+        self._keys = keys
+        self._folder = context.folder.with_name(RESTORING_FOLDER)
+        self._jobs: dict[str, _Job] = {}
+        self._writing = trio.CapacityLimiter(WRITE_CONCURRENCY_MAX)
+
+    def is_restoring(self, vm_id: str) -> bool:
+        """Whether a VM waits for its disks to be restored here."""
+        return vm_id in self._jobs
+
+    async def restore(self, record: VmRecord, point: PointRef, folder: Path, *, only: str = "") -> None:
+        """Write a point's disks into a directory: those that the VM's spec has, or the disk `only`.
+
+        Raises:
+          FormationError: the point, its keys or the disk `only` are not available, or the disk fails.
+        """
+        source = self._context.state.view.backup_set(point.set_id)
+        found = None if source is None else source.point(point.number)
+        if source is None or found is None:
+            raise NotFoundError(f"point {point.number} is no longer kept", hint="formation backup list")
+        job = _Job(fence=(0, 0))
+        await _watched(job, partial(self._restore, record, source, found, folder, job, only=only), trio.sleep_forever)
+
+    async def restore_head(self, record: VmRecord, head: PointRef, *, reserve: Callable[[int], None]) -> Restored:
+        """Make one attempt to restore the head of a VM that is placed here, or a substitute. Call `finish` after using it.
+
+        Args:
+          reserve: called with the size of the disks in GiB before they are fetched; raises if they do not fit.
+
+        Raises:
+          FormationError: no point can be restored now.
+        """
+        assert record.placement is not None
+        job = self._jobs.get(record.vm_id)
+        if job is None or job.fence != record.placement.fence:
+            job = self._jobs[record.vm_id] = _Job(fence=record.placement.fence)
+        try:
+            attempt = partial(self._first_usable, record, head, job, reserve)
+            return await _watched(job, attempt, partial(self._report_progress, record, job))
+        except FormationError as exc:
+            self._report(record, job, CopyStatus(problem=exc.message[: 2 * _CAUSE_LENGTH_MAX]))
+            raise
+
+    async def finish(self, record: VmRecord) -> None:
+        """End a VM's restore, and delete what is left of it."""
+        if (job := self._jobs.pop(record.vm_id, None)) is not None:
+            self._report(record, job, CopyStatus())
+        await self._clean()
+
+    async def run(self) -> None:
+        """Delete the files of abandoned restores, until cancelled."""
+        while True:
+            await trio.sleep(SWEEP_S)
+            self._jobs = {vm_id: job for vm_id, job in self._jobs.items() if self._is_ours(vm_id)}
+            await self._clean()
+
+    async def _first_usable(self, record: VmRecord, head: PointRef, job: _Job, reserve: Callable[[int], None]) -> Restored:
+        source, placement = self._context.state.view.backup_set(head.set_id), record.placement
+        points = start_points(head, source, vm_id=record.vm_id)
+        if source is None or not points:
+            raise NotFoundError(f"{CANNOT_RESTORE} point {head.number}: it is no longer kept; {_fix(record)}")
+        assert placement is not None
+        if placement.why == HANDED_OVER and points[0].fence < placement.fence:
+            # The previous node deletes the original disks once the VM runs here.
+            points = points[:1]
+        skipped = ""
+        for point in points:
+            folder = self._folder / f"{record.vm_id}.{point.root.hex()[:16]}"
+            try:
+                if point.root in job.damaged:
+                    raise _DamagedPointError(job.damaged[point.root])
+                await self._restore(record, source, point, folder, job, reserve=reserve)
+            except HostError:
+                raise
+            except FormationError as exc:
+                cause = exc.message[:_CAUSE_LENGTH_MAX]
+                if isinstance(exc, _DamagedPointError):
+                    job.damaged[point.root] = cause
+                    await trio.to_thread.run_sync(_remove, folder)
+                elif not self._is_given_up(job, point, exc):
+                    raise UnavailableError(f"{CANNOT_RESTORE} point {point.number} yet: {cause}") from exc
+                skipped = skipped or f"point {point.number}: {cause}"
+            else:
+                return Restored(folder=folder, point=point, skipped=skipped)
+        raise UnavailableError(f"{CANNOT_RESTORE} {skipped}; {_fix(record)}")
+
+    def _is_given_up(self, job: _Job, point: Point, cause: FormationError) -> bool:
+        now_s, others = trio.current_time(), [NodeId(one) for one in point.holders if one != self._context.node_id]
+        if others == [point.runner] and not self._context.is_live(others[0]):
+            # The point was never copied, and the VM has come here because that node is lost.
+            others = []
+        # Without a quorum, it is probably this node that is cut off.
+        job.stalled_since_s = min(job.stalled_since_s, now_s) if self._context.state.status().has_quorum else math.inf
+        if isinstance(cause, _KeysMissingError | ConflictError) or not all(map(self._context.is_live, others)):
+            return now_s - job.stalled_since_s >= UNREACHABLE_S_MAX
+        return not others or now_s - job.stalled_since_s >= WITHHELD_S_MAX
+
+    async def _restore(
+        self,
+        record: VmRecord,
+        source: BackupSet,
+        point: Point,
+        folder: Path,
+        job: _Job,
+        *,
+        only: str = "",
+        reserve: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        async with self._stores.pin(source.set_id, point.root):
+            store = self._stores.open(source.set_id)
+            job.done_bytes, job.total_bytes = 0, point.size_bytes
+            await self._fetch(source, point, job, index_only=True)
+            root = await trio.to_thread.run_sync(store.get, point.root)
+            keyring, manifest, attachment = await self._open(record, source, point, root, job)
+            sizes = dict(manifest.disks)
+            if only and only not in sizes:
+                raise NotFoundError(f"point {point.number} has no disk {only}", hint="formation backup list")
+            sizes = {
+                name: sizes[name] for name in ((only,) if only else self._wanted(record, source, attachment)) if name in sizes
+            }
+            reserve(sum(-(-size_bytes // GIB) for size_bytes in sizes.values()))
+            await self._fetch(source, point, job, index_only=False)
+            async with self._writing:
+                await trio.to_thread.run_sync(_write_disks, store, keyring, point.root, sizes, folder, job)
+        if attachment.secrets and digest_of(attachment.secrets) == record.spec.secrets:
+            await self._context.secrets.keep(attachment.secrets)
+
+    async def _fetch(self, source: BackupSet, point: Point, job: _Job, *, index_only: bool) -> None:
+        began_at_bytes = job.done_bytes
+
+        def note(received_bytes: int) -> None:
+            if began_at_bytes + received_bytes > job.done_bytes and point.number == source.points[-1].number:
+                job.stalled_since_s = math.inf
+            job.done_bytes = began_at_bytes + received_bytes
+
+        # The holders of other points have the objects that those share with this one.
+        holders = dict.fromkeys((*point.holders, *(one for other in reversed(source.points) for one in other.holders)))
+        live = [NodeId(one) for one in holders if one != self._context.node_id and self._context.is_live(NodeId(one))]
+        try:
+            await self._transfer.fetch(source.set_id, point.root, live, is_urgent=True, index_only=index_only, progress=note)
+        except HostError:
+            raise
+        except FormationError as exc:
+            if set(live) & set(point.holders):
+                raise UnavailableError(exc.message, hint=exc.hint) from exc
+            names = self._names([one for one in point.holders if one != self._context.node_id])
+            cause = f"its holders are unreachable ({names})" if names else "no node has all of it"
+            raise UnavailableError(cause, hint="formation node list") from exc
+
+    async def _open(
+        self, record: VmRecord, source: BackupSet, point: Point, root: bytes, job: _Job
+    ) -> tuple[Keyring, PointManifest, Attachment]:
+        """Decrypt a point's root, with keys from other nodes if the local ones do not suffice."""
+        while True:
+            if (keyring := await self._keys.local(source.set_id)) is not None:
+                with suppress(MissingKeyError):
+                    return keyring, *_parse(root, keyring)
+            if job.has_fetched_keys:
+                break
+            job.has_fetched_keys = True
+            await self._keys.fetch(source.set_id, record.vm_id)
+        if await self._keys.has_last_of(source, point.runner):
+            raise _DamagedPointError("it does not decrypt")
+        raise _KeysMissingError(f"no reachable node has its keys; send them with: formation vm recover {record.spec.name}")
+
+    def _wanted(self, record: VmRecord, source: BackupSet, attachment: Attachment) -> list[str]:
+        """Return the VM's disks, except volumes that were added after the point. An earlier one may have had the same name."""
+        own = self._context.state.view.backup_set(record.vm_id)
+        added = {} if own is None else own.volumes_added
+        revision = attachment.spec.revision if source.set_id == record.vm_id else 0
+        return [ROOT_DISK, *(volume.name for volume in record.spec.volumes if added.get(volume.name, 0) <= revision)]
+
+    def _names(self, node_ids: Sequence[str]) -> str:
+        nodes = ((node_id, self._context.state.view.node(node_id)) for node_id in node_ids)
+        return ", ".join(node_id if node is None else node.name for node_id, node in nodes)
+
+    async def _report_progress(self, record: VmRecord, job: _Job) -> None:
+        while True:
+            await trio.sleep(PROGRESS_EVERY_S)
+            done_bytes = min(job.done_bytes, job.total_bytes)
+            self._report(record, job, CopyStatus(activity="restoring", done_bytes=done_bytes, total_bytes=job.total_bytes))
+
+    def _report(self, record: VmRecord, job: _Job, status: CopyStatus) -> None:
+        if status != job.reported:
+            with suppress(FormationError):
+                event = CopyReported(trace_id=record.trace_id, generation=record.spec.generation, status=status)
+                self._context.state.append_event_nowait(event, record.vm_id)
+                job.reported = status
+
+    def _is_ours(self, vm_id: str) -> bool:
+        """Whether the VM is placed here and still lacks its disks."""
+        record = self._context.state.view.vm(vm_id)
+        is_here = record is not None and record.placement is not None and record.placement.node_id == self._context.node_id
+        return is_here and (vm_id in self._jobs or vm_id not in self._context.hypervisor.inventory())
+
+    async def _clean(self) -> None:
+        for folder in await trio.to_thread.run_sync(lambda: tuple(self._folder.glob("*"))):
+            if not self._is_ours(folder.stem):
+                try:
+                    await trio.to_thread.run_sync(_remove, folder)
+                except HostError as exc:
+                    log.warning("copies.restore_not_cleaned", path=str(folder), reason=exc.message)
+
+
+async def _watched(job: _Job, work: Callable[[], Awaitable[T]], beside: Callable[[], Awaitable[None]]) -> T:
+    """Run `work` with another task, and end its thread if it is cancelled."""
+
+    async def watch() -> None:
+        try:
+            await beside()
+        finally:
+            job.is_cancelled = True
+
+    job.is_cancelled = job.has_fetched_keys = False
+    return await run_while(work, watch)
+
+
+def _parse(root: bytes, keyring: Keyring) -> tuple[PointManifest, Attachment]:
+    try:
+        manifest = read_manifest(root, keyring)
+        attachment = decode_attachment(manifest.attachment)
+    except MissingKeyError:
+        raise
+    except DecodeError as exc:
+        raise _DamagedPointError("it does not decrypt") from exc
+    sizes = dict(manifest.disks)
+    if ROOT_DISK not in sizes or max(sizes.values()) > DISK_GIB_MAX * GIB:
+        raise _DamagedPointError("its list of disks is invalid")
+    return manifest, attachment
+
+
+def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[str, int], folder: Path, job: _Job) -> None:
+    """Make these disks the only files in `folder`, keeping those that an earlier attempt finished."""
+
+    def note(before_bytes: int, size_bytes: int, done_bytes: int, total_bytes: int) -> None:
+        if job.is_cancelled:
+            raise _StoppedError
+        job.done_bytes = before_bytes + size_bytes * done_bytes // max(1, total_bytes)
+
+    job.done_bytes, job.total_bytes = 0, sum(sizes.values())
+    with disk_errors(folder), suppress(_StoppedError):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in set(folder.iterdir()) - {folder / disk_file(name) for name in sizes}:
+            path.unlink()
+        for name, size_bytes in sizes.items():
+            target, before_bytes = folder / disk_file(name), job.done_bytes
+            if not target.exists():
+                try:
+                    restore_disk(store, keyring, root, name, target, partial(note, before_bytes, size_bytes))
+                except DecodeError as exc:
+                    raise _DamagedPointError(f"its disk {name} does not decrypt") from exc
+            job.done_bytes = before_bytes + size_bytes
+        sync_directory(folder)
+
+
+def _remove(folder: Path) -> None:
+    with disk_errors(folder):
+        remove_tree(folder)
+
+
+def _fix(record: VmRecord) -> str:
+    return f"choose other data with: formation vm recover {record.spec.name}"

@@ -1,0 +1,108 @@
+"""Gives a VM that has no disks on this node those of its head point, and reports how old they are."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from formation.core.clock import NS_PER_MS, Clock
+from formation.core.errors import ConflictError
+from formation.core.event import VmScheduled, VmStopped
+from formation.core.failover import HANDED_OVER, RESTORED
+from formation.core.ids import NodeId
+from formation.core.spec import VmRecord
+from formation.core.units import format_duration
+from formation.vmm.allocator.scoring import NOTHING
+from formation.vmm.copies.restorer import Restored, Restorer
+from formation.vmm.disks.retention import FAILED_OVER
+from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.lifecycle.observer import VmObserver
+from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
+from formation.vmm.plan import ReportedStatus
+
+log = structlog.get_logger(__name__)
+
+
+class DiskRestore:
+    """The step that restores a VM's disks."""
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        hypervisor: Hypervisor,
+        ledger: Ledger,
+        restorer: Restorer,
+        admission: Admission,
+        observer: VmObserver,
+        reporter: StatusReporter,
+        clock: Clock,
+    ) -> None:
+        self._node_id = node_id
+        self._hypervisor = hypervisor
+        self._ledger = ledger
+        self._restorer = restorer
+        self._admission = admission
+        self._observer = observer
+        self._reporter = reporter
+        self._clock = clock
+
+    async def run(self, record: VmRecord) -> None:
+        """Make one attempt. The VM has either all of its disks afterwards or none, even after a crash."""
+        vm_id, spec, retention = record.vm_id, record.spec, self._observer.retention
+        head = retention.head_to_restore(record)
+        if head is None or record.placement is None:
+            return
+        # A snapshot that the owner asked to restore stayed with the previous disks.
+        held = LedgerEntry(
+            name=spec.name, trace_id=record.trace_id, fence=record.placement.fence, restored=spec.boot_generation
+        )
+        await self._ledger.add(vm_id, held)
+        restored = await self._restorer.restore_head(record, head, reserve=partial(self._reserve, record))
+        notice = self._notice(record, restored)
+        with trio.CancelScope(shield=True):
+            # The catalog is written first, because nothing would repeat that once the disks are in place.
+            entry = msgspec.structs.replace(
+                retention.catalog.get(vm_id),
+                began_at_revision=spec.revision,
+                notice=notice,
+                notice_generation=spec.generation,
+                is_restored=True,
+            )
+            await retention.catalog.put(vm_id, entry)
+            if vm_id in self._hypervisor.inventory() and not retention.has_disks(vm_id):
+                await self._hypervisor.remove_vm(vm_id)
+            await self._hypervisor.move_in(vm_id, restored.folder)
+            await self._restorer.finish(record)
+        log.info("vm.disks_restored", vm_id=vm_id, point=restored.point.number, skipped=restored.skipped)
+        if self._observer.reported(vm_id, spec.generation) in (ReportedStatus.STOPPED, ReportedStatus.FAILED):
+            await self._reporter.report(VmStopped(**status_fields(record), reason=notice), vm_id)
+            self._observer.runtime(vm_id).note_reported(ReportedStatus.STOPPED, generation=spec.generation)
+        else:
+            await self._reporter.report(VmScheduled(**status_fields(record), node_id=self._node_id, reason=notice), vm_id)
+
+    def _reserve(self, record: VmRecord, disk_gib: int) -> None:
+        if shortfall := self._admission.grant(record, msgspec.structs.replace(NOTHING, disk_gib=disk_gib)):
+            raise ConflictError(f"its disks do not fit on the node: {shortfall}", hint="formation account usage")
+
+    def _notice(self, record: VmRecord, restored: Restored) -> str:
+        placement, point = record.placement, restored.point
+        assert placement is not None
+        age = format_duration(max(0, self._clock.now_ns() // NS_PER_MS - point.taken_ms) // 1000)
+        if placement.why == HANDED_OVER and point.fence < placement.fence:
+            cause = "it was moved while stopped"
+        elif record.status.boot_ms:
+            cause = "its disks were missing on its node"
+        elif placement.why.startswith(FAILED_OVER):
+            cause = placement.why.partition(";")[0]
+        else:
+            cause = "its owner created it from a backup" if record.spec.recovery is None else "its owner recovered it"
+        notes = [f"{RESTORED} {point.number}, which was {age} old: {cause}"]
+        if restored.skipped:
+            notes.append(f"skipped {restored.skipped}")
+        return "; ".join(notes)
