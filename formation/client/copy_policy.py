@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from formation.client.vm_request import request_like
+from formation.client.vm_request import request_event
 from formation.core.errors import UsageError
 from formation.core.event import VmCopiesSet, VmRequested
 from formation.core.event.base import release_of
@@ -56,7 +56,7 @@ def with_default_copies(request: VmRequested, nodes: Iterable[Mapping[str, Any]]
     spec = request.spec
     if spec.copies is not None or not spec.volumes or nodes_without_copies(nodes):
         return request
-    return request_like(spec, copies=CopyPolicy(), from_point=spec.from_point, generation=spec.generation)
+    return request_event(**msgspec.structs.asdict(request) | {"copies": CopyPolicy()})
 
 
 def nodes_without_copies(nodes: Iterable[Mapping[str, Any]]) -> list[str]:

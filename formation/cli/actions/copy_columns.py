@@ -52,7 +52,7 @@ def copy_text(vm: Record) -> str:
         )
         lines.append(summary["cause"])
     elif wants_copies(vm):
-        lines.append(f"none: {summary['cause'] or 'the VM has no disks yet'}")
+        lines.append(f"none: {summary['cause']}")
     if summary.get("activity"):
         amount = f"{format_size(summary['done_bytes'])} of {format_size(summary['total_bytes'])} ({_percent(summary)})"
         lines.append(f"{summary['activity']} {amount}" if summary["total_bytes"] else summary["activity"])

@@ -56,10 +56,10 @@ def summarise_copies(
         state, cause = CopyState.UNSET, "copies were never turned on"
         fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"
     elif good is None:
-        if not head and (not runner or (vm.status.has is None and not status.activity and not status.problem)):
-            state, cause, fix = CopyState.EMPTY, "", ""
+        if not head and (not runner or (vm.status.has is None and not status.activity)):
+            state, cause, fix = CopyState.EMPTY, "the VM has no disks yet", ""
         elif not is_runner_away and not elsewhere and (status.activity or not (status.problem or status.behind_since_ms)):
-            state, cause, fix = CopyState.STARTING, "the first copy is not complete yet", ""
+            state, cause, fix = CopyState.STARTING, status.problem or "the first copy is not complete yet", ""
         else:
             state, cause = CopyState.MISSING, cause or "no other node has a complete copy"
     else:
