@@ -252,6 +252,7 @@ def assemble(
         net=net,
         streams=p2p,
         hypervisor=hypervisor,
+        copy_rate_bytes_per_s=settings.copy_mbit * 1_000_000 // 8,
         data_dir=settings.data_dir / "vms",
         capacity=capacity,
         is_live=may_host,

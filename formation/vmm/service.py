@@ -22,7 +22,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmFitted
 from formation.core.ids import NodeId
-from formation.core.model.sharing import GROWTH_REJECTED, Sharing, SharingPolicy
+from formation.core.model.sharing import GROWTH_REJECTED, OPEN_POLICY, Sharing, SharingPolicy
 from formation.core.spec import Cordon, Desired, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, format_duration
 from formation.net.dns.index import Names
@@ -31,6 +31,7 @@ from formation.net.service import NetService
 from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
+from formation.vmm.allocator.limits import NO_USAGE, Usage, policy_violation
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.placement import OTHER_HYPERVISOR_LABEL, Placer
 from formation.vmm.allocator.replicas import ScalingDecision
@@ -100,6 +101,7 @@ class VmmService:
       rng: for the jitter of sweeps.
       names, announcer: tell which VMs are published, and announce which may get traffic. None: no VM is published.
       key: the node's key. Without it, other nodes reject this node's receipts for copies.
+      copy_rate_bytes_per_s: the bandwidth limit of background copies in each direction; 0: unlimited.
 
     Raises:
       UnreadableFileError: a node-wide file in `data_dir` cannot be read.
@@ -123,6 +125,7 @@ class VmmService:
         names: Names | None = None,
         announcer: Announcer | None = None,
         key: KeyPair | None = None,
+        copy_rate_bytes_per_s: int = 0,
     ) -> None:
         self.secrets = SecretStore(folder=data_dir / SECRETS_FOLDER, node_id=node_id, view=lambda: state.view, peers=streams)
         """The secrets that owners uploaded for their VMs."""
@@ -176,6 +179,9 @@ class VmmService:
                 is_live=is_live,
                 sharing=self._current_sharing,
                 free=self._free,
+                cordon=lambda: self.cordon,
+                disk_violation=self._disk_violation,
+                rate_bytes_per_s=copy_rate_bytes_per_s,
                 schedule=self._workers.schedule,
             )
         )
@@ -387,8 +393,9 @@ class VmmService:
 
     @property
     def capacity(self) -> Resources:
-        """What this node offers to VMs, less the space that retained disks take."""
-        return msgspec.structs.replace(self._capacity, disk_gib=max(0, self._capacity.disk_gib - self._retained_gib))
+        """What this node offers to VMs, less the space that retained disks and stored copies take."""
+        used_gib = self._retained_gib + self.copies.stores.charged_bytes // GIB
+        return msgspec.structs.replace(self._capacity, disk_gib=max(0, self._capacity.disk_gib - used_gib))
 
     @property
     def labels(self) -> dict[str, str]:
@@ -581,6 +588,14 @@ class VmmService:
             raise ConflictError(f"cannot run commands in {vm_id}: it is paused", hint="resume it with: formation vm resume")
         return vm.agent
 
+    def _disk_violation(self, account: str, growth_mib: int) -> str:
+        if (policy := self.sharing.current.policy) == OPEN_POLICY:
+            return ""
+        self._charged_vms = None
+        node, used = self._state.view.node(self._node_id), self.reservations.usage(self._node_id)
+        name = self._node_id if node is None else node.name
+        return policy_violation(policy, account, node_name=name, used=used, had=NO_USAGE, needs=Usage(disk_mib=growth_mib))
+
     def _free(self, node_id: NodeId) -> Resources:
         node = self._state.view.node(node_id)
         capacity = self.capacity if node_id == self._node_id else NOTHING if node is None else node.capacity
@@ -714,7 +729,7 @@ class VmmService:
             self._charged_vms = vms
             records = filter(None, map(self._state.view.vm, self._ledger.vm_ids()))
             transferred = {vm.vm_id: charge for vm in records if (charge := self._admission.transfer_charge(vm))}
-            self.sharing.set_unused_disks(self.disks.charges() | transferred)
+            self.sharing.set_unused_disks(self.copies.stores.charges() | self.disks.charges() | transferred)
         return self.sharing.current
 
     async def _report_discarded(self, vm_id: str) -> None:

@@ -22,7 +22,7 @@ from formation.cli.cluster.voter import change_voters, show_proposal
 from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.node.cordon import drain
+from formation.cli.node.cordon import drain, hand_over_backups, warn_of_sole_backups
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.files.departure import DEPARTURE_FILE_NAME, INVITERS_FILE_NAME
 from formation.core.units import format_names, parse_duration_s
@@ -97,6 +97,7 @@ def leave_cluster(
         if images := node.get("sole_images"):
             listed = format_names(images, count_max=_NAMED_COUNT_MAX)
             cli.out.warn(f"no other node has these images: {listed}. Save them with formation image export, or rebuild them")
+        warn_of_sole_backups(cli, [one for one in node.get("sole_backups", []) if force or one["handover"] == "none"])
         if not yes and not _confirm(cli, node, force=force):
             return 0
         if not force and not _leave(cli, node, timeout_s=timeout_s):
@@ -166,6 +167,7 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
         # Fail before the drain if the remaining voters could not carry on.
         cli.client.post_json("/v1/voters", removal | {"dry_run": True})
     if node["may_write"]:
+        deadline_s = time.monotonic() + timeout_s
         _, staying = drain(cli, timeout_s=timeout_s)
         if staying:
             raise ConflictError(
@@ -173,6 +175,7 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
                 hint="fix the cause (a stopped VM moves once it is started), or save (formation disk export) and delete them; "
                 "to stay in the cluster: formation uncordon",
             )
+        _check_handed_over(node, hand_over_backups(cli, deadline_s=deadline_s))
     if node["is_voter"]:
         # The drain may have left retained disks.
         cli.client.post_json("/v1/leave", {"dry_run": True})
@@ -189,6 +192,17 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
     # The next committee orders this write, which proves that it no longer depends on this node.
     cli.client.post_json("/v1/leave", {})
     return True
+
+
+def _check_handed_over(node: dict[str, Any], sole: list[dict[str, Any]]) -> None:
+    """Refuse to take away backups, except those that the user was warned about before confirming."""
+    warned = {one["set_id"] for one in node.get("sole_backups", []) if one["handover"] == "none"}
+    if names := sorted(str(one["name"]) for one in sole if one["set_id"] not in warned):
+        raise ConflictError(
+            f"no other node holds the backups of {format_names(names, count_max=_NAMED_COUNT_MAX)} yet",
+            hint="run the command again when formation backup list shows another holder, which needs space for them; "
+            "--force leaves now, without telling the cluster",
+        )
 
 
 def _begin_departure(data_dir: Path, node: dict[str, Any]) -> Departure:

@@ -10,7 +10,7 @@ import typer
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.core.errors import ConflictError, QuorumError
-from formation.core.units import format_duration, parse_duration_s
+from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
 UNCORDON_EXAMPLES = ("formation uncordon           accept new VMs again",)
@@ -20,6 +20,10 @@ DRAIN_EXAMPLES = (
 )
 # Moving a VM takes many seconds, so polling once a second is enough.
 _POLL_S = 1.0
+# The time in which a set's runner or holders choose a successor, if any node can be one.
+_CHOICE_WAIT_S = 30.0
+# Backups named in one warning.
+_NAMED_COUNT_MAX = 10
 
 
 @command(root, "cordon", examples=CORDON_EXAMPLES, output=False)
@@ -48,16 +52,17 @@ def drain_node(
 
     Cordons the node and live-migrates its VMs with their disks. A VM leaves only when another node has capacity for it. A VM
     that cannot migrate stays with its data; the command then gives the reason and fails. Only a replica without volumes is
-    stopped and started elsewhere instead.
+    stopped and started elsewhere instead. Backups that only this node holds are copied to another node, or named in a warning.
     """
     timeout_s = parse_duration_s(timeout, what="--timeout")
-    name = str(cli.client.get("/v1/status")["node"]["name"])
+    name, deadline_s = str(cli.client.get("/v1/status")["node"]["name"]), time.monotonic() + timeout_s
     moved_count, staying = drain(cli, timeout_s=timeout_s)
     if staying:
         raise ConflictError(
             f"{name} is not drained: {moved_count} moved, {len(staying)} still here with their disks",
             hint="fix the cause and drain again, or service the machine with them on it; to undo the drain: formation uncordon",
         )
+    warn_of_sole_backups(cli, hand_over_backups(cli, deadline_s=deadline_s))
     cli.out.remark(f"{name} is drained: {moved_count} moved.")
     cli.out.hint("To accept VMs again: formation uncordon")
 
@@ -86,6 +91,29 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
     return moved_count, staying
+
+
+def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[dict[str, Any]]:
+    """Wait until other nodes hold the backups of this draining node, and return those that none holds yet."""
+    chosen_by_s = time.monotonic() + _CHOICE_WAIT_S
+    reported: set[str] = set()
+    while True:
+        sole: list[dict[str, Any]] = cli.client.get("/v1/status").get("sole_backups", [])
+        awaited = ("running", "possible") if time.monotonic() < chosen_by_s else ("running",)
+        if time.monotonic() > deadline_s or not any(one["handover"] in awaited for one in sole):
+            return sole
+        for one in sole:
+            if one["handover"] == "running" and one["set_id"] not in reported:
+                reported.add(one["set_id"])
+                cli.out.remark(f"the backups of {one['name']} are being copied to another node")
+        time.sleep(_POLL_S)
+
+
+def warn_of_sole_backups(cli: Cli, sole: list[dict[str, Any]]) -> None:
+    """Name the backups that are unavailable without this node."""
+    if sole:
+        names = format_names(sorted(str(one["name"]) for one in sole), count_max=_NAMED_COUNT_MAX)
+        cli.out.warn(f"only this node holds backups of {names}. Their owners can save them with formation backup export")
 
 
 def _set(cli: Cli, cordon: str) -> None:

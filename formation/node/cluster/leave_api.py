@@ -62,6 +62,7 @@ class LeaveApi:
             "is_voter": reads.state.status().is_voter,
             "may_write": reads.state.status().may_write,
             "sole_images": sorted({image.name for image in reads.state.view.images() if image.holders == (reads.node_id,)}),
+            "sole_backups": reads.sole_backups(),
             "data_dir": str(settings.data_dir),
             "manifest": str(settings.manifest),
             "network_key": str(settings.network_key or ""),

@@ -217,4 +217,6 @@ class Status(_Shape):
     host: Host
     vms: dict[str, int]
     """Number of VMs in each phase."""
+    sole_backups: list[dict[str, Any]]
+    """The backup sets with points that only this node holds."""
     warnings: list[Trouble]

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Protocol
 
 from formation.core.ids import Digest, NodeId
+from formation.core.model.copies import BackupSet
 from formation.core.model.image_builds import BUILDS_KEY_PREFIX, read_builds
 from formation.core.model.image_tag import ImageTag
 from formation.core.spec import ImageRecord, ValueRecord, VmRecord
@@ -22,6 +23,10 @@ class View(Protocol):
 
     def vms(self) -> tuple[VmRecord, ...]:
         """Return all VMs."""
+        ...
+
+    def backup_sets(self) -> tuple[BackupSet, ...]:
+        """Return all backup sets."""
         ...
 
     def images(self) -> tuple[ImageRecord, ...]:
@@ -56,7 +61,27 @@ def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Map
     users: defaultdict[str, list[VmRecord]] = defaultdict(list)
     for vm in view.vms():
         users[vm.spec.image].append(vm)
-    return {digest: _needs_of(records.get(digest), users[digest], names[digest], node_id) for digest in digests}
+    pinned = _backup_needs(view.backup_sets(), records, node_id)
+    return {
+        digest: (*_needs_of(records.get(digest), users[digest], names[digest], node_id), *pinned.get(digest, ()))
+        for digest in digests
+    }
+
+
+def _backup_needs(sets: Sequence[BackupSet], records: Mapping[str, ImageRecord], node_id: NodeId) -> dict[str, list[ImageNeed]]:
+    """A point cannot boot without its image. Its holders keep the image, and so does every node until one of them has it."""
+    needs: dict[str, list[ImageNeed]] = {}
+    for backups in sets:
+        digests = {
+            point.image
+            for point in backups.points
+            if node_id in (*point.holders, *backups.holders)
+            or point.image not in records
+            or set(point.holders).isdisjoint(records[point.image].holders)
+        }
+        for digest in sorted(digests):
+            needs.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"the backups of {backups.name}"))
+    return needs
 
 
 def _needs_of(

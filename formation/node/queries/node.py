@@ -32,6 +32,7 @@ from formation.node.liveness import Liveness
 from formation.node.queries.copies import summarise_copies
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
+from formation.node.queries.sole_backups import sole_backups
 from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
@@ -124,8 +125,13 @@ class NodeQueries:
             ],
             "host": self.vmm.host_report(),
             "vms": dict(Counter(vm["phase"] for vm in vms)),
+            "sole_backups": self.sole_backups(),
             "warnings": self._warnings(),
         }
+
+    def sole_backups(self) -> list[dict[str, Any]]:
+        """Describe the backup sets with points that only this node holds."""
+        return sole_backups(self.state.view, self.node_id, is_live=self.liveness.is_live)
 
     def _warnings(self) -> list[dict[str, str]]:
         state = self.state.status()

@@ -183,9 +183,14 @@ class Repair:
         if backup_set is None or node_id not in backup_set.holders:
             return []
         # A runner that is chosen only for want of others would store its disks twice to copy what other nodes still hold.
+        wanted = [point for point in reversed(backup_set.points) if node_id not in point.holders]
         if self._stores.runner_of(set_id) == node_id:
-            return [point for point in reversed(backup_set.points) if not point.holders]
-        return [point for point in reversed(backup_set.points) if node_id not in point.holders]
+            return [point for point in wanted if all(map(self._is_leaving, point.holders))]
+        return wanted
+
+    def _is_leaving(self, node_id: str) -> bool:
+        node = self._context.state.view.node(node_id)
+        return node is None or node.cordon is Cordon.DRAINING
 
     async def _catch_up(self, set_id: str, progress: _Progress) -> None:
         is_done = False

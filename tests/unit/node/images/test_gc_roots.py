@@ -3,6 +3,7 @@ from __future__ import annotations
 import msgspec
 
 from formation.core.ids import Digest, NodeId, digest_of
+from formation.core.model.copies import BackupSet, Point
 from formation.core.model.image_tag import ImageTag, parse_tag
 from formation.core.spec import ImageRecord, Placement, Resources, ValueRecord, VmRecord
 from formation.node.images.gc_roots import image_needs
@@ -21,12 +22,16 @@ class View:
         values: tuple[ValueRecord, ...] = (),
     ) -> None:
         self._images, self._vms, self._tags, self._values = images, vms, tags, values
+        self.sets: tuple[BackupSet, ...] = ()
 
     def values_below(self, prefix: str) -> tuple[ValueRecord, ...]:
         return tuple(value for value in self._values if value.key.startswith(prefix))
 
     def image_tags(self) -> tuple[ImageTag, ...]:
         return self._tags
+
+    def backup_sets(self) -> tuple[BackupSet, ...]:
+        return self.sets
 
     def images(self) -> tuple[ImageRecord, ...]:
         return self._images
@@ -92,3 +97,17 @@ def test_a_vm_keeps_its_image_where_it_runs_and_one_copy_elsewhere() -> None:
     assert holds(View((old, new), (vm_of(old, "other"),)), old) == [Protection.KEPT]
     assert holds(View((many, new), (vm_of(old, "other"),)), many) == [Protection.NONE]
     assert holds(View(()), old) == [Protection.KEPT]
+
+
+def test_point_pins_its_image_on_its_holders_and_elsewhere_until_one_has_it() -> None:
+    def protection(*, point_holder: str, image_holder: str) -> Protection:
+        old, new = image("db", 1, HERE, image_holder), image("db", 2, HERE)
+        fields = {"number": 1, "fence": (1, 0), "root": bytes(32), "taken_ms": 1, "recorded_ms": 1, "size_bytes": 1}
+        point = Point(**fields, image=old.digest, holders=(point_holder,))
+        view = View((old, new))
+        view.sets = (BackupSet(set_id="vm-a", owner="o", name="db", points=(point,), deleted_ms=5),)
+        return holds(view, old)[0]
+
+    assert protection(point_holder=HERE, image_holder="there") is Protection.KEPT
+    assert protection(point_holder="there", image_holder="third") is Protection.KEPT
+    assert protection(point_holder="there", image_holder="there") is Protection.NONE

@@ -1,0 +1,147 @@
+"""Repair, garbage collection and the replacement of holders, on complete nodes in virtual time."""
+
+import shutil
+
+import pytest
+import trio
+
+from formation.core.event import BackupSetRemoved, PointNamed, PointRemoved
+from formation.core.spec import Cordon
+from formation.vmm.copies.stores import CATALOG_FILE
+from formation.vmm.copies.upkeep import sampler, scrub
+from tests.sim.machines import run_inline
+from tests.unit.backup.points import blocks_at
+from tests.unit.node.copies.holding import hand_runner, noise
+from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
+from tests.unit.node.nodes import eventually
+
+pytestmark = pytest.mark.slow
+
+FIRST = blocks_at([1, 2, 200])
+SECOND = FIRST | noise([2], size_bytes=100)
+
+
+@pytest.fixture(autouse=True)
+def _inline_threads(monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+
+
+async def two_points(vm, *holders):
+    await vm.plan(*holders)
+    first = await vm.take(FIRST, *holders)
+    await vm.nodes.submit(PointNamed(number=1, name="first"), vm.vm_id)
+    return first, await vm.take(SECOND, *holders)
+
+
+def block_only_in(vm, index, root, other):
+    (block,) = set(vm.blocks_of(index, root)) - set(vm.blocks_of(index, other))
+    return block
+
+
+async def test_new_holder_fetches_the_kept_points_before_the_old_one_drops_them(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        old, new = vm.others
+        first, second = await two_points(vm, old)
+        await vm.nodes[old].vmm.set_cordon(Cordon.DRAINING)
+        assert [(one["name"], one["point_count"]) for one in vm.nodes[old].reads.status()["sole_backups"]] == [("db", 2)]
+        await vm.nodes.kill(new)
+        await vm.plan(new)
+        await trio.sleep(30)
+        assert (vm.held_by(old), vm.content_at(old, first)) == ([1, 2], FIRST)
+        await vm.nodes.boot_machines(new)
+        await eventually(lambda: vm.held_by(new) == [1, 2] and not vm.held_by(old) and not vm.store(old).size_bytes())
+        assert (vm.content_at(new, first), vm.content_at(new, second)) == (FIRST, SECOND)
+        assert vm.nodes[old].reads.status()["sole_backups"] == []
+
+
+async def test_old_holder_keeps_points_that_its_successor_only_claims(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        old, new = vm.others
+        first, _ = await two_points(vm, old, new)
+        tamper(vm, new, corrupt)
+        await vm.plan(new)
+        await trio.sleep(30)
+        assert (vm.held_by(old), vm.content_at(old, first)) == ([1, 2], FIRST)
+
+
+async def test_scrub_heals_damage_or_reports_exactly_the_affected_points(tmp_path, autojump_clock, monkeypatch):
+    monkeypatch.setattr(scrub, "SCRUB_EVERY_MS", 10_000)
+    monkeypatch.setattr(scrub, "POLL_S", 5)
+    async with hand_runner(tmp_path) as vm:
+        holder, other = vm.others
+        first, second = await two_points(vm, holder, other)
+        block = block_only_in(vm, holder, first, second)
+        vm.damage(holder, block)
+        await eventually(lambda: not vm.store(holder).has(block))
+        await eventually(lambda: vm.store(holder).has(block))
+        assert (vm.held_by(holder), vm.content_at(holder, first)) == ([1, 2], FIRST)
+
+        await vm.nodes.kill(other)
+        vm.damage(holder, block)
+        await eventually(lambda: vm.held_by(holder) == [2], 120)
+        assert vm.content_at(holder, second) == SECOND
+        await vm.nodes.boot_machines(other)
+        await eventually(lambda: vm.held_by(holder) == [1, 2], 120)
+        assert vm.content_at(holder, first) == FIRST
+
+
+async def test_holder_reports_a_vanished_directory_and_reading_the_disks_again_heals(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        holder = vm.others[0]
+        await two_points(vm, holder)
+        shutil.rmtree(vm.folder(holder))
+        await eventually(lambda: not vm.held_by(holder), 15)
+        await vm.take(FIRST, holder)
+        await eventually(lambda: 1 in vm.held_by(holder), 120)
+        assert 2 not in vm.held_by(holder)
+
+
+async def test_only_what_the_final_state_removed_is_deleted(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        holder = vm.others[0]
+        first, second = await two_points(vm, holder)
+        block = block_only_in(vm, holder, first, second)
+        await vm.nodes.kill(holder)
+        unknown = shutil.copytree(vm.folder(holder), vm.folder(holder).with_name("vm-" + "a" * 16))
+        uncatalogued = shutil.copytree(vm.folder(holder), vm.folder(holder).with_name("vm-" + "b" * 16))
+        (uncatalogued / CATALOG_FILE).unlink()
+        (vm.folder(holder) / CATALOG_FILE).write_text("{damaged")
+        await vm.nodes.boot_machines(holder)
+        await trio.sleep(15)
+        assert vm.content_at(holder, first) == FIRST
+
+        await vm.nodes.submit(PointRemoved(number=1), vm.vm_id)
+        await eventually(lambda: not vm.store(holder).has(block))
+        assert vm.content_at(holder, second) == SECOND
+        await vm.nodes.delete(vm.vm_id)
+        await trio.sleep(15)
+        assert vm.content_at(holder, second) == SECOND
+        await vm.nodes.submit(BackupSetRemoved(), vm.vm_id)
+        await eventually(lambda: not vm.folder(holder).exists() and not vm.folder(vm.runner).exists())
+        assert all(list(folder.rglob(block.hex())) for folder in (unknown, uncatalogued))
+
+
+@pytest.mark.parametrize("fault", [corrupt, withhold])
+async def test_sampling_finds_the_faulty_holder_only(tmp_path, autojump_clock, monkeypatch, fault):
+    monkeypatch.setattr(sampler, "SAMPLE_EVERY_S", 10)
+    monkeypatch.setattr(sampler, "RESAMPLE_S", 10)
+    async with hand_runner(tmp_path) as vm:
+        bad, good = vm.others
+        await two_points(vm, bad, good)
+        tamper(vm, bad, fault)
+        suspects = vm.copies(vm.runner).upkeep.suspects
+        await eventually(lambda: suspects(vm.vm_id), 400)
+        assert list(suspects(vm.vm_id)) == [vm.id(bad)]
+
+
+async def test_holders_of_a_deleted_vm_replace_one_that_drains(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        holder = vm.others[0]
+        first, _ = await two_points(vm, holder)
+        await vm.nodes.delete(vm.vm_id)
+        node = vm.nodes[holder]
+        await node.vmm.set_cordon(Cordon.DRAINING)
+        await node.state.append_event(vm.nodes.advertisement(holder, node), node.key.node_id)
+        await eventually(lambda: not vm.held_by(holder), 120)
+        (successor,) = (index for index in vm.nodes.running if vm.held_by(index))
+        assert (vm.held_by(successor), vm.content_at(successor, first)) == ([1, 2], FIRST)
