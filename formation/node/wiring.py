@@ -35,6 +35,7 @@ from formation.net.rotation.watcher import Watcher
 from formation.net.rotation.wire import PROTOCOL as ROTATION_PROTOCOL
 from formation.net.service import NetService
 from formation.node.api.disks import DiskApi
+from formation.node.backups.api import serve_backups
 from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.join_server import JoinServer
 from formation.node.dispatch import Dispatch
@@ -321,6 +322,7 @@ def assemble(
     )
     MigrateApi(reads).serve()
     DiskApi(reads).serve()
+    serve_backups(reads)
     InvitationApi(reads).serve()
     JoinServer(reads).serve()
     SealedSecretsApi(reads, key).serve()
