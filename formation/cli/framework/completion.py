@@ -1,9 +1,9 @@
-"""`formation completion`, and the shell completion of VM, image and node names."""
+"""`formation completion`, and the shell completion of VM, image, node and backup names."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Literal
 
 import typer
@@ -64,14 +64,34 @@ def complete_nodes(incomplete: str) -> list[str]:
     return _names("/v1/nodes", "nodes", lambda node: str(node.get("name", "")), incomplete)
 
 
+def complete_backups(incomplete: str) -> list[str]:
+    """Return the names of backup sets with this prefix, and their ids once the prefix is that of an id."""
+    key = "set_id" if incomplete.startswith("vm-") else "name"
+    return _names("/v1/backups", "backups", lambda backups: str(backups.get(key, "")), incomplete)
+
+
+def complete_points(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the numbers and names of the points of the command's VM that have this prefix."""
+    sets = [each for each in _rows("/v1/backups", "backups") if context.params.get("vm") in (each["name"], each["set_id"])]
+    points = min(sets, key=lambda each: each["deleted_ms"])["points"] if sets else ()
+    return _matching((point["name"] or str(point["number"]) for point in points), incomplete)
+
+
 def _names(path: str, key: str, name_of: Callable[[dict[str, Any]], str], incomplete: str) -> list[str]:
-    from formation.cli.framework.output import printable
+    return _matching(map(name_of, _rows(path, key)), incomplete)
+
+
+def _rows(path: str, key: str) -> list[dict[str, Any]]:
     from formation.client.node import Client
 
     try:
         cli = Cli(may_ask=False)
-        client = Client(cli.address, find_signer=cli.signer, timeout_s=NAMES_TIMEOUT_S)
-        names = {printable(name_of(row)) for row in client.rows(path, key)}
+        return Client(cli.address, find_signer=cli.signer, timeout_s=NAMES_TIMEOUT_S).rows(path, key)
     except FormationError:
         return []
-    return sorted(name for name in names if name.startswith(incomplete))
+
+
+def _matching(names: Iterable[str], incomplete: str) -> list[str]:
+    from formation.cli.framework.output import printable
+
+    return sorted(name for name in set(map(printable, names)) if name.startswith(incomplete))

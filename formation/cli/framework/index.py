@@ -47,6 +47,7 @@ SECTIONS = {
             "vm.scale vm.snapshot vm.migrate vm.recover vm.grants",
         ),
         "image": _entry("Manage images.", "image.show image.build image.tag image.history image.manage image.import_export"),
+        "backup": _entry("Manage backups of VMs.", "storage.backup storage.backup_restore storage.backup_files"),
         "disk": _entry("Manage retained disks.", "vm.disk"),
         "net": _entry(
             "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"

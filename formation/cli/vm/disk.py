@@ -14,6 +14,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.core.errors import ConflictError, HostError, NotFoundError, UnavailableError, UsageError
+from formation.core.files.atomic_write import write_stream
 from formation.core.ids import pick_by_name_or_prefix
 from formation.core.units import format_size
 
@@ -80,7 +81,6 @@ def export_disks(
 
     The archive is sparse and includes snapshots. Each disk in it is a raw ext4 image.
     """
-    from formation.cli.actions.download import save_download
     from formation.cli.actions.signing import make_disk_permit
 
     if file.exists():
@@ -90,7 +90,7 @@ def export_disks(
     chunks = cli.client.stream(f"/v1/disks/{object_id}/export", permit=permit, timeout_s=_STALL_S_MAX)
     next(chunks)
     try:
-        size_bytes = save_download(chunks, file)
+        size_bytes = write_stream(chunks, file)
     except UnavailableError as exc:
         raise UnavailableError(
             f"the export of {source} was interrupted, and {file} was not written",

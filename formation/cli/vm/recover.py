@@ -18,6 +18,7 @@ from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
+    from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
     from formation.core.model.copies import BackupSet, Point
 
@@ -87,16 +88,25 @@ def recover_vm(
 
 
 def recover_from_point(
-    cli: Cli, vm: dict[str, Any], backup_set: BackupSet, number: int, *, to: str = "", no_wait: bool, timeout_s: float
+    cli: Cli,
+    vm: dict[str, Any],
+    backup_set: BackupSet,
+    number: int,
+    *,
+    to: str = "",
+    key: KeyPair | None = None,
+    no_wait: bool,
+    timeout_s: float,
 ) -> int:
     """Start a VM from a point without asking, and return the exit status. Its current disks are retained.
 
     Args:
       to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a holder of the point.
+      key: opens the set's keys; by default the account's.
     """
     from formation.client.recovery import prepare_recovery
 
-    event = prepare_recovery(cli.client, vm, backup_set, number, cli.signer().key, to=_target(cli, to))
+    event = prepare_recovery(cli.client, vm, backup_set, number, key or cli.signer().key, to=_target(cli, to))
     return _recover(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -30,6 +30,31 @@ def replace_durably(path: Path, data: bytes, *, mode: int = 0o666) -> None:
         temporary.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
+
+
+def write_stream(chunks: Iterable[bytes], file: Path) -> int:
+    """Write a private file atomically, and return its size in bytes. Raises HostError, or the error of `chunks`."""
+    import tempfile
+
+    size_bytes = 0
+    try:
+        with tempfile.NamedTemporaryFile("wb", dir=file.absolute().parent, prefix=f".{file.name}.", delete=False) as part:
+            try:
+                for chunk in chunks:
+                    part.write(chunk)
+                    size_bytes += len(chunk)
+                part.flush()
+                os.fsync(part.fileno())
+                os.replace(part.name, file)
+            except BaseException:
+                os.unlink(part.name)
+                raise
+        # A user may write to a directory that they cannot read.
+        with suppress(PermissionError):
+            sync_directory(file.absolute().parent)
+    except OSError as exc:
+        raise HostError(f"cannot write {file}: {exc.strerror or exc}", hint="check the directory and its free space") from exc
+    return size_bytes
 
 
 def holds(path: Path, data: bytes) -> bool:

@@ -48,6 +48,7 @@ from formation.node.api.placement import PlacementApi
 from formation.node.api.reachability import NetApi
 from formation.node.api.records import RecordsApi
 from formation.node.api.state import StateApi
+from formation.node.backups.api import backup_routes
 from formation.node.backups.keys_api import BackupKeysApi
 from formation.node.backups.records import BackupRecords
 from formation.node.cluster.leave_api import LeaveApi
@@ -154,6 +155,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *MigrateApi(reads).routes(),
         *DiskApi(reads).routes(),
         *BackupRecords(reads).routes(),
+        *backup_routes(reads, parts.pack, parts.submitter),
         *BackupKeysApi(reads).routes(),
         *SealedSecretsApi(reads, parts.key).routes(),
         *PeerApi(reads).routes(),

@@ -5,7 +5,7 @@ The replicated records of a set are as public as those of a VM. Its objects are 
 
 from __future__ import annotations
 
-from formation.core.errors import DeniedError, NotFoundError
+from formation.core.errors import DeniedError, FormationError, NotFoundError
 from formation.core.intent import SignedIntent
 from formation.core.model.copies import BackupSet, Point
 from formation.node.http.route import RouteRequest
@@ -37,6 +37,14 @@ def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, c
     if caller not in ("", permit.account_id):
         raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
     return permit
+
+
+def is_read_permitted(reads: NodeQueries, _peer: str, set_id: str, proof: bytes) -> bool:
+    """Whether a peer has passed on the owner's permit, and so may fetch a set's objects to serve the owner."""
+    try:
+        return check_permit(reads, proof, verb=READ_VERB, object_id=set_id).account_id == find_set(reads, set_id).owner
+    except FormationError:
+        return False
 
 
 def readable_point(reads: NodeQueries, request: RouteRequest) -> tuple[BackupSet, Point]:

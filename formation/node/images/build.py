@@ -13,7 +13,7 @@ import trio
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event import ImageBuilt, ImageHeld
-from formation.core.ids import Digest, NodeId, check_label
+from formation.core.ids import NodeId, check_label
 from formation.core.model.image_origin import is_own, origin_of, origin_text
 from formation.core.units import format_duration, format_size
 from formation.node.http.route import JSON_LINES, ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine
@@ -126,7 +126,7 @@ class ImageBuildApi:
                             progress=on_progress,
                         ),
                     )
-                image = await self._announce(built.digest, built.manifest)
+                image = await announce_image(self._reads, self._submitter, built.digest, built.manifest)
             text = f"{image['name']} {built.digest[:19]} {format_size(built.size_bytes)}"
             await send({"step": "done", "text": text + (" (cached)" if built.cached else "")})
             await send({"image": image | ({"base_image": base} if base else {}), "cached": built.cached})
@@ -151,7 +151,7 @@ class ImageBuildApi:
                         reference, context_dir=context, name=name, progress=on_progress
                     ),
                 )
-            image = await self._announce(found.digest, found.manifest)
+            image = await announce_image(self._reads, self._submitter, found.digest, found.manifest)
             metadata = [{"built_by": each.built_by, "signed_by": each.signed_by} for each in found.provenance]
             await send({"image": image, "provenance": metadata, "was_container": found.was_container})
 
@@ -178,29 +178,32 @@ class ImageBuildApi:
     async def _with_steps(self, send: SendLine, work: Callable[[Callable[[BuildProgress], None]], Awaitable[T]]) -> T:
         return await with_progress(send, lambda on_progress: with_heartbeat(on_progress, work))
 
-    async def _announce(self, digest: Digest, manifest: ImageManifest) -> dict[str, Any]:
-        """Register a built or imported image in the cluster, and return its API representation."""
-        config = manifest.config
-        event = ImageBuilt(
-            name=config.name,
-            size_bytes=manifest.size_bytes,
-            built_by=self._reads.node_id,
-            resources=config.resources,
-            expose=tuple((port, transport) for port, transport in config.expose),
-            health=config.health,
+
+async def announce_image(
+    reads: NodeQueries, submitter: IntentSubmitter, digest: str, manifest: ImageManifest
+) -> dict[str, Any]:
+    """Register a built or imported image in the cluster, and return its API representation."""
+    config = manifest.config
+    event = ImageBuilt(
+        name=config.name,
+        size_bytes=manifest.size_bytes,
+        built_by=reads.node_id,
+        resources=config.resources,
+        expose=tuple((port, transport) for port, transport in config.expose),
+        health=config.health,
+    )
+    await reads.state.append_event(event, digest)
+    await submitter.write_event(ImageHeld(), digest)
+    record = reads.state.view.image(digest)
+    assert record is not None
+    # Builds are reproducible, so another node may have registered this digest first. The first record wins.
+    metadata = (record.name, record.size_bytes, record.resources, record.expose, record.health)
+    if metadata != (event.name, event.size_bytes, event.resources, event.expose, event.health):
+        raise ConflictError(
+            f"another node registered image {event.name} {digest[:19]} with different metadata",
+            hint="change the description in the Formfile to get a new digest, then build again",
         )
-        await self._reads.state.append_event(event, digest)
-        await self._submitter.write_event(ImageHeld(), digest)
-        record = self._reads.state.view.image(digest)
-        assert record is not None
-        # Builds are reproducible, so another node may have registered this digest first. The first record wins.
-        metadata = (record.name, record.size_bytes, record.resources, record.expose, record.health)
-        if metadata != (event.name, event.size_bytes, event.resources, event.expose, event.health):
-            raise ConflictError(
-                f"another node registered image {event.name} {digest[:19]} with different metadata",
-                hint="change the description in the Formfile to get a new digest, then build again",
-            )
-        return self._images.image(record)
+    return ImageQueries(reads).image(record)
 
 
 async def with_heartbeat(on_progress: ProgressCallback, work: Callable[[Callable[[BuildProgress], None]], Awaitable[T]]) -> T:

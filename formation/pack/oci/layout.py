@@ -58,6 +58,11 @@ class ImageBundle:
     """The image's digest."""
     files: tuple[BundleFile, ...]
 
+    @property
+    def tar_size_bytes(self) -> int:
+        """The length of `tar`."""
+        return sum(tarfile.BLOCKSIZE + _padded(file.size_bytes) for file in self.files) + 2 * tarfile.BLOCKSIZE
+
     async def tar(self) -> AsyncIterator[bytes]:
         """Stream the layout as a tar archive. Raises HostError if a blob is missing, truncated or unreadable."""
         for file in self.files:

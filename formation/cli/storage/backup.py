@@ -1,0 +1,148 @@
+"""`formation backup list|create|remove`, and the arguments that all backup commands share."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from formation.cli.actions.flags import Name
+from formation.cli.actions.lookup import find_vm, label_of, own_account
+from formation.cli.framework.command import command, root_group
+from formation.cli.framework.completion import complete_backups, complete_points
+from formation.cli.framework.confirm import is_confirmed
+from formation.cli.framework.context import Cli
+from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
+from formation.client.backups.lookup import describe_sets, pick_point, pick_set
+from formation.core.errors import UsageError
+from formation.core.units import format_count, format_size
+
+if TYPE_CHECKING:
+    from formation.client.backups.api import Backups
+    from formation.core.crypto.keys import KeyPair
+
+group = root_group("backup")
+
+_SET_HELP = "VM name, or the id that formation backup list shows."
+SetName = Annotated[str, typer.Argument(metavar="VM", help=_SET_HELP, autocompletion=complete_backups)]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+KeyFile = Annotated[
+    Path | None,
+    typer.Option("--key", metavar="FILE", help="Decrypt with this key: a recovery key, a former key or another account's."),
+]
+
+
+def backups_of(cli: Cli) -> Backups:
+    """Return the client for backups."""
+    from formation.client.backups.api import Backups
+
+    return Backups(cli.client, cli.signer)
+
+
+def decryption_key(cli: Cli, file: Path | None) -> KeyPair:
+    """Return the key in the file of `--key`, or else the account's."""
+    return (cli.keystore if file is None else cli.keystore_at(file)).key()
+
+
+@command(
+    group,
+    "list",
+    examples=(
+        "formation backup list       the backups of all VMs, also of deleted ones",
+        "formation backup list db    the points of one VM",
+    ),
+    aliases=("ls",),
+)
+def list_backups(
+    cli: Cli,
+    vm: Annotated[str | None, typer.Argument(metavar="[VM]", help=_SET_HELP, autocompletion=complete_backups)] = None,
+) -> None:
+    """List backups, or the points of one VM.
+
+    SIZE is what a point takes after compression. Points share unchanged data, so together they take less than their sum.
+    """
+    sets = sorted(backups_of(cli).list(), key=lambda each: (each["name"], each["deleted_ms"], each["set_id"]))
+    if vm is None:
+        cli.out.rows(sets, SET_COLUMNS, name="set_id", empty="No backups. Take one: formation backup create VM")
+        return
+    found = pick_set(vm, sets=sets, vms=cli.client.rows("/v1/vms", "vms"), account=own_account(cli).get("account", ""))
+    points = [{"set_id": found["set_id"], **point} for point in found["points"]]
+    cli.out.rows(points, POINT_COLUMNS, name="number", empty=f"{found['name']} has no points.")
+    if found["state"] != "active":
+        cli.out.hint(f"These are the points of {set_text(found)}. Restore it: formation backup restore {found['set_id']}")
+    if others := [each for each in sets if each is not found and (each["name"], each["owner"]) == (vm, found["owner"])]:
+        cli.out.hint(f"Other backups of this name: {describe_sets(others)}")
+
+
+@command(
+    group,
+    "create",
+    examples=(
+        "formation backup create db                          named after the current time",
+        "formation backup create db --name before-upgrade",
+    ),
+)
+def create_backup(
+    cli: Cli,
+    vm: Name,
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help="The point's name. Default: the time.")] = None,
+) -> None:
+    """Back up a VM now.
+
+    Takes a point of all its disks, whether it runs or is stopped. The point is kept until you remove it.
+    """
+    found = find_vm(cli, vm)
+    label = label_of(found)
+    with shown_progress(cli, f"backed up {label}") as on_progress:
+        point = backups_of(cli).create(str(found["vm_id"]), name=name, on_progress=on_progress)
+    if cli.out.is_for_people:
+        size = format_size(point["size_bytes"])
+        cli.out.line(f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}")
+    else:
+        cli.out.record(point, POINT_COLUMNS, name="number")
+    if point["holders"] == [(found.get("placement") or {}).get("node_id")]:
+        cli.out.warn(f"the backup is only on {holders_text(point)}, which also runs {label}, and would be lost with that node")
+        cli.out.hint(f"Keep a copy elsewhere: formation backup export {label} {point['name']} {label}.backup")
+
+
+@command(
+    group,
+    "remove",
+    examples=(
+        "formation backup remove db before-upgrade    one point",
+        "formation backup remove db                   all points; asks first, on a terminal",
+    ),
+    aliases=("rm", "delete"),
+)
+def remove_backup(
+    cli: Cli,
+    vm: SetName,
+    point: Annotated[
+        str | None, typer.Argument(metavar="[POINT]", help="Number or name. Default: all.", autocompletion=complete_points)
+    ] = None,
+    yes: Yes = False,
+) -> int:
+    """Delete a point, or all backups of a VM.
+
+    The VM and its disks are not affected.
+    """
+    client = backups_of(cli)
+    backups = client.get_own(vm)
+    if point is None:
+        points, what = backups["points"], f"{format_count(len(backups['points']), 'point')} of {set_text(backups)}"
+    else:
+        points = [pick_point(backups, point, now_ms=int(time.time() * 1000), is_exact=True)]
+        what = point_text(backups, points[0])
+    refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
+    if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
+        return 1
+    client.remove(backups["set_id"], None if point is None else points[0]["number"])
+    if not cli.out.is_for_people:
+        cli.out.rows([{"set_id": backups["set_id"], **each} for each in points], POINT_COLUMNS, name="number")
+        return 0
+    cli.out.line(f"Deleted {what}")
+    if point is None and backups["state"] == "active" and backups["policy"]["count"]:
+        cli.out.hint(f"New points are still taken. To stop that: formation vm update {backups['name']} --copies 0")
+    return 0

@@ -1,0 +1,139 @@
+"""`formation backup export|import|extract`: backups as files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from formation.cli.framework.command import command
+from formation.cli.framework.completion import complete_points
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
+from formation.cli.storage.backup_output import SET_COLUMNS, holders_text, point_text, shown_progress
+from formation.core.errors import ConflictError, UsageError
+from formation.core.units import format_size
+
+Source = Annotated[Path, typer.Argument(metavar="FILE", help="An exported file, or - for standard input.")]
+_SOURCE_HINT = "give a file that formation backup export wrote"
+
+
+@command(
+    group,
+    "export",
+    examples=(
+        "formation backup export db db.backup                   the newest point",
+        "formation backup export db before-upgrade db.backup",
+        "formation backup export db -                           to a pipe",
+    ),
+)
+def export_backup(
+    cli: Cli,
+    vm: SetName,
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="[POINT] FILE",
+            help="Number, name or time (default: the newest point), and the file, or - for standard output.",
+            autocompletion=complete_points,
+        ),
+    ],
+    no_image: Annotated[bool, typer.Option("--no-image", help="Omit the VM's image. Restoring then needs it.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    key: KeyFile = None,
+) -> None:
+    """Export a point to a file.
+
+    The file and your key are enough to restore the VM in any cluster. Its disks, configuration and secrets are encrypted.
+    """
+    from formation.cli.framework.terminal_text import DataWriter
+
+    if len(words) > 2:
+        raise UsageError("too many arguments", hint="formation backup export VM [POINT] FILE")
+    client, path, pipe = backups_of(cli), Path(words[-1]), DataWriter() if words[-1] == "-" else None
+    if pipe is not None and pipe.is_terminal:
+        raise UsageError("a backup is not written to a terminal", hint="give a file, or redirect the output")
+    if pipe is None and path.exists() and not (force and path.is_file()):
+        raise ConflictError(f"{path} already exists", hint="choose another name" + (", or use --force" * path.is_file()))
+    backups, point = client.point(vm, words[0] if len(words) == 2 else None)
+    if pipe is None and len(words) == 1 and any(words[0] in (str(each["number"]), each["name"]) for each in backups["points"]):
+        raise UsageError(f"{words[0]} is a point, and FILE is missing", hint=f"for a file of that name, write ./{words[0]}")
+    secret = decryption_key(cli, key)
+    with shown_progress(cli, f"exported and verified {point_text(backups, point)}") as on_progress:
+        exported = client.export(
+            backups["set_id"],
+            path if pipe is None else pipe.write,
+            point=point["number"],
+            has_image=not no_image,
+            key=secret,
+            on_progress=on_progress,
+        )
+    if pipe is None:
+        wrote = Column("Wrote", lambda row: f"{row['path']}, {format_size(row['size_bytes'])}")
+        cli.out.record({"path": str(path), **exported}, (wrote,), name="path")
+        cli.out.hint("Only your key opens it, so keep that safe too: formation key backup FILE")
+
+
+@command(
+    group,
+    "import",
+    examples=(
+        "formation backup import db.backup",
+        "formation backup import db.backup --key paper.key    with the recovery key, or a former key",
+    ),
+)
+def import_backup(
+    cli: Cli,
+    file: Source,
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help="List it under this name.")] = None,
+    key: KeyFile = None,
+) -> None:
+    """Import an exported backup.
+
+    The connected node stores the point and its image for your account. It is kept until you remove it.
+    """
+    from formation.core.errors import NotFoundError
+    from formation.core.files.user_file import open_user_file
+
+    secret, path = decryption_key(cli, key), None if str(file) == "-" else file
+    what = str(path or "standard input")
+    with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"verified and imported {what}") as on_progress:
+        backups = backups_of(cli).import_file(source, name=name, key=secret, what=what, on_progress=on_progress)
+    point = backups["points"][0]
+    if cli.out.is_for_people:
+        size = format_size(point["size_bytes"])
+        cli.out.line(f"Imported {backups['name']} as {backups['set_id']}: {size} on {holders_text(point)}")
+    else:
+        cli.out.record(backups, SET_COLUMNS, name="set_id")
+    try:
+        cli.client.get(f"/v1/images/{point['image']}")
+    except NotFoundError:
+        cli.out.warn(f"the file has no image; before you restore it, import or build {point['image']}")
+    is_taken = any(vm["spec"]["name"] == backups["name"] for vm in cli.client.rows("/v1/vms", "vms"))
+    cli.out.hint(f"Restore it: formation backup restore {backups['set_id']}{' --as NAME' * is_taken}")
+
+
+@command(group, "extract", examples=("formation backup extract db.backup db-disks",), common=False)
+def extract_backup(
+    cli: Cli,
+    file: Source,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The directory to create.")],
+    key: KeyFile = None,
+) -> None:
+    """Decrypt the disks of an exported backup.
+
+    Needs no node. Writes sparse raw ext4 images (disk.raw and volume-NAME.raw), and the VM's image as image.tar.
+    """
+    from formation.client.backups.files import VerifiedFile, extract_disks, read_chunks
+    from formation.core.files.user_file import open_user_file
+
+    if directory.exists():
+        raise ConflictError(f"{directory} already exists", hint="choose another name")
+    secret, path = decryption_key(cli, key), None if str(file) == "-" else file
+    what = str(path or "standard input")
+    with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"decrypted {what}") as on_progress:
+        paths = extract_disks(VerifiedFile(read_chunks(source, what), secret, what=what), directory, on_progress)
+    columns = (Column("FILE", lambda row: row["path"], whole=True), Column("SIZE", lambda row: format_size(row["size_bytes"])))
+    cli.out.rows([{"path": str(each), "size_bytes": each.stat().st_size} for each in paths], columns, name="path")

@@ -1,0 +1,361 @@
+"""The backups of an account's VMs, as `Cloud.backups`. Sets and points are returned as the records of `GET /v1/backups`.
+
+The modules that decrypt are imported when they are used, so that listing stays fast.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import time
+from base64 import b64decode
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
+
+from formation.client.backups.lookup import Record, check_point_name, pick_point, pick_set
+from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
+from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
+from formation.core.errors import (
+    ConflictError,
+    DeniedError,
+    FormationError,
+    NotFoundError,
+    UnavailableError,
+    UsageError,
+    error_from_code,
+)
+
+if TYPE_CHECKING:
+    from formation.backup.attachment import Attachment
+    from formation.backup.reader import PointManifest
+    from formation.client.backups.files import OnProgress
+    from formation.client.backups.new_vm import NewVm
+    from formation.client.keystore import Signer
+    from formation.core.crypto.keys import KeyPair
+    from formation.core.event import Event, VmRequested
+
+# The node may first fetch the point's index from a holder, or fetch a damaged object again.
+STALL_S_MAX = 600.0
+_DEFAULT_NAME = re.compile(r"at-[0-9]{8}-[0-9]{6}(-[0-9]+)?")
+_EMPTY_MAP = b"\xa0"
+
+
+@dataclass(frozen=True, slots=True)
+class Backups:
+    """The cluster's backups. `vm` is a VM's name, or the id of a set; `point` is a number, a name or a time."""
+
+    _api: Client
+    _find_signer: Callable[[], Signer]
+
+    def list(self) -> tuple[dict[str, Any], ...]:
+        """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
+        return tuple(self._api.rows("/v1/backups", "backups"))
+
+    def get(self, vm: str) -> dict[str, Any]:
+        """Find a set. A name means this account's existing VM, or else its only other set of that name.
+
+        Raises:
+          NotFoundError, ConflictError: no set matches, or several do.
+        """
+        try:
+            account = self._find_signer().account_id
+        except (NotFoundError, UsageError):
+            account = ""
+        return dict(pick_set(vm, sets=self.list(), vms=self._api.rows("/v1/vms", "vms"), account=account))
+
+    def get_own(self, vm: str) -> dict[str, Any]:
+        """Like `get`, but raise DeniedError for another account's set."""
+        backups = self.get(vm)
+        if backups["owner"] != self._find_signer().account_id:
+            raise DeniedError(f"the backups of {backups['name']} belong to another account", hint="use the owner's account")
+        return backups
+
+    def point(self, vm: str, point: str | int | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Find a set of this account and one of its points, by default the newest."""
+        backups = self.get_own(vm)
+        return backups, dict(pick_point(backups, point, now_ms=time.time_ns() // 1_000_000))
+
+    def take_point(self, vm_id: str, *, on_progress: OnProgress | None = None) -> int:
+        """Take a point of the VM with this id, to which the retention rule applies, and return its number."""
+        path, permit = f"/v1/backups/{segment(vm_id)}/points", self._permit("backup.create", vm_id)
+        return int(_await_line(self._api.post_stream(path, {}, (), permit=permit), "result", on_progress)["number"])
+
+    def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> dict[str, Any]:
+        """Take a point of the VM with this id, and keep it until it is removed. The name defaults to the time in UTC.
+
+        If nothing has changed since the newest point, that point is the result.
+
+        Raises:
+          ConflictError: the name is taken, or the VM has no disks.
+          UnavailableError: the VM's node is unreachable.
+        """
+        from formation.core.event.copies import PointNamed
+
+        if name is not None:
+            check_point_name(name)
+        with suppress(NotFoundError):
+            backups = self._api.get(f"/v1/backups/{segment(vm_id)}")
+            if any(point["name"] == name for point in backups["points"]):
+                raise ConflictError(
+                    f"{backups['name']} already has a point named {name}",
+                    hint=f"choose another name, or run formation backup remove {backups['name']} {name}",
+                )
+        backups, point = self.point(vm_id, self.take_point(vm_id, on_progress=on_progress))
+        if name is not None and point["name"] and not _DEFAULT_NAME.fullmatch(point["name"]):
+            raise ConflictError(
+                f"{backups['name']} has not changed since point {point['number']}, which is already named {point['name']}",
+                hint=f"use that point: formation backup list {backups['name']}",
+            )
+        if name is not None or not point["name"]:
+            default = time.strftime("at-%Y%m%d-%H%M%S", time.gmtime())
+            if any(each["name"] == default for each in backups["points"]):
+                default += f"-{point['number']}"
+            self._submit(PointNamed(number=point["number"], name=name or default), vm_id)
+        return {"set_id": vm_id, **self.point(vm_id, point["number"])[1]}
+
+    def remove(self, vm: str, point: str | int | None = None) -> None:
+        """Remove one point, by number or name, or all points of a set."""
+        from formation.core.event.copies import BackupSetRemoved, PointRemoved
+
+        backups = self.get_own(vm)
+        if point is None:
+            self._submit(BackupSetRemoved(), backups["set_id"])
+        else:
+            self._submit(PointRemoved(number=pick_point(backups, point, now_ms=0, is_exact=True)["number"]), backups["set_id"])
+
+    def contents(self, backups: Record, point: Record, *, key: KeyPair | None = None) -> tuple[PointManifest, Attachment]:
+        """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
+        from formation.backup.attachment import decode_attachment
+        from formation.backup.objects import object_id
+        from formation.backup.reader import read_manifest
+        from formation.client.backup_sets import set_of
+        from formation.client.backups.files import invalid_content, unseal
+        from formation.core.errors import DecodeError
+
+        what = f"point {point['number']} of {backups['name']}"
+        keyring = unseal(set_of(backups).sealed_keys, key or self._find_signer().key, what=what)
+        root = b64decode(json.loads(b"".join(self._read(backups, point, "root")))["root"])
+        with invalid_content(what):
+            if object_id(root) != b64decode(point["root"]):
+                raise DecodeError("the root object does not match its hash")
+            manifest = read_manifest(root, keyring)
+            return manifest, decode_attachment(manifest.attachment)
+
+    def plan(
+        self, backups: Record, point: Record, *, name: str, only_on: Sequence[str] | None = None, key: KeyPair | None = None
+    ) -> NewVm:
+        """Plan a new VM from a point, without changing anything. `only_on` has node ids, and replaces the restriction."""
+        from formation.client.backups.new_vm import Surroundings, plan_new_vm
+
+        _, attachment = self.contents(backups, point, key=key)
+        around = Surroundings(
+            nodes=self._api.rows("/v1/nodes", "nodes"),
+            vms=self._api.rows("/v1/vms", "vms"),
+            networks={each["name"] for each in self._api.rows("/v1/networks", "networks", {"account": backups["owner"]})},
+        )
+        return plan_new_vm(
+            attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around
+        )
+
+    def create_vm(self, plan: NewVm, backups: Record, *, to: str = "", key: KeyPair | None = None) -> str:
+        """Create a planned VM without starting it, give its node the point's keys, and return the VM's id.
+
+        Args:
+          to: the id of its node. By default a holder of the point, if the VM fits there.
+        """
+        from formation.client.backup_sets import set_of
+        from formation.client.recovery import prepare_recovery
+        from formation.core.event import VmDeleted
+
+        source = plan.request.spec.from_point
+        assert source is not None
+        vm_id = self._submit(self._with_dependencies(plan))
+        try:
+            vm, key = self._api.get(f"/v1/vms/{vm_id}"), key or self._find_signer().key
+            event = prepare_recovery(self._api, vm, set_of(backups), source.number, key, to=to)
+        except FormationError as exc:
+            # It has never run, so it has no data.
+            self._submit(VmDeleted(), vm_id)
+            hint = "nothing was created; see formation node list and formation backup list"
+            raise error_from_code(exc.code, exc.message.replace("cannot recover", "cannot place", 1), hint) from exc
+        self._submit(event, vm_id)
+        return vm_id
+
+    def restore_as(self, vm: str, name: str, *, point: str | int | None = None, key: KeyPair | None = None) -> str:
+        """Create and start a VM from a point, and return its id. Changes to its configuration are logged as warnings."""
+        import logging
+
+        from formation.client.vm_request import desire_of
+
+        backups, found = self.point(vm, point)
+        plan = self.plan(backups, found, name=name, key=key)
+        for change in plan.changes:
+            logging.getLogger("formation.client").warning("%s: %s", name, ascii(change)[1:-1])
+        vm_id = self.create_vm(plan, backups, key=key)
+        return self._submit(desire_of(self._api.get(f"/v1/vms/{vm_id}"), "running"), vm_id)
+
+    @contextmanager
+    def keeping(self, backups: Record, point: Record) -> Iterator[None]:
+        """Keep an unnamed point during the block. Stopping a VM records a newer point, which may displace it."""
+        from formation.core.event.copies import PointNamed
+
+        is_renamed = False
+        if not point["name"]:
+            with suppress(ConflictError):
+                self._submit(PointNamed(number=point["number"], name=f"restoring-{point['number']}"), backups["set_id"])
+                is_renamed = True
+        try:
+            yield
+        finally:
+            if is_renamed:
+                with suppress(FormationError):
+                    self._submit(PointNamed(number=point["number"], name=""), backups["set_id"])
+
+    def export(
+        self,
+        vm: str,
+        target: Path | Callable[[bytes], object],
+        *,
+        point: str | int | None = None,
+        has_image: bool = True,
+        key: KeyPair | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> dict[str, Any]:
+        """Export a point to a file, which is replaced only by a complete and verified one, or to a function that writes.
+
+        Raises:
+          DeniedError: the key does not open the point.
+          UnavailableError: no holder of the point or its image is reachable.
+        """
+        from formation.client.backups.files import VerifiedFile, no_progress
+        from formation.core.files.atomic_write import write_stream
+
+        backups, found = self.point(vm, point)
+        what = f"point {found['number']} of {backups['name']}"
+        chunks = self._read(backups, found, "export", {} if has_image else {"no_image": "1"})
+        rest = bytearray()
+        _await_line(_leading_lines(chunks, rest), "result", on_progress)
+        file = VerifiedFile(chain([bytes(rest)], chunks), key or self._find_signer().key, what=what)
+        if file.header.root != b64decode(found["root"]):
+            raise UnavailableError(f"the node sent another point than {what}", hint="export it through another node")
+        pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
+        size_bytes = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
+        return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
+
+    def import_file(
+        self,
+        source: IO[bytes],
+        *,
+        name: str | None = None,
+        key: KeyPair | None = None,
+        what: str = "the file",
+        on_progress: OnProgress | None = None,
+    ) -> dict[str, Any]:
+        """Import an exported file as a new set of this account, which the connected node holds.
+
+        Args:
+          key: the key that opens the file, if it is not the account's current one.
+          what: names the file in errors.
+
+        Raises:
+          UsageError: the file is not a backup, or is damaged or truncated.
+          DeniedError: the key does not open it, or the account may not store data on the node.
+        """
+        from formation.backup.keyring import seal_keyring
+        from formation.client.backups.files import VerifiedFile, no_progress, read_chunks
+        from formation.core.codec import decode
+        from formation.core.event.copies import BackupImported, Receipt, import_set_id
+        from formation.core.ids import check_label
+
+        signer = self._find_signer()
+        file = VerifiedFile(read_chunks(source, what), key or signer.key, what=what)
+        header, name = file.header, check_label(file.header.name if name is None else name, what="--name")
+        recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
+        sealed_keys = tuple(seal_keyring(file.keyring, each) for each in (signer.key.public_key, recovery_key) if each)
+        set_id = import_set_id(signer.account_id, header.root)
+        body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
+        lines = self._api.post_stream(f"/v1/backups/{set_id}/import", {}, body, permit=self._permit("backup.import", set_id))
+        event = BackupImported(
+            name=name,
+            sealed_keys=sealed_keys,
+            root=header.root,
+            taken_ms=header.taken_ms,
+            size_bytes=file.manifest.size_bytes,
+            image=header.image,
+            receipt=decode(b64decode(_await_line(lines, "receipt", on_progress)), Receipt),
+        )
+        self._submit(event, set_id)
+        return dict(self._api.get(f"/v1/backups/{set_id}"))
+
+    def _with_dependencies(self, plan: NewVm) -> VmRequested:
+        """Create the networks and upload the secrets of a planned VM, and return its request."""
+        import msgspec
+
+        from formation.client.restriction import send_secrets
+        from formation.core.event import ValuePut
+        from formation.core.model.secret import SALT_SIZE_BYTES, Secrets, encode_secrets
+        from formation.core.model.vm_networks import network_key
+
+        account = self._find_signer().account_id
+        for network in plan.new_networks:
+            self._submit(ValuePut(value=b""), f"{account}/{network_key(network)}")
+        if not plan.secrets:
+            return plan.request
+        # Encoded again, because they name their account, which an import can change.
+        data = encode_secrets(Secrets(account=account, salt=secrets.token_bytes(SALT_SIZE_BYTES), secrets=plan.secrets))
+        return msgspec.structs.replace(plan.request, secrets=send_secrets(self._api, data, plan.request.spec.only_on))
+
+    def _read(self, backups: Record, point: Record, part: str, query: Mapping[str, str] | None = None) -> Iterator[bytes]:
+        path = f"/v1/backups/{segment(backups['set_id'])}/points/{int(point['number'])}/{part}"
+        return self._api.stream(path, query, permit=self._permit("backup.read", backups["set_id"]), timeout_s=STALL_S_MAX)
+
+    def _permit(self, verb: str, object_id: str) -> bytes:
+        signer, network_id = self._find_signer(), network_id_of(self._api)
+        return build_signed_intent(signer, network_id, verb=verb, body=_EMPTY_MAP, object_id=object_id).signed.raw
+
+    def _submit(self, event: Event, object_id: str = "") -> str:
+        from formation.core.event import event_body
+
+        signer, network_id = self._find_signer(), network_id_of(self._api)
+        intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
+        return str(submit_with_retry(self._api, intent)["object_id"])
+
+
+def _write_all(pieces: Iterable[bytes], write: Callable[[bytes], object]) -> int:
+    size_bytes = 0
+    for piece in pieces:
+        write(piece)
+        size_bytes += len(piece)
+    return size_bytes
+
+
+def _leading_lines(chunks: Iterator[bytes], rest: bytearray) -> Iterator[dict[str, Any]]:
+    """Yield the JSON lines at the start of a response. `rest` has the bytes that were read beyond the last line."""
+    for chunk in chunks:
+        rest += chunk
+        while (end := rest.find(b"\n")) >= 0:
+            try:
+                line = dict(json.loads(rest[:end]))
+            except (ValueError, TypeError):
+                return
+            del rest[: end + 1]
+            yield line
+        if len(rest) > LINE_SIZE_MAX_BYTES:
+            return
+
+
+def _await_line(lines: Iterator[dict[str, Any]], key: str, on_progress: OnProgress | None) -> Any:
+    """Return the value of `key` in the first line of a job that has it. Report the lines before it, and raise an error line."""
+    for line in lines:
+        if isinstance(error := line.get("error"), dict):
+            raise error_from_code(str(error.get("code", "")), str(error.get("message", "")), str(error.get("hint", "")))
+        if key in line:
+            return line[key]
+        if on_progress is not None:
+            on_progress(str(line.get("activity", "")), int(line.get("done_bytes", 0)), int(line.get("total_bytes", 0)))
+    raise UnavailableError("the node ended the request without a result", hint="see formation node logs, then try again")

@@ -1,0 +1,140 @@
+"""Verifies an exported file with the owner's key as it passes through the client, and extracts its disks without a cluster."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import IO
+
+from formation.backup.archive import ArchiveReader, Header, Kind, Record
+from formation.backup.attachment import Attachment, decode_attachment
+from formation.backup.keyring import Keyring, open_keyring
+from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
+from formation.backup.store import ObjectStore
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DecodeError, DeniedError, UsageError
+from formation.core.files.atomic_write import disk_errors, publish_directory
+from formation.core.ids import account_id_of
+from formation.core.model.copies import SealedKeys
+from formation.core.spec import ROOT_DISK
+
+READ_SIZE_BYTES = 1024 * 1024
+
+OnProgress = Callable[[str, int, int], None]
+"""Receives the activity, and the bytes done and in total. The total is 0 if it is unknown."""
+
+
+def no_progress(_activity: str, _done_bytes: int, _total_bytes: int) -> None:
+    """Ignore progress."""
+
+
+def read_chunks(source: IO[bytes], what: str) -> Iterator[bytes]:
+    """Yield a file's content. An OSError becomes a UsageError, which the HTTP client does not mistake for its own."""
+    try:
+        yield from iter(partial(source.read, READ_SIZE_BYTES), b"")
+    except OSError as exc:
+        raise UsageError(f"cannot read {what}: {exc.strerror}", hint="check the disk that it is on") from exc
+
+
+def unseal(sealed_keys: Sequence[SealedKeys], key: KeyPair, *, what: str) -> Keyring:
+    """Open a keyring, or raise DeniedError with the keys that would open it."""
+    recipients = sorted({str(account_id_of(each.recipient)) for each in sealed_keys})
+    if key.account_id not in recipients:
+        raise DeniedError(
+            f"{what} is encrypted for other keys: {', '.join(recipients) or 'none'}",
+            hint="give the account key or the recovery key of that time with --key FILE",
+        )
+    with invalid_content(what):
+        return open_keyring(sealed_keys, key)
+
+
+@contextmanager
+def invalid_content(what: str) -> Iterator[None]:
+    """Name the point or file in the error for content that does not decrypt or decode."""
+    try:
+        yield
+    except DecodeError as exc:
+        raise UsageError(f"{what} has invalid content: {exc.message}", hint="use another point of the VM") from exc
+
+
+class VerifiedFile:
+    """An exported file that is read once, from start to end. Creating it reads as far as the root object.
+
+    Raises:
+      UsageError: the file is not a backup, or is damaged or truncated.
+      DeniedError: the key does not open it.
+    """
+
+    header: Header
+    keyring: Keyring
+    manifest: PointManifest
+    attachment: Attachment
+
+    def __init__(self, chunks: Iterable[bytes], key: KeyPair, *, what: str) -> None:
+        self._what, self._reader = what, ArchiveReader(what=what)
+        self._rest = self._parse(chunks)
+        start, records = bytearray(), list[Record]()
+        while len(records) < 2:
+            chunk, more = next(self._rest)
+            start += chunk
+            records += more
+        self._start = (bytes(start), records)
+        self.header = self._reader.header
+        self.keyring = unseal(self.header.sealed_keys, key, what=what)
+        with invalid_content(what):
+            self.manifest = read_manifest(records[1].data, self.keyring)
+            self.attachment = decode_attachment(self.manifest.attachment)
+            # The header is not authenticated, and another image would get the VM's disks and secrets.
+            if self.attachment.spec.image != self.header.image:
+                raise DecodeError("its image is not the one that the VM ran")
+
+    def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
+        """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""
+        done_bytes, total_bytes = 0, self.header.size_bytes + self.header.image_size_bytes
+        for chunk, records in chain([self._start], self._rest):
+            with invalid_content(self._what):
+                for record in records:
+                    if record.kind is Kind.OBJECT:
+                        verify_object(record.data, self.keyring)
+            done_bytes += len(chunk)
+            on_progress(activity, done_bytes, max(done_bytes, total_bytes))
+            yield chunk, records
+
+    def _parse(self, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, list[Record]]]:
+        for chunk in chunks:
+            yield chunk, self._reader.feed(chunk)
+        self._reader.finish()
+
+
+def extract_disks(file: VerifiedFile, directory: Path, on_progress: OnProgress = no_progress) -> list[Path]:
+    """Create `directory` with the point's disks as sparse raw files, and its image as `image.tar`. Return their paths.
+
+    The directory appears only when it is complete.
+    """
+    with disk_errors(directory):
+        work = Path(tempfile.mkdtemp(prefix=f".{directory.name}.", dir=directory.absolute().parent))
+        try:
+            store, result = ObjectStore(work / "objects"), work / "result"
+            result.mkdir(mode=0o700)
+            for _, records in file.read("reading", on_progress):
+                for kind, data in records:
+                    if kind is Kind.OBJECT:
+                        store.put(data)
+                    elif kind is Kind.IMAGE:
+                        with (result / "image.tar").open("ab") as image:
+                            image.write(data)
+            for name, _ in file.manifest.disks:
+                target = result / ("disk.raw" if name == ROOT_DISK else f"volume-{name}.raw")
+                with invalid_content(f"disk {name}"):
+                    restore_disk(
+                        store, file.keyring, file.header.root, name, target, lambda *done: on_progress("writing", *done)
+                    )
+            publish_directory(result, directory)
+        finally:
+            shutil.rmtree(work, ignore_errors=True)
+        return sorted(directory.iterdir())

@@ -1,0 +1,145 @@
+"""Plans a new VM from the configuration that is stored in a point. Pure.
+
+The point's runner wrote that configuration, possibly in another cluster. It is validated like a request from a user, and what
+would clash with an existing VM or could never be placed is changed. Each change is reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from formation.client.vm_request import request_like
+from formation.core.errors import ConflictError, DecodeError, UsageError
+from formation.core.event import VmRequested
+from formation.core.ids import check_label
+from formation.core.model.copies import PointRef
+from formation.core.model.restriction import is_within
+from formation.core.model.secret import Secret, parse_secrets
+from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.share import lacking_share
+from formation.core.spec import Desired, PortMap, VmSpec, check_vm_spec
+
+Record = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """What exists in the cluster, as API records."""
+
+    nodes: Sequence[Record]
+    vms: Sequence[Record]
+    networks: Collection[str]
+    """The names of the account's networks."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewVm:
+    """A VM that is ready to be requested."""
+
+    request: VmRequested
+    """It leaves the VM stopped, and does not refer to the secrets yet."""
+    secrets: tuple[Secret, ...]
+    new_networks: tuple[str, ...]
+    changes: tuple[str, ...]
+    """How it differs from the stored configuration, and why."""
+
+
+def plan_new_vm(
+    stored: VmSpec,
+    secrets: bytes,
+    *,
+    backups: Record,
+    point: Record,
+    name: str,
+    only_on: Sequence[str] | None,
+    around: Surroundings,
+) -> NewVm:
+    """Plan a VM that starts from a point.
+
+    Args:
+      only_on: replaces the stored restriction; None keeps it.
+
+    Raises:
+      UsageError: the name or the stored configuration is invalid.
+      ConflictError: the name is taken, or the VM is restricted to nodes that are not in this cluster.
+    """
+    check_label(name, what="--as")
+    if any((vm["owner"], vm["spec"]["name"]) == (backups["owner"], name) for vm in around.vms):
+        raise ConflictError(f"a VM named {name!r} already exists", hint="choose another name with --as NAME")
+    try:
+        check_vm_spec(stored)
+        values = parse_secrets(secrets).secrets if secrets else ()
+    except (UsageError, DecodeError) as exc:
+        raise UsageError(
+            f"point {point['number']} of {backups['name']} has an invalid configuration: {exc.message}",
+            hint=f"choose another point: formation backup list {backups['set_id']}",
+        ) from exc
+    only_on = _restriction(stored, backups, around) if only_on is None else tuple(only_on)
+    if not is_within(only_on, backups["only_on"]):
+        raise ConflictError(
+            f"the backups of {backups['name']} are restricted to named nodes, so the new VM can only run on those",
+            hint="restore it there and change its restriction, or export and import the point",
+        )
+    nodes = [node for node in around.nodes if not only_on or node["node_id"] in only_on]
+    changes: list[str] = []
+    if stored.secrets and not values:
+        changes.append("its secrets are not in the point, so it starts without them")
+    if stored.scaling is not None:
+        changes.append(f"it is a single VM, not a replica of {stored.scaling.service}")
+    shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
+    changes += [f"share {share.name} is not mounted: no node offers it" for share in stored.shares if share not in shares]
+    require = {key: value for key, value in stored.require.items() if any(_has_label(node, key, value) for node in nodes)}
+    changes += [f"{key}={value} is not required: no node has it" for key, value in stored.require.items() if key not in require]
+    is_copy = any(vm["vm_id"] == backups["set_id"] for vm in around.vms)
+    if is_copy and stored.apart:
+        changes.append(f"it is not in the group {stored.apart}, which {backups['name']} is still in")
+    request = request_like(
+        stored,
+        name=name,
+        image=point["image"],
+        publish=_free_ports(stored.publish, around.vms, changes),
+        shares=shares,
+        require=require,
+        only_on=only_on,
+        apart="" if is_copy else stored.apart,
+        from_point=PointRef(backups["set_id"], point["number"]),
+        source="",
+        secrets="",
+        replica=0,
+        scaling=None,
+        desired=Desired.STOPPED,
+    )
+    check_vm_spec(request.spec)
+    new_networks = tuple(each for each in stored.networks if each != DEFAULT_NETWORK and each not in around.networks)
+    changes += [f"network {each} does not exist and is created, without rules" for each in new_networks]
+    return NewVm(request=request, secrets=values, new_networks=new_networks, changes=tuple(changes))
+
+
+def _restriction(stored: VmSpec, backups: Record, around: Surroundings) -> tuple[str, ...]:
+    # The owner signed the set's restriction, so it takes precedence. An imported set has none.
+    only_on = tuple(backups["only_on"]) or stored.only_on
+    if only_on and not any(node["node_id"] in only_on for node in around.nodes):
+        raise ConflictError(
+            f"{backups['name']} was restricted to nodes that are not in this cluster",
+            hint=("export and import the point; then " if backups["only_on"] else "")
+            + "name the nodes that may have its data with --only-on NODE, or allow all with --anywhere",
+        )
+    return only_on
+
+
+def _has_label(node: Record, key: str, value: str) -> bool:
+    return value == node["labels"].get(key) or (key == "node" and value == node["name"])
+
+
+def _free_ports(publish: Sequence[PortMap], vms: Sequence[Record], changes: list[str]) -> tuple[PortMap, ...]:
+    taken = {(transport, host): vm["spec"]["name"] for vm in vms for _, transport, host in vm["spec"]["publish"] if host}
+    ports = []
+    for port in publish:
+        if other := taken.get((port.transport, port.host_port)):
+            changes.append(f"guest port {port.guest_port} gets a free host port: {other} publishes {port.host_port}")
+        ports.append(replace(port, host_port=0) if other else port)
+    return tuple(ports)

@@ -1,0 +1,36 @@
+"""The routes that take, read, export and import points."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from formation.backup.archive import MEDIA_TYPE
+from formation.node.backups.access import is_read_permitted
+from formation.node.backups.create import PointRequests
+from formation.node.backups.export import PointExports
+from formation.node.backups.imports import PointImports
+from formation.node.http.route import JSON_LINES, ApiRoute
+from formation.node.queries.node import NodeQueries
+from formation.node.submit import IntentSubmitter
+from formation.pack.service import PackService
+
+
+def serve_backups(reads: NodeQueries) -> None:
+    """Serve the requests that other nodes make for an owner."""
+    PointRequests(reads).serve()
+    reads.vmm.copies.transfer.allow_readers(partial(is_read_permitted, reads))
+
+
+def backup_routes(reads: NodeQueries, pack: PackService, submitter: IntentSubmitter) -> tuple[ApiRoute, ...]:
+    """Return the HTTP routes. Each needs a permit of the owner."""
+    exports, imports, point = (
+        PointExports(reads, pack),
+        PointImports(reads, pack, submitter),
+        "/v1/backups/{id}/points/{number}",
+    )
+    return (
+        ApiRoute("POST", "/v1/backups/{id}/points", PointRequests(reads).post_point, answer=JSON_LINES),
+        ApiRoute("GET", f"{point}/root", exports.get_point_root, into_guest=True),
+        ApiRoute("GET", f"{point}/export", exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
+        ApiRoute("POST", "/v1/backups/{id}/import", imports.post_import, takes_stream=True, body=MEDIA_TYPE, answer=JSON_LINES),
+    )
