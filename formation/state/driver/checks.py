@@ -16,6 +16,7 @@ from formation.core.errors import (
     UsageError,
 )
 from formation.core.event import Event, Topic, VmDeleted, VmRequested, event_fields, parse_event
+from formation.core.event.copies import BackupEvent
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.spec import VmSpec, check_vm_spec
@@ -60,7 +61,8 @@ class WriteChecks:
                     hint=f"choose another name, or run: formation vm delete {event.name}",
                 )
         actor = Actor(node_id=self._node_id, account_id=account, key=signed.intent.key)
-        is_about_vm = object_id.startswith("vm-") and not isinstance(event, VmRequested)
+        # A backup set has the id of its VM, but outlives it.
+        is_about_vm = object_id.startswith("vm-") and not isinstance(event, VmRequested | BackupEvent)
         if is_about_vm:
             owner = replica.view.owner(object_id, Level.OBSERVED)
             is_deleted = owner == account and replica.view.vm_is_deleted(object_id, Level.OBSERVED)

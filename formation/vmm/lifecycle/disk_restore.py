@@ -96,7 +96,7 @@ class DiskRestore:
         age = format_duration(max(0, self._clock.now_ns() // NS_PER_MS - point.taken_ms) // 1000)
         if placement.why == HANDED_OVER and point.fence < placement.fence:
             cause = "it was moved while stopped"
-        elif record.status.boot_ms:
+        elif record.status.has is not None:
             cause = "its disks were missing on its node"
         elif placement.why.startswith(FAILED_OVER):
             cause = placement.why.partition(";")[0]
