@@ -119,8 +119,8 @@ def run_image(
 
 
 def _check_volume(text: str) -> None:
-    """Reject Docker's forms of -v. Guessing a size would hide that a volume, unlike in Docker, is deleted with its VM."""
-    source, colon, target = text.partition(":")
+    """Reject Docker's bind mounts and anonymous volumes."""
+    source, colon, _ = text.partition(":")
     if "=" in source:
         return
     if colon and source.startswith(("/", ".", "~")):
@@ -128,8 +128,10 @@ def _check_volume(text: str) -> None:
             f"--volume {text}: bind mounts are not supported, because the VM may run on another node",
             hint="use --share for a directory that the node exports, or copy the files in with `formation vm cp`",
         )
-    example = f"{source}=10GiB:{target}" if colon else f"data=10GiB:{source}" if "/" in source else f"{source}=10GiB"
-    raise UsageError(f"--volume {text}: a volume needs a size", hint=f"write -v {example}; the volume is deleted with its VM")
+    if "/" in source:
+        raise UsageError(
+            f"--volume {text}: a volume needs a size", hint=f"write -v data=10GiB:{source}; the volume is deleted with its VM"
+        )
 
 
 command(
@@ -166,7 +168,7 @@ command(
         "formation rm -f web db     ask only if a VM has volumes or snapshots",
         "formation rm -y db         never ask",
     ),
-    unsupported=_unsupported(("--volumes", "omit it: volumes are always deleted with their VM")),
+    unsupported=_unsupported(("--volumes", "omit it: a VM's own volumes are always deleted with it, and named ones never")),
 )
 @_inherit_options(delete_vm)
 def remove_vms(
@@ -179,18 +181,22 @@ def remove_vms(
 ) -> int:
     """Delete VMs and their disks.
 
-    Unlike `docker rm`, this also deletes their volumes and snapshots, so -f is not enough for a VM that has any: add --yes.
+    Unlike `docker rm`, this also deletes their own volumes and snapshots, so -f is not enough for a VM that has any: add
+    --yes. Named volumes are kept.
     """
     if force and not options["yes"]:
-        names = ", ".join(
-            label_of(vm) for vm in find_vms(cli, vms) if any(map((vm.get("spec") or {}).get, ("volumes", "snapshots")))
-        )
+        names = ", ".join(label_of(vm) for vm in find_vms(cli, vms) if _has_own_data(vm))
         refusal = UsageError(
             f"nothing was deleted: the volumes and snapshots of {names} would be lost", hint="add --yes to delete them too"
         )
         if names and not is_confirmed(cli, f"Delete {names}, including all volumes and snapshots?", refusal=refusal):
             return 1
     return delete_vm(cli, vms, force=force, **options)
+
+
+def _has_own_data(vm: dict[str, Any]) -> bool:
+    spec = vm.get("spec") or {}
+    return bool(spec.get("snapshots")) or len(spec.get("volumes") or ()) > len(spec.get("named_volumes") or ())
 
 
 @command(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from formation.client.facts import Event, Finished, Image, VmFacts, image_of, vm_fields
 from formation.client.node import Client, segment
+from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, NotFoundError, QuorumError, UsageError
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class Cloud:
         self._find_signer = find_signer
         self.vms = Vms(self)
         self.images = Images(self)
+        self.volumes = Volumes(api, find_signer)
 
     def __enter__(self) -> Cloud:
         return self
@@ -180,6 +182,7 @@ class Vms:
         workdir: str = "",
         stop_timeout_s: int | None = None,
         only_on: Iterable[str] = (),
+        attach: Mapping[str, str] | None = None,
         copies: int | None = None,
         copy_every_s: int | None = None,
         keep_hourly: int | None = None,
@@ -201,6 +204,7 @@ class Vms:
           only_on: names or ids of the only nodes that may have the VM, its disks and its secrets.
           copies, copy_every_s, keep_hourly, keep_daily, keep_deleted_s: see `Vm.set_copies`. A VM with a volume gets
             the defaults if all members run version 0.2.0.
+          attach: the names of named volumes, each with its mount point in the guest.
           more: further fields of `formation.core.event.VmSubmitted`.
 
         Raises:
@@ -241,6 +245,10 @@ class Vms:
             "env": None if env is None else dict(env),
         }
         wanted = {key: value for key, value in given.items() if value is not None} | more
+        if attach:
+            mounts = tuple(self._cloud.volumes.get(volume).mounted_at(path) for volume, path in attach.items())
+            wanted["volumes"] = (*wanted.get("volumes", ()), *mounts)
+            wanted["named_volumes"] = (*wanted.get("named_volumes", ()), *(mount.name for mount in mounts))
         found = self._cloud.images.get(image).record
         if not is_own(found):
             logging.getLogger("formation.client").warning("%s", ascii(origin_text(found))[1:-1])
@@ -382,7 +390,7 @@ class Vm(VmFacts):
         return self.start()
 
     def delete(self) -> None:
-        """Request that the VM and its disks are deleted. Its backups stay for `keep_deleted_s`."""
+        """Request that the VM and its disks are deleted. Its backups and named volumes are kept."""
         from formation.core.event import VmDeleted
 
         self._cloud.submit(VmDeleted(), self.id)

@@ -16,7 +16,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import trio
 
 import formation.client
-from formation.client import cloud
+from formation.client import cloud, volumes
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.facts import Event, VmFacts
 
@@ -52,6 +52,7 @@ class Cloud:
         self.sync = sync
         self.vms = Vms(sync.vms)
         self.images = Images(sync.images)
+        self.volumes = Volumes(sync.volumes)
 
     async def __aenter__(self) -> Cloud:
         return self
@@ -76,6 +77,25 @@ class Images:
 
     list = _awaited(cloud.Images.list)
     get = _awaited(cloud.Images.get)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Volumes:
+    """The cluster's volumes."""
+
+    sync: volumes.Volumes
+
+    list = _awaited(volumes.Volumes.list)
+    get = _awaited(volumes.Volumes.get)
+    create = _awaited(volumes.Volumes.create)
+    keep = _awaited(volumes.Volumes.keep)
+    attach = _awaited(volumes.Volumes.attach)
+    detach = _awaited(volumes.Volumes.detach)
+    wait_released = _awaited(volumes.Volumes.wait_released)
+    grow = _awaited(volumes.Volumes.grow)
+    recover = _awaited(volumes.Volumes.recover)
+    recover_empty = _awaited(volumes.Volumes.recover_empty)
+    remove = _awaited(volumes.Volumes.remove)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -62,9 +62,10 @@ def _health(vm: Row) -> str:
     return f"{asked}, every {health.get('interval_s')} s"
 
 
-def _volume(volume: Mapping[str, Any]) -> str:
+def _volume(volume: Mapping[str, Any], spec: Mapping[str, Any]) -> str:
     access = ", read-only" if volume.get("is_read_only") else ""
-    return f"{volume.get('name')}: {volume.get('size_gib')}GiB at {volume.get('path')}{access}"
+    named = ", outlives the VM" if volume.get("name") in (spec.get("named_volumes") or ()) else ""
+    return f"{volume.get('name')}: {volume.get('size_gib')}GiB at {volume.get('path')}{access}{named}"
 
 
 def _share(share: Mapping[str, Any]) -> str:
@@ -180,7 +181,7 @@ VM_FIELDS = (
     Column("Workdir", lambda vm: process_text(vm, "workdir")),
     Column("Stop timeout", lambda vm: process_text(vm, "stop_timeout_s")),
     Column("Size", _size),
-    Column("Volumes", lambda vm: "\n".join(map(_volume, _spec(vm).get("volumes") or ()))),
+    Column("Volumes", lambda vm: "\n".join(_volume(volume, _spec(vm)) for volume in _spec(vm).get("volumes") or ())),
     Column("Shares", lambda vm: "\n".join(map(_share, _spec(vm).get("shares") or ()))),
     Column("Health check", _health),
     Column("Snapshots", lambda vm: ", ".join(str(one.get("name")) for one in _status(vm).get("snapshots") or ())),

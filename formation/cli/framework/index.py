@@ -48,6 +48,7 @@ SECTIONS = {
         ),
         "image": _entry("Manage images.", "image.show image.build image.tag image.history image.manage image.import_export"),
         "backup": _entry("Manage backups of VMs.", "storage.backup storage.backup_restore storage.backup_files"),
+        "volume": _entry("Manage volumes that outlive VMs.", "storage.volume"),
         "disk": _entry("Manage retained disks.", "vm.disk"),
         "net": _entry(
             "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"

@@ -9,7 +9,7 @@ import typer
 
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
-from formation.core.errors import ConflictError, QuorumError
+from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
@@ -64,6 +64,9 @@ def drain_node(
         )
     warn_of_sole_backups(cli, hand_over_backups(cli, deadline_s=deadline_s))
     cli.out.remark(f"{name} is drained: {moved_count} moved.")
+    stored = (row for row in _volumes(cli) if row["node"] == name and row["state"] != "attached")
+    if volume_names := ", ".join(row["name"] for row in stored):
+        cli.out.remark(f"Detached volumes stay here, and no VM can start with them until you uncordon: {volume_names}")
     cli.out.hint("To accept VMs again: formation uncordon")
 
 
@@ -114,6 +117,13 @@ def warn_of_sole_backups(cli: Cli, sole: list[dict[str, Any]]) -> None:
     if sole:
         names = format_names(sorted(str(one["name"]) for one in sole), count_max=_NAMED_COUNT_MAX)
         cli.out.warn(f"only this node holds backups of {names}. Their owners can save them with formation backup export")
+
+
+def _volumes(cli: Cli) -> list[dict[str, Any]]:
+    try:
+        return cli.client.rows("/v1/volumes", "volumes")
+    except NotFoundError:
+        return []  # The node runs version 0.1.0.
 
 
 def _set(cli: Cli, cordon: str) -> None:

@@ -83,7 +83,12 @@ def create_vm(
     ] = None,
     volume: Annotated[
         list[str] | None,
-        typer.Option("--volume", "-v", metavar="NAME=SIZE[:PATH[:ro]]", help="Add a volume, mounted at PATH or /mnt/NAME."),
+        typer.Option(
+            "--volume",
+            "-v",
+            metavar="NAME[=SIZE][:PATH[:ro]]",
+            help="Add a volume at PATH or /mnt/NAME. Without SIZE, attach a named volume.",
+        ),
     ] = None,
     share: Annotated[
         list[str] | None,
@@ -191,6 +196,7 @@ def create_vm(
     Waits until the guest reports that it is ready.
     """
     from formation.cli.actions.environment import parse_env
+    from formation.cli.actions.named_volumes import volumes_of
     from formation.cli.actions.signing import make_intent
     from formation.cli.vm.launch import launch_vm
     from formation.cli.vm.request_builder import RequestBuilder
@@ -212,6 +218,13 @@ def create_vm(
     builder.set_health(health, times, retries=health_retries)
     process = ProcessOptions(args=args, entrypoint=entrypoint, user=user, workdir=workdir, stop_timeout=stop_timeout).apply()
     secrets = read_secrets(secret or [], secret_env or [])
+    if builder.named_volumes and replicas is not None:
+        raise UsageError(
+            "replicas cannot use a named volume, because only one VM at a time can",
+            hint="give each replica a volume of its own: --volume NAME=SIZE",
+        )
+    if builder.named_volumes:
+        builder.size_named_volumes(lambda volume_name: volumes_of(cli).get(volume_name).size_gib)
     builder.only_on = resolve_only_on_flag(cli, only_on or [])
     request = choose_copies(cli, builder.build(resolve_image(cli, image, may_import=not dry_run), process))
     # An import does not count against --timeout.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -153,9 +154,11 @@ def delete_vm(
 ) -> int:
     """Delete VMs and their disks.
 
-    Waits until the disks are deleted. Without a terminal, a VM that has disks needs --yes or --force. Retained disks are not
-    deleted: see formation disk list. Backups stay for the time that --keep-deleted set: see formation backup list.
+    Waits until the disks are deleted. Without a terminal, a VM that has disks needs --yes or --force. Named volumes and
+    retained disks are not deleted: see formation volume list and formation disk list. Backups stay for the time that
+    --keep-deleted set: see formation backup list.
     """
+    from formation.cli.actions.named_volumes import named_volumes, take_last_point
     from formation.cli.actions.tracker import Goal
     from formation.core.event import VmDeleted
 
@@ -163,7 +166,8 @@ def delete_vm(
     found = find_vms(cli, vms)
     names = ", ".join(label_of(vm) for vm in found)
     if not (yes or force) and cli.is_interactive():
-        if not typer.confirm(f"Delete {names} with all data?", err=True):
+        kept = " except named volumes" if any(map(named_volumes, found)) else ""
+        if not typer.confirm(f"Delete {names} with all data{kept}?", err=True):
             cli.out.remark("Nothing was deleted.")
             return 1
     elif not (yes or force):
@@ -174,6 +178,10 @@ def delete_vm(
                 )
     status = 0
     for vm in found:
+        if not no_wait:
+            take_last_point(
+                cli, vm, stop=partial(change_vm, cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
+            )
         generation = int((vm.get("spec") or {}).get("generation", 0))
         is_silent = force and vm.get("phase") == "unknown"
         done = _submit(cli, vm, VmDeleted(), Goal.GONE, generation, no_wait=no_wait or is_silent, timeout_s=timeout_s)
@@ -181,6 +189,8 @@ def delete_vm(
             cli.out.remark("The VM's node is unreachable and will clean up when it returns.")
         else:
             status = status or done
+        if named_volumes(vm):
+            cli.out.remark(f"Named volumes are kept: {', '.join(named_volumes(vm))}")
         if backups := outliving_text(vm):
             cli.out.remark(backups)
     return status

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -90,7 +90,15 @@ class RequestBuilder:
             self._gpus = {} if list(gpus) == ["none"] else parse_gpus(gpus, what="--gpu")
         self._cpu_pin = cpu_pin
         self._volumes = tuple(parse_volume(text) for text in volumes)
+        self.named_volumes = tuple(one.name for one, text in zip(self._volumes, volumes, strict=True) if _is_named(text))
         self._shares = tuple(parse_share(text) for text in shares)
+
+    def size_named_volumes(self, size_gib_of: Callable[[str], int]) -> None:
+        """Give the named volumes the sizes that they have."""
+        self._volumes = tuple(
+            msgspec.structs.replace(one, size_gib=size_gib_of(one.name)) if one.name in self.named_volumes else one
+            for one in self._volumes
+        )
 
     def set_health(self, text: str | None, times: Mapping[str, str | None], *, retries: int | None) -> None:
         """Set the health check. Without `text` the image's check applies, with any of `times` and `retries` overridden."""
@@ -126,6 +134,7 @@ class RequestBuilder:
             env=self._env,
             process=process,
             volumes=self._volumes,
+            named_volumes=self.named_volumes,
             shares=self._shares,
             health=self._health_of(image),
             **self.policy,
@@ -139,14 +148,18 @@ class RequestBuilder:
         )
 
 
+def _is_named(text: str) -> bool:
+    return "=" not in text.partition(":")[0]
+
+
 def parse_volume(text: str) -> VolumeSpec:
-    """Parse `NAME=SIZE[:PATH[:ro]]`. Raises UsageError if it is invalid."""
-    name, equals, rest = text.partition("=")
-    size, _, place = rest.partition(":")
+    """Parse `NAME[=SIZE][:PATH[:ro]]`. Without a size the result has the smallest one. Raises UsageError if it is invalid."""
+    source, _, place = text.partition(":")
+    name, equals, size = source.partition("=")
     path, _, access = place.partition(":")
-    if not equals or access not in ("", "ro"):
+    if not name or access not in ("", "ro"):
         raise UsageError(f"--volume: {text[:80]!r} is not a volume", hint="write data=10GiB, or data=10GiB:/var/lib/data:ro")
-    size_gib = size_in_units(size, "--volume", GIB, "GiB", 1, DISK_GIB_MAX)
+    size_gib = size_in_units(size, "--volume", GIB, "GiB", 1, DISK_GIB_MAX) if equals else 1
     volume = VolumeSpec(name=name, size_gib=size_gib, path=path or f"/mnt/{name}", is_read_only=bool(access))
     check_volumes((volume,))
     return volume

@@ -9,17 +9,18 @@ import typer
 
 from formation.cli.actions.flags import Name, NoWait, Timeout, size_in_units, vcpu_count
 from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.named_volumes import named_volumes, volumes_of
 from formation.cli.actions.vm_columns import VM_FIELDS
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
-from formation.core.errors import EXIT_PENDING, QuorumError, UsageError
+from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
 from formation.core.units import GIB, MIB, format_duration, parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.core.event import VmChange
+    from formation.core.event import Event
 
 volume_group = new_group("Manage a VM's volumes.")
 group.add_typer(volume_group, name="volume")
@@ -31,6 +32,8 @@ _AT_REST = ("pending", "placing", "paused", "unknown")
 
 VolumeName = Annotated[str, typer.Argument(metavar="NAME", help="The volume's name.")]
 VolumeSize = Annotated[str, typer.Argument(metavar="SIZE", help="Size, such as 10GiB.")]
+MountPath = Annotated[str, typer.Option("--path", metavar="PATH", help="Mount point in the guest. Default: /mnt/NAME.")]
+ReadOnly = Annotated[bool, typer.Option("--read-only", help="Mount the volume read-only.")]
 
 VOLUME_COLUMNS = (
     Column("NAME", lambda row: str(row.get("name", ""))),
@@ -94,26 +97,38 @@ def rename_vm(
     examples=(
         "formation vm volume add web data 10GiB                       mounted at /mnt/data",
         "formation vm volume add web data 10GiB --path /var/lib/data  mounted at this path",
+        "formation vm volume add web data                             the named volume data",
     ),
 )
 def add_volume(
     cli: Cli,
     vm: Name,
     name: VolumeName,
-    size: VolumeSize,
-    path: Annotated[str, typer.Option("--path", metavar="PATH", help="Mount point in the guest. Default: /mnt/NAME.")] = "",
-    read_only: Annotated[bool, typer.Option("--read-only", help="Mount the volume read-only.")] = False,
+    size: Annotated[
+        str | None, typer.Argument(metavar="[SIZE]", help="Size, such as 10GiB. Omit it to attach a named volume.")
+    ] = None,
+    path: MountPath = "",
+    read_only: ReadOnly = False,
     no_wait: NoWait = False,
     timeout: Timeout = "1m",
 ) -> int:
     """Add a volume to a VM.
 
-    A volume is a disk with a file system. It persists across restarts until you remove it or delete the VM.
+    A volume is a disk with a file system. It persists across restarts until you remove it or delete the VM. A named volume
+    (formation volume create) also outlives the VM.
     """
     from formation.core.event import VolumeAdded
+    from formation.core.event.volumes import VolumeAttached
     from formation.core.spec import VolumeSpec, check_volumes
 
-    volume = VolumeSpec(name=name, size_gib=_size_gib(size), path=path or f"/mnt/{name}", is_read_only=read_only)
+    if size is None:
+        found, volumes = find_vm(cli, vm), volumes_of(cli)
+        named = volumes.get(name)
+        if found.get("placement") and not named.vm_id and not no_wait:
+            named = volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
+        event = VolumeAttached(volume=named.mounted_at(path, is_read_only=read_only))
+        return _change(cli, found, event, no_wait=no_wait, timeout=timeout)
+    volume = VolumeSpec(name=name, size_gib=volume_size_gib(size), path=path or f"/mnt/{name}", is_read_only=read_only)
     check_volumes((volume,))
     return _change(cli, find_vm(cli, vm), VolumeAdded(volume=volume), no_wait=no_wait, timeout=timeout)
 
@@ -136,7 +151,9 @@ def grow_volume(
     """
     from formation.core.event import VolumeGrown
 
-    return _change(cli, find_vm(cli, vm), VolumeGrown(name=name, size_gib=_size_gib(size)), no_wait=no_wait, timeout=timeout)
+    return _change(
+        cli, find_vm(cli, vm), VolumeGrown(name=name, size_gib=volume_size_gib(size)), no_wait=no_wait, timeout=timeout
+    )
 
 
 @command(
@@ -157,6 +174,11 @@ def remove_volume(
     from formation.core.event import VolumeRemoved
 
     found = find_vm(cli, vm)
+    if name in named_volumes(found):
+        raise ConflictError(
+            f"{name} is a named volume, which is deleted only once it is detached",
+            hint=f"formation volume detach {name}, then formation volume remove {name}",
+        )
     question = f"Delete volume {name} of {label_of(found)} with all data?"
     refusal = UsageError(f"this would delete all data on volume {name}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, question, refusal=refusal, declined="Nothing was deleted."):
@@ -164,13 +186,14 @@ def remove_volume(
     return _change(cli, found, VolumeRemoved(name=name), no_wait=no_wait, timeout=timeout)
 
 
-def _size_gib(text: str) -> int:
+def volume_size_gib(text: str) -> int:
+    """Parse the SIZE argument of a volume."""
     from formation.core.spec import DISK_GIB_MAX
 
     return size_in_units(text, "SIZE", GIB, "GiB", 1, DISK_GIB_MAX)
 
 
-def _change(cli: Cli, vm: dict[str, Any], event: VmChange, *, no_wait: bool, timeout: str) -> int:
+def _change(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeout: str) -> int:
     """Submit a change, wait until the VM's node has applied what it can, and report what is deferred."""
     timeout_s, vm_id = parse_duration_s(timeout, what="--timeout"), str(vm["vm_id"])
     send_change(cli, vm_id, event)
@@ -186,7 +209,7 @@ def _change(cli: Cli, vm: dict[str, Any], event: VmChange, *, no_wait: bool, tim
     return 0
 
 
-def send_change(cli: Cli, vm_id: str, event: VmChange) -> None:
+def send_change(cli: Cli, vm_id: str, event: Event) -> None:
     """Sign and submit a change, and return once the cluster has decided it."""
     from formation.cli.actions.signing import make_intent
     from formation.client.intents import submit_with_retry

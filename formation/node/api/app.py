@@ -51,6 +51,7 @@ from formation.node.api.state import StateApi
 from formation.node.backups.api import backup_routes
 from formation.node.backups.keys_api import BackupKeysApi
 from formation.node.backups.records import BackupRecords
+from formation.node.backups.volumes import VolumeRecords
 from formation.node.cluster.leave_api import LeaveApi
 from formation.node.cluster.recovery import RecoveryApi
 from formation.node.cluster.voter_api import VoterApi
@@ -156,6 +157,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *DiskApi(reads).routes(),
         *BackupRecords(reads).routes(),
         *backup_routes(reads, parts.pack, parts.submitter),
+        *VolumeRecords(reads).routes(),
         *BackupKeysApi(reads).routes(),
         *SealedSecretsApi(reads, parts.key).routes(),
         *PeerApi(reads).routes(),

@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, UnavailableError, UsageError
 from formation.core.grants import Role
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.intent import SignedIntent
@@ -32,7 +32,7 @@ from formation.p2p.router.framing import receive_frame, request_on, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.disks.retained import DiskSet
-from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, LocatedDiskSet
+from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, NAMED_VOLUME, LocatedDiskSet
 
 log = structlog.get_logger(__name__)
 
@@ -183,6 +183,10 @@ class DiskApi:
             is_allowed = (role := view.role(origin.vm_id, permit.account_id)) is not None and role >= Role.MANAGER
         else:
             is_allowed = origin.owner == permit.account_id
+        if origin.reason == NAMED_VOLUME and intent.verb == REMOVE_VERB:
+            raise ConflictError(
+                f"{located.id} is the named volume {origin.name}", hint=f"formation volume remove {origin.name}"
+            )
         if not is_allowed:
             raise DeniedError(
                 f"the disks of {origin.name or located.id} belong to another account",

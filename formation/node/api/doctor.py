@@ -21,6 +21,7 @@ from formation.node.queries.ipv4 import ipv4_problems
 from formation.node.queries.node import CLOCK_AHEAD_WARNING_MS, NO_MESH_TEXT, NodeQueries
 from formation.p2p.service import Reach
 from formation.vmm.disks.retained import DiskSet
+from formation.vmm.disks.sets import NAMED_VOLUME
 
 # VMs listed by name in one finding.
 _NAMED_COUNT_MAX = 20
@@ -118,6 +119,7 @@ def _failover(vms: Sequence[VmRecord]) -> Finding:
 
 
 def _retained(sets: Sequence[DiskSet]) -> Finding:
+    sets = [one for one in sets if one.reason != NAMED_VOLUME]
     if not sets:
         return ok("none on this node")
     size = format_size(sum(one.size_bytes for one in sets))

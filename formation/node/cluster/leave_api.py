@@ -94,6 +94,12 @@ class LeaveApi:
             self._check_no_vms(
                 hint="no other node accepts VMs: start or uncordon one, or save (formation disk export) and delete them"
             )
+        stored = (one for one in view.volumes() if one.node_id == reads.node_id and not (one.taken_ms or one.is_removed))
+        if volume_names := [one.name for one in stored]:
+            raise ConflictError(
+                f"this node has the data of named volumes: {format_names(volume_names, count_max=_NAMED_COUNT_MAX)}",
+                hint="their owner can attach each to a VM here, which takes it along, or use formation volume recover",
+            )
         if sets := await reads.vmm.disks.list():
             names = format_names((f"{one.id} ({one.name})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX)
             raise ConflictError(

@@ -40,6 +40,7 @@ from formation.state.machine.copies.rules import BOXES_SIZE_MAX_BYTES, NODE_BOXE
 from formation.state.machine.copies.sets import box_charge_of
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.key_files import KEYS_FOLDER, HeldKeys, KeyFiles
+from formation.vmm.dependencies import StateView
 
 log = structlog.get_logger(__name__)
 
@@ -228,6 +229,10 @@ class Keys:
                 continue
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
                 wanted |= {backup_set.set_id, backup_set.head.set_id if backup_set.head else ""}
+        for volume in view.volumes():
+            placement = view.claim(volume.vm_id) if volume.taken_ms else None
+            if volume.point is not None and (volume.node_id if placement is None else placement.node_id) == self._node_id:
+                wanted.add(volume.point.set_id)
         return wanted
 
     async def _seal_to_new_keys(self, backup_set: BackupSet) -> bool:
@@ -284,6 +289,8 @@ class Keys:
         if vm_id == backup_set.set_id:
             is_our_standby = self._holds_lease(vm_id, self._node_id) and self._is_standby(backup_set, caller)
             return is_our_standby or self._holds_lease(vm_id, caller)
+        if is_volume_source(self._context.state.view, backup_set, vm_id):
+            return self._holds_lease(vm_id, caller)
         own = self._context.state.view.backup_set(vm_id, Level.FINAL)
         is_source = own is not None and own.head is not None and own.head.set_id == backup_set.set_id
         return is_source and own is not None and own.owner == backup_set.owner and self._holds_lease(vm_id, caller)
@@ -379,6 +386,15 @@ class Keys:
             streams, payload = self._context.streams, encode(request)
             return await streams.request(node_id, PROTOCOL, payload, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
         raise UnavailableError("the node did not respond in time", hint="formation node list")
+
+
+def is_volume_source(view: StateView, backup_set: BackupSet, vm_id: str) -> bool:
+    """Whether a set has the newest point of one of a VM's named volumes."""
+    return any(
+        volume.point is not None
+        and (volume.vm_id, volume.owner, volume.point.set_id) == (vm_id, backup_set.owner, backup_set.set_id)
+        for volume in view.volumes_of(vm_id)
+    )
 
 
 def _holders_of(backup_set: BackupSet) -> tuple[str, ...]:

@@ -81,6 +81,8 @@ class _Job:
     """The restore of one VM under one placement, across attempts."""
 
     fence: tuple[int, int]
+    volume: str = ""
+    """The named volume that is restored on its own, if any."""
     stalled_since_s: float = math.inf
     damaged: dict[bytes, str] = field(default_factory=dict)
     """Root -> why that point can never be restored."""
@@ -131,7 +133,7 @@ class Restorer:
         found = None if source is None else source.point(point.number)
         if source is None or found is None:
             raise NotFoundError(f"point {point.number} is no longer kept", hint="formation backup list")
-        job = _Job(fence=(0, 0))
+        job = _Job(fence=(0, 0), volume=only)
         await _watched(job, partial(self._restore, record, source, found, folder, job, only=only), trio.sleep_forever)
 
     async def restore_head(self, record: VmRecord, head: PointRef, *, reserve: Callable[[int], None]) -> Restored:
@@ -274,7 +276,8 @@ class Restorer:
             await self._keys.fetch(source.set_id, record.vm_id)
         if await self._keys.has_last_of(source, point.runner):
             raise _DamagedPointError("it does not decrypt")
-        raise _KeysMissingError(f"no reachable node has its keys; send them with: formation vm recover {record.spec.name}")
+        fix = f"volume recover {job.volume}" if job.volume else f"vm recover {record.spec.name}"
+        raise _KeysMissingError(f"no reachable node has its keys; send them with: formation {fix}")
 
     def _wanted(self, record: VmRecord, source: BackupSet, attachment: Attachment) -> list[str]:
         """Return the VM's disks, except volumes that were added after the point. An earlier one may have had the same name."""

@@ -1,0 +1,46 @@
+"""What the `vm` commands do for named volumes: look them up, and copy their last writes before their VM is deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from formation.cli.actions.lookup import label_of
+from formation.cli.framework.context import Cli
+from formation.core.errors import FormationError
+
+if TYPE_CHECKING:
+    from formation.client.volumes import Volumes
+
+
+def volumes_of(cli: Cli) -> Volumes:
+    """Return the client for volumes."""
+    from formation.client.volumes import Volumes
+
+    return Volumes(cli.client, cli.signer)
+
+
+def named_volumes(vm: dict[str, Any]) -> list[str]:
+    """Return the names of a VM's named volumes."""
+    return list((vm.get("spec") or {}).get("named_volumes") or ())
+
+
+def take_last_point(cli: Cli, vm: dict[str, Any], *, stop: Callable[[], object]) -> None:
+    """Stop a VM that has named volumes and copies, and take a point, which no node can do once the VM is deleted.
+
+    A failure is only reported: the volumes keep their data either way.
+    """
+    from formation.client.backups.api import Backups
+
+    has_copies = ((vm.get("spec") or {}).get("copies") or {}).get("count")
+    if not named_volumes(vm) or not has_copies or vm.get("phase") not in ("running", "paused", "stopped"):
+        return
+    if not (vm.get("status") or {}).get("has"):
+        return
+    cli.out.remark(f"Copying the last writes to the named volumes of {label_of(vm)}.")
+    try:
+        if vm["phase"] != "stopped":
+            stop()
+        Backups(cli.client, cli.signer).take_point(str(vm["vm_id"]))
+    except FormationError as exc:
+        cli.out.warn(f"their copy may lack the last writes: {exc.message}")

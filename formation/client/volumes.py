@@ -1,0 +1,215 @@
+"""Named volumes, which belong to an account and outlive the VMs that use them. See docs/volumes.md."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from formation.client.node import Client, segment
+from formation.core.errors import ConflictError, NotFoundError, QuorumError
+
+if TYPE_CHECKING:
+    from formation.client.keystore import Signer
+    from formation.core.event import Event
+    from formation.core.spec import VolumeSpec
+
+# A release waits for a guest's shutdown, or for a last point.
+RELEASE_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Volume:
+    """A volume's state at the time of the request."""
+
+    id: str
+    name: str
+    owner: str
+    is_named: bool
+    """False: the volume belongs to its VM, and is deleted with it."""
+    size_gib: int
+    state: str
+    vm_id: str
+    """The VM to which it is attached; empty: none."""
+    node: str
+    """The name of the node that has its data; empty: none."""
+    record: Mapping[str, Any] = field(repr=False, compare=False)
+    """The full API record."""
+
+    def mounted_at(self, path: str = "", *, is_read_only: bool = False) -> VolumeSpec:
+        """Return the entry for a VM's `volumes`. The default path is `/mnt/NAME`. Raises `UsageError` for an invalid one."""
+        from formation.core.spec import VolumeSpec, check_volumes
+
+        spec = VolumeSpec(name=self.name, size_gib=self.size_gib, path=path or f"/mnt/{self.name}", is_read_only=is_read_only)
+        check_volumes((spec,))
+        return spec
+
+
+class Volumes:
+    """The cluster's volumes. Methods that change one wait until the cluster has decided, and return its new state."""
+
+    def __init__(self, api: Client, find_signer: Callable[[], Signer]) -> None:
+        self._api = api
+        self._find_signer = find_signer
+
+    def list(self) -> tuple[Volume, ...]:
+        """List the volumes of all accounts, including those that belong to a VM."""
+        return tuple(map(_volume_of, self._api.rows("/v1/volumes", "volumes")))
+
+    def get(self, name: str) -> Volume:
+        """Find one of this account's named volumes by name, or any volume by id.
+
+        Raises:
+          NotFoundError: there is no such volume.
+        """
+        volumes = self.list()
+        if found := next((volume for volume in volumes if volume.id == name), None):
+            return found
+        account = self._find_signer().account_id
+        own = [volume for volume in volumes if (volume.owner, volume.name) == (account, name)]
+        if found := next((volume for volume in own if volume.is_named), None):
+            return found
+        if own:
+            vm = own[0].record["vm"]
+            raise NotFoundError(
+                f"volume {name} belongs to {vm}, and is not a named volume",
+                hint=f"make it one: formation volume keep {vm} {name}",
+            )
+        raise NotFoundError(f"there is no volume named {name[:64]!r}", hint=f"formation volume create {name[:64]} 10GiB")
+
+    def create(self, name: str, size_gib: int) -> Volume:
+        """Create a named volume. It takes no space until a VM uses it.
+
+        Raises:
+          UsageError, ConflictError: the name is invalid or taken, or a member is older than 0.2.0.
+        """
+        from formation.core.event.volumes import VolumeCreated
+
+        self._submit(VolumeCreated(name=name, size_gib=size_gib), self._find_signer().account_id)
+        return self.get(name)
+
+    def keep(self, vm_id: str, name: str) -> Volume:
+        """Turn one of a VM's own volumes into a named volume. It stays attached."""
+        from formation.core.event.volumes import VolumeKept
+
+        self._submit(VolumeKept(name=name), vm_id)
+        return self.get(name)
+
+    def attach(self, name: str, vm_id: str, path: str = "", *, is_read_only: bool = False) -> Volume:
+        """Attach a named volume to a VM, at `path` or `/mnt/NAME`. The VM's node mounts it shortly afterwards.
+
+        Raises:
+          ConflictError: the volume is attached or not released yet, or the VM is on another node.
+        """
+        from formation.core.event.volumes import VolumeAttached
+
+        volume = self._named(name)
+        return self._change(volume, VolumeAttached(volume=volume.mounted_at(path, is_read_only=is_read_only)), vm_id)
+
+    def detach(self, name: str) -> Volume:
+        """Detach a named volume from its VM, if it has one. `wait_released` waits until another VM can have it."""
+        from formation.core.event.volumes import VolumeDetached
+
+        volume = self._named(name)
+        return self._change(volume, VolumeDetached(name=volume.name), volume.vm_id) if volume.vm_id else volume
+
+    def wait_released(self, name: str, *, timeout_s: float = RELEASE_TIMEOUT_S) -> Volume:
+        """Wait until the volume's last VM has released it.
+
+        Raises:
+          QuorumError: the timeout expired.
+        """
+        volume, deadline_s = self.get(name), time.monotonic() + timeout_s
+        while (volume := self._refresh(volume)).state == "releasing":
+            if time.monotonic() > deadline_s:
+                cause = "its last VM still uses it" if volume.record["is_node_up"] else "that node is unreachable"
+                raise QuorumError(
+                    f"{volume.node} has not released volume {volume.name}: {cause}", hint=f"formation volume show {volume.name}"
+                )
+            time.sleep(POLL_INTERVAL_S)
+        return volume
+
+    def grow(self, name: str, size_gib: int) -> Volume:
+        """Enlarge a volume, whether or not it is attached."""
+        from formation.core.event import VolumeGrown
+        from formation.core.event.volumes import VolumeResized
+
+        volume = self.get(name)
+        if volume.vm_id:
+            return self._change(volume, VolumeGrown(name=volume.name, size_gib=size_gib), volume.vm_id)
+        return self._change(volume, VolumeResized(volume_id=volume.id, size_gib=size_gib), volume.owner)
+
+    def recover(self, name: str, node_id: str) -> Volume:
+        """Give up the volume's file, which is retained. The next VM runs on this node, and gets the volume's newest copy.
+
+        For a volume that is already one of a VM's disks, this only gives the node the keys of that copy.
+
+        Raises:
+          NotFoundError: the volume has no copy.
+          DeniedError: this account's key does not open the copy, or the volume is restricted to other nodes.
+        """
+        from formation.client.backup_keys import send_keys
+        from formation.client.backup_sets import get_set
+        from formation.core.event.volumes import VolumeRecovered
+
+        volume = self._named(name)
+        if (copy := volume.record["copy"]) is None:
+            raise NotFoundError(
+                f"volume {volume.name} has no copy",
+                hint=f"wait for its node, or give up its data: formation volume recover {volume.name} --empty",
+            )
+        # The keys go first, so that the file is not given up for a copy that cannot be read.
+        send_keys(self._api, get_set(self._api, copy["set_id"]), node_id, self._find_signer().key)
+        if volume.state == "attached":
+            return volume
+        return self._change(volume, VolumeRecovered(volume_id=volume.id, node_id=node_id), volume.owner)
+
+    def recover_empty(self, name: str) -> Volume:
+        """Give up the volume's file, which is retained, and its copy. A VM that lacks the file gets an empty volume."""
+        from formation.core.event.volumes import VolumeRecovered
+
+        volume = self._named(name)
+        return self._change(volume, VolumeRecovered(volume_id=volume.id), volume.owner)
+
+    def remove(self, name: str) -> None:
+        """Delete a named volume and its data. An unreachable node deletes the file when it returns.
+
+        Raises:
+          ConflictError: the volume is attached.
+        """
+        from formation.core.event.volumes import VolumeDeleted
+
+        volume = self._named(name)
+        self._submit(VolumeDeleted(volume_id=volume.id), volume.owner)
+
+    def _named(self, name: str) -> Volume:
+        volume = self.get(name)
+        if not volume.is_named:
+            vm = volume.record["vm"]
+            raise ConflictError(
+                f"volume {volume.name} belongs to {vm}, and is not a named volume",
+                hint=f"make it one: formation volume keep {vm} {volume.name}",
+            )
+        return volume
+
+    def _refresh(self, volume: Volume) -> Volume:
+        return _volume_of(self._api.get(f"/v1/volumes/{segment(volume.id)}"))
+
+    def _change(self, volume: Volume, event: Event, object_id: str) -> Volume:
+        self._submit(event, object_id)
+        return self._refresh(volume)
+
+    def _submit(self, event: Event, object_id: str) -> None:
+        from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
+        from formation.core.event import event_body
+
+        signer, network_id = self._find_signer(), network_id_of(self._api)
+        intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
+        submit_with_retry(self._api, intent)
+
+
+def _volume_of(record: Mapping[str, Any]) -> Volume:
+    fields = {name: record[name] for name in ("name", "owner", "is_named", "size_gib", "state", "vm_id", "node")}
+    return Volume(id=record["volume_id"], **fields, record=record)
