@@ -5,16 +5,24 @@ from base64 import b64decode
 import pytest
 import trio
 
+from formation import __version__
 from formation.backup.archive import Kind
 from formation.client.backup_sets import set_of
 from formation.client.backups.files import VerifiedFile
 from formation.core.codec import decode
 from formation.core.event.copies import BackupImported, Receipt, import_set_id
 from formation.core.model.sharing import SharingPolicy
+from formation.state.service import Level
 from tests.unit.backup.archives import archive_of
-from tests.unit.node.nodes import OTHER, USER, eventually, running
+from tests.unit.node.nodes import OTHER, USER, advertised, eventually, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
+
+
+async def upgrade(nodes):
+    for node in nodes.running.values():
+        await node.state.append_event(advertised(node, version=__version__), node.key.node_id, level=Level.FINAL)
+    await trio.sleep(5)
 
 
 async def take_point(nodes, vm_id, index, key=USER):
@@ -41,6 +49,7 @@ def leftovers(folder):
 
 async def test_only_the_owner_takes_and_reads_points_through_any_node(tmp_path, jumping_clock):
     async with running(tmp_path, voters=3) as nodes:
+        await upgrade(nodes)
         vm_id, _ = await nodes.boot()
         await eventually(lambda: all(nodes[index].state.view.claim(vm_id) for index in range(3)))
         assert (await take_point(nodes, vm_id, 2, OTHER)).error() == (403, "denied")
@@ -66,6 +75,7 @@ async def test_an_import_is_stored_only_if_it_is_whole_and_allowed(tmp_path, jum
     data = archive_of(tmp_path, image_data=b"")
     header = VerifiedFile([data], USER, what="it").header
     async with running(tmp_path) as nodes:
+        await upgrade(nodes)
         for invalid, cause in (
             (data[:-50], "truncated"),
             (data[:-100] + b"x" * 20 + data[-80:], "damaged"),
