@@ -51,6 +51,7 @@ OTHER_PURE = """
     p2p/nat/reservations p2p/peers/address_book p2p/peers/table p2p/router/traffic p2p/score p2p/wire/frames
     p2p/wire/multiaddrs p2p/wire/protobuf pack/base/users pack/builder/cache_keys pack/builder/plan pack/builder/sandbox/job
     pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
+    vmm/copies/choice vmm/copies/runner/cadence
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
 """

@@ -21,10 +21,17 @@ BASES_FOLDER = "copy-bases"
 """Subdirectory of the VM manager's data directory."""
 
 
+class Origin(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Changes whenever a VM's disks are replaced; see `LedgerEntry`."""
+
+    fence: tuple[int, int]
+    restored: int
+
+
 class _StoredBase(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     root: str
     token: str
-    fence: tuple[int, int]
+    origin: Origin
 
 
 class Bases:
@@ -34,19 +41,19 @@ class Bases:
         self._folder = folder
         self._saved: dict[str, _StoredBase] = {}
 
-    async def load(self, vm_id: str, root: bytes, *, fence: tuple[int, int]) -> Base:
-        """Return a point as a base, with its token if it was written here under this fence."""
+    async def load(self, vm_id: str, root: bytes, *, origin: Origin) -> Base:
+        """Return a point as a base, with its token if it was written here from the same disks."""
         try:
             stored = await trio.to_thread.run_sync(lambda: read_file(self._path(vm_id), _StoredBase, fix="remove the file"))
         except FormationError as exc:
             log.warning("copy.base_not_loaded", vm_id=vm_id, error=exc.message)
             stored = None
-        is_same = stored is not None and (stored.root, stored.fence) == (root.hex(), fence)
+        is_same = stored is not None and (stored.root, stored.origin) == (root.hex(), origin)
         return Base(root=root, token=stored.token if stored is not None and is_same else "")
 
-    async def save(self, vm_id: str, base: Base, *, fence: tuple[int, int]) -> None:
+    async def save(self, vm_id: str, base: Base, *, origin: Origin) -> None:
         """Store the base of a VM's next point."""
-        stored = _StoredBase(root=base.root.hex(), token=base.token, fence=fence)
+        stored = _StoredBase(root=base.root.hex(), token=base.token, origin=origin)
 
         def write() -> None:
             self._folder.mkdir(mode=0o700, exist_ok=True)

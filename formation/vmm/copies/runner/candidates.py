@@ -89,7 +89,7 @@ class Candidates:
             return False
         if (failure := self._failures.get(node_id)) is None or failure.last_s < self._retry_all_s:
             return True
-        pause_s = min(RETRY_PAUSE_S_MIN * 2 ** min(failure.count - 1, 16), RETRY_PAUSE_S_MAX)
+        pause_s = min(RETRY_PAUSE_S_MIN * 2.0 ** min(failure.count - 1, 16), RETRY_PAUSE_S_MAX)
         return trio.current_time() >= failure.last_s + pause_s
 
     def is_well_served(self, holders: tuple[str, ...]) -> bool:

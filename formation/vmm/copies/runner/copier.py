@@ -21,7 +21,7 @@ from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
-from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases
+from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases, Origin
 from formation.vmm.copies.runner.job import CopierStatistics, CopyJob, Parts
 from formation.vmm.copies.runner.progress import CopyReporter
 from formation.vmm.copies.runner.staging import Base, Stager
@@ -44,8 +44,6 @@ _DISK_STEPS = frozenset({Step.BOOT, Step.REMOVE, Step.RETAIN})
 class _Entry:
     job: CopyJob
     reporter: CopyReporter
-    origin: tuple[object, ...]
-    """Changes whenever the disks are replaced."""
     stopped_at: int | None = None
     """The generation at which the VM was last seen without a process."""
 
@@ -128,14 +126,14 @@ class Copier:
         return None if entry is None else entry.job.base
 
     def _sweep(self, vm_id: str) -> None:
-        entry = self._entries.get(vm_id)
+        entry, record = self._entries.get(vm_id), self._context.state.view.vm(vm_id)
+        if entry is None and (record is None or record.spec.copies is None):
+            return
         try:
             record = self._local(vm_id)
         except ConflictError:
             if entry is not None:
                 self._entries.pop(vm_id).job.scope.cancel()
-            return
-        if entry is None and record.spec.copies is None:
             return
         entry = self._entry(record)
         runtime = self._context.runtimes.get(vm_id)
@@ -151,25 +149,25 @@ class Copier:
         assert held is not None
         if self._nursery is None:
             raise ConflictError("the node is starting or stopping", hint="try again in a moment")
-        origin = (held.fence, held.restored)
+        origin = Origin(fence=held.fence, restored=held.restored)
         if (entry := self._entries.get(vm_id)) is not None:
-            if entry.origin == origin:
+            if entry.job.origin == origin:
                 return entry
             entry.job.scope.cancel()
         job = CopyJob(
             self._parts,
             vm_id,
-            fence=held.fence,
+            origin=origin,
             current=partial(self._current, vm_id, origin),
             is_suspended=partial(self._is_suspended, vm_id),
         )
-        entry = self._entries[vm_id] = _Entry(job=job, reporter=CopyReporter(self._context, job), origin=origin)
+        entry = self._entries[vm_id] = _Entry(job=job, reporter=CopyReporter(self._context, job))
         self._nursery.start_soon(self._run_job, job)
         return entry
 
     async def _run_job(self, job: CopyJob) -> None:
         with job.scope:
-            while True:
+            while not job.scope.cancel_called:
                 try:
                     await job.run()
                 except Exception:
@@ -189,11 +187,11 @@ class Copier:
         vm, now_ms = runtime.vm, self._context.clock.now_ns() // NS_PER_MS
         return vm is not None and vm.boot_ms is None and 0 <= now_ms - vm.started_ms < BOOT_WAIT_S * 1000
 
-    def _current(self, vm_id: str, origin: tuple[object, ...]) -> VmRecord:
+    def _current(self, vm_id: str, origin: Origin) -> VmRecord:
         """Return a VM's record. Raises `ConflictError` unless its current disks are here, and have this origin."""
         record, held = self._local(vm_id), self._context.ledger.get(vm_id)
         assert held is not None
-        if origin != (held.fence, held.restored):
+        if origin != Origin(fence=held.fence, restored=held.restored):
             raise ConflictError(f"the disks of {record.spec.name} were replaced", hint="try again in a moment")
         return record
 

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 import trio
@@ -25,14 +26,14 @@ from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
-from formation.vmm.copies.runner.bases import Bases
+from formation.vmm.copies.runner.bases import Bases, Origin
 from formation.vmm.copies.runner.cadence import Cadence
 from formation.vmm.copies.runner.candidates import Candidates
 from formation.vmm.copies.runner.delivery import Delivery, Sending
 from formation.vmm.copies.runner.staging import Base, Staged, Stager
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
-from formation.vmm.hypervisor.capture import CaptureInterruptedError
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 
 log = structlog.get_logger(__name__)
 
@@ -104,12 +105,12 @@ class CopyJob:
         parts: Parts,
         vm_id: str,
         *,
-        fence: tuple[int, int],
+        origin: Origin,
         current: Callable[[], VmRecord],
         is_suspended: Callable[[], bool],
     ) -> None:
         self.vm_id = vm_id
-        self.fence = fence
+        self.origin = origin
         self.scope = trio.CancelScope()
         self.requests: list[Request] = []
         self.cadence = Cadence()
@@ -228,9 +229,12 @@ class CopyJob:
                         await self._wake.wait()
         finally:
             self.fail_requests()
-            self._base, self._pending, self._is_whole, self._partial_holders = None, None, False, ()
-            with trio.CancelScope(shield=True):
-                await self._pin.aclose()
+            await self._abandon()
+
+    async def _abandon(self) -> None:
+        """Let the pending point be collected. The next one is written against the head."""
+        self._base, self._pending, self._is_whole, self._partial_holders = None, None, False, ()
+        await self._repin(None)
 
     def _next_round_s(self) -> float:
         now_s, record = trio.current_time(), self._context.state.view.vm(self.vm_id)
@@ -261,15 +265,24 @@ class CopyJob:
     async def _round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
         record = self._current()
         if not self.requests and not is_automatic(record.spec.copies):
+            if self._pending is not None:
+                delivery.keep_only(())
+                await self._abandon()
             return
         if not self._context.state.status().has_quorum:
             raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
+        if record.placement is None or not record.placement.expires_ms:
+            raise QuorumError("its node's lease on the VM has expired", hint="try again once the node has renewed it")
         keyring = await self._parts.keys.for_runner(record)
         holders = await self._plan(record, keyring, delivery)
         delivery.keep_only(holders)
         targets = self._targets(holders)
+        for request in list(self.requests):
+            if error := self._dead_end(request, targets, delivery):
+                request.finish(error)
+                self.requests.remove(request)
         if self._is_due(record, targets, delivery):
-            await self._stage(record, keyring, delivery, nursery)
+            await self._stage(keyring, delivery, nursery)
         if self._pending is not None:
             await self._deliver(self._pending, targets, delivery)
         elif (head := self._head()) is not None and any(map(self.candidates.is_source, head.holders)):
@@ -293,7 +306,7 @@ class CopyJob:
         holders = tuple(sorted({*holders, *extras}))
         boxes = () if keys.is_recorded(self.vm_id, keyring) else keys.sealed_for(record.owner, keyring)
         if backup_set is None or set(holders) != set(current) or boxes:
-            event = CopiesPlanned(fence=self.fence, holders=holders, sealed_keys=boxes)
+            event = CopiesPlanned(fence=self.origin.fence, holders=holders, sealed_keys=boxes)
             await self._context.state.append_event(event, self.vm_id, level=Level.FINAL)
             log.info("copy.planned", vm_id=self.vm_id, holders=holders)
         self.has_planned, self._extras = True, extras
@@ -346,7 +359,7 @@ class CopyJob:
         is_served = newest is not None and newest.root != delivery.unserved
         return self._is_whole or (is_served and any(map(self.candidates.is_source, sources)))
 
-    async def _stage(self, record: VmRecord, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
+    async def _stage(self, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
         requests = list(self.requests)
         self.cadence.note_start(trio.current_time())
         reading = self.reading = Sending(root=b"", started_s=trio.current_time())
@@ -354,22 +367,22 @@ class CopyJob:
         def progress(done_bytes: int, total_bytes: int) -> None:
             reading.done_bytes, reading.total_bytes = done_bytes, total_bytes
 
-        stores, stager, statistics = self._parts.stores, self._parts.stager, self._parts.statistics
+        stores, stager = self._parts.stores, self._parts.stager
         try:
             async with stores.pin(self.vm_id, None):
                 base = await self._find_base(delivery)
                 runtime = self._context.runtimes.get(self.vm_id)
                 if runtime is not None and (vm := runtime.vm) is not None and not (vm.has_ended or vm.is_paused):
                     await stager.sync_guest(vm, nursery)
-                record = self._current()
+                stage = partial(stager.stage, progress=progress, on_captured=self._note_capture)
                 try:
-                    staged = await stager.stage(record, stores.open(self.vm_id), keyring, base, progress)
+                    staged = await stage(self._current(), stores.open(self.vm_id), keyring, base)
                 except (ConflictError, DecodeError, NotFoundError) as exc:
                     if base is None:
                         raise
                     log.warning("copy.base_unreadable", vm_id=self.vm_id, error=exc.message)
                     base = None
-                    staged = await stager.stage(record, stores.open(self.vm_id), keyring, None, progress)
+                    staged = await stage(self._current(), stores.open(self.vm_id), keyring, None)
                 await self._repin(staged.root)
         except BaseException:
             self.cadence.hurry()
@@ -378,13 +391,15 @@ class CopyJob:
             self.reading = None
         self._is_whole = self._is_whole or base is None or base.is_lost
         self._base, self._pending, delivery.unserved = staged.base, staged, None
-        self.cadence.note_pause(staged.pause_ms / 1000)
-        statistics.capture_count += 1
-        statistics.pause_ms += staged.pause_ms
-        statistics.staged_bytes += staged.new_bytes
+        self._parts.statistics.staged_bytes += staged.new_bytes
         for request in requests:
             request.is_staged = True
         log.debug("copy.staged", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms)
+
+    def _note_capture(self, capture: Capture) -> None:
+        self.cadence.note_pause(capture.pause_ms / 1000)
+        self._parts.statistics.capture_count += 1
+        self._parts.statistics.pause_ms += capture.pause_ms
 
     async def _find_base(self, delivery: Delivery) -> Base | None:
         """Return the point to write against, if any."""
@@ -399,7 +414,7 @@ class CopyJob:
         except FormationError as exc:
             log.info("copy.base_not_fetched", vm_id=self.vm_id, error=exc.message)
             return None
-        return await self._parts.bases.load(self.vm_id, head.root, fence=self.fence)
+        return await self._parts.bases.load(self.vm_id, head.root, origin=self.origin)
 
     async def _repin(self, root: bytes | None) -> None:
         with trio.CancelScope(shield=True):
@@ -417,11 +432,6 @@ class CopyJob:
             staged.root, staged.size_bytes, [one for one in targets if one not in held], is_whole=self._is_whole
         )
         has_it = held | delivery.receipts(staged.root).keys()
-        for request in list(self.requests):
-            wanted = targets if request.also_to is None else [request.also_to]
-            if request.is_staged and not has_it.intersection(wanted) and (error := self._dead_end(request, delivery)):
-                request.finish(error)
-                self.requests.remove(request)
         awaited = {request.also_to for request in self.requests if request.also_to is not None} - has_it
         # A point on the runner alone waits while another node may still take it.
         others = has_it - {self._context.node_id}
@@ -441,12 +451,13 @@ class CopyJob:
             await self._record(staged, delivery)
         await self._complete(staged, is_copy=bool(others))
 
-    def _dead_end(self, request: Request, delivery: Delivery) -> FormationError | None:
+    def _dead_end(self, request: Request, targets: list[str], delivery: Delivery) -> FormationError | None:
         """Return why a request cannot succeed; None if it still may."""
         node_id = request.also_to or self._context.node_id
         if not self.candidates.is_live(node_id):
             return UnavailableError("the node that is to receive the point is unreachable", hint="formation node list")
-        return None if node_id in delivery.sending else delivery.errors.get(node_id)
+        is_last_resort = request.also_to is not None or all(one in delivery.errors for one in targets)
+        return delivery.errors.get(node_id) if is_last_resort and node_id not in delivery.sending else None
 
     def _holders_of(self, staged: Staged) -> set[str]:
         """Return the usable holders of the head, if the disks have not changed since."""
@@ -459,7 +470,7 @@ class CopyJob:
         delivery.forget_receipts()
         self._current()
         event = PointRecorded(
-            fence=self.fence,
+            fence=self.origin.fence,
             root=staged.root,
             taken_ms=staged.taken_ms,
             size_bytes=staged.size_bytes,
@@ -481,7 +492,7 @@ class CopyJob:
         else:
             self._own_due_s = trio.current_time() + OWN_INTERVAL_S
         self._partial_holders = ()
-        await self._parts.bases.save(self.vm_id, staged.base, fence=self.fence)
+        await self._parts.bases.save(self.vm_id, staged.base, origin=self.origin)
         await self._release(staged)
         for request in [request for request in self.requests if request.is_staged]:
             request.finish(PointRef(self.vm_id, head.number))

@@ -26,6 +26,7 @@ from formation.core.model.secret import encode_secrets
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.interface import BootedVm
 
 log = structlog.get_logger(__name__)
@@ -109,7 +110,14 @@ class Stager:
             done.set()
 
     async def stage(
-        self, record: VmRecord, store: ObjectStore, keyring: Keyring, base: Base | None, progress: Callable[[int, int], None]
+        self,
+        record: VmRecord,
+        store: ObjectStore,
+        keyring: Keyring,
+        base: Base | None,
+        *,
+        progress: Callable[[int, int], None],
+        on_captured: Callable[[Capture], None],
     ) -> Staged:
         """Capture the disks and write a point. `progress` is called in a thread.
 
@@ -154,6 +162,7 @@ class Stager:
             await self._capturing.acquire()
             async with self._context.hypervisor.capture(record.vm_id, since=since) as capture:
                 self._capturing.release()
+                on_captured(capture)
                 async with self._threads:
                     await self._reading.acquire()
                     written = await trio.to_thread.run_sync(write, capture.disks, limiter=trio.CapacityLimiter(1))
