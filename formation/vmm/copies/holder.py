@@ -35,10 +35,9 @@ from formation.vmm.copies.transfer import Progress, Transfer
 
 log = structlog.get_logger(__name__)
 
-# Requests that are open, and those among them that pull at once. Each pull buffers two batches and a stream's window.
-REQUEST_COUNT_MAX = 256
-REQUEST_PER_PEER_MAX = 64
-PULL_PER_PEER_MAX = 4
+# Each request buffers two batches and a stream's window.
+REQUEST_COUNT_MAX = 24
+REQUEST_PER_PEER_MAX = 8
 UPDATE_EVERY_S = 1.0
 # A point is no larger than its disks, which may have grown since this node last saw the VM's spec.
 POINT_SIZE_FACTOR_MAX = 2
@@ -61,8 +60,6 @@ class Holder:
     ) -> None:
         self._context, self._stores, self._transfer, self._local_keys = context, stores, transfer, local_keys
         self._slots = Slots(count_max=REQUEST_COUNT_MAX, per_peer_max=REQUEST_PER_PEER_MAX)
-        self._pulls: dict[NodeId, trio.Semaphore] = {}
-        """By runner. Only members get an entry."""
         self.receiving: Counter[str] = Counter()
         """The sets for which a point is arriving."""
         self.on_request: Callable[[str], None] = lambda _: None
@@ -79,14 +76,13 @@ class Holder:
         self.receiving[set_id] += 1
         try:
             self.on_request(set_id)
-            async with self._pulls.setdefault(runner, trio.Semaphore(PULL_PER_PEER_MAX)):
-                await self._make_room(request, record.owner, is_own=is_own)
-                async with self._stores.pin(set_id, None) as holding:
-                    await self._pull(holding, runner, record, request, progress)
-                    is_verified = not is_own and await self._verify(holding, request)
-                    await self._transfer.note_arrival(set_id, request.root, is_offered=True, is_whole=True)
-                    if request.root not in self._stores.holding(set_id).whole:
-                        raise UnavailableError("it lost objects during the transfer", hint="try again")
+            await self._make_room(request, record.owner, is_own=is_own)
+            async with self._stores.pin(set_id, None) as holding:
+                await self._pull(holding, runner, record, request, progress)
+                is_verified = not is_own and await self._verify(holding, request)
+                await self._transfer.note_arrival(set_id, request.root, is_offered=True, is_whole=True)
+                if not await self._stores.is_whole(set_id, request.root):
+                    raise UnavailableError("it lost objects during the transfer", hint="try again")
         finally:
             self.receiving -= Counter([set_id])
         return sign_receipt(self._context.key, set_id, request.root, is_verified=is_verified)
@@ -147,6 +143,8 @@ class Holder:
                         return
 
         try:
+            if not self._context.state.view.may_write(runner):
+                raise DeniedError("it accepts points only from members of its cluster")
             with self._slots.take(runner):
                 with deadline(trio.current_time() + PATIENCE_S):
                     request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), HoldRequest)
@@ -160,14 +158,14 @@ class Holder:
     async def _vm_of(self, runner: NodeId, set_id: str) -> VmRecord:
         """Return the set's VM. Raises `DeniedError` unless `runner` has its placement."""
         deadline_s = trio.current_time() + CATCH_UP_S
-        while self._context.state.view.may_write(runner):
+        while True:
             record = self._context.state.view.vm(set_id)
-            if record is not None and record.placement is not None and record.placement.node_id == runner:
+            placement = None if record is None else record.placement
+            if record is not None and placement is not None and placement.node_id == runner and placement.expires_ms:
                 return record
             if trio.current_time() >= deadline_s:
-                break
+                raise DeniedError("it accepts points only from the node that has the VM's placement", hint="formation status")
             await trio.sleep(CATCH_UP_POLL_S)
-        raise DeniedError("it accepts points only from the node that has the VM's placement", hint="formation status")
 
     def _check_cordon(self, set_id: str) -> None:
         """A cordoned or draining node continues with its sets until it is replaced, and takes no others."""

@@ -136,6 +136,17 @@ class Stores:
             if root is None:
                 holding.collected = None
 
+    async def is_whole(self, set_id: str, root: bytes) -> bool:
+        """Whether all objects of a synced tree are present. The answer is remembered until `Holding.doubt`."""
+        holding = self.holding(set_id)
+        if root in holding.whole:
+            return True
+        doubt_count = holding.doubt_count
+        is_whole = await trio.to_thread.run_sync(_is_whole, holding.store, root, list(holding.whole)[-1:], False)
+        if is_whole and doubt_count == holding.doubt_count:
+            holding.whole[root] = None
+        return is_whole
+
     def keep_index(self, set_id: str, root: bytes) -> None:
         """Keep a tree's index for as long as this node is the set's runner, instead of the one given before."""
         self.holding(set_id).index_root = root
@@ -286,11 +297,12 @@ class Stores:
 
 
 def _has_indexes(store: ObjectStore, roots: list[bytes]) -> bool:
+    return all(_is_whole(store, root, roots[max(0, index - 1) : index], True) for index, root in enumerate(roots))
+
+
+def _is_whole(store: ObjectStore, root: bytes, complete: list[bytes], index_only: bool) -> bool:
     try:
-        return not any(
-            store.missing(root, complete=roots[max(0, index - 1) : index], limit=1, index_only=True)
-            for index, root in enumerate(roots)
-        )
+        return not store.missing(root, complete=complete, limit=1, index_only=index_only)
     except DecodeError:
         return False
 

@@ -26,6 +26,8 @@ from formation.vmm.copies.stores import Holding, Stores
 # A holder makes no progress while it tries a stalled source, syncs, or decrypts the point at this rate or faster.
 HOLD_PATIENCE_S = 2 * PATIENCE_S
 VERIFY_MIN_BYTES_PER_S = 10_000_000
+# Below the limits of both servers, so that further points wait here instead of being rejected.
+REQUEST_PER_HOLDER_MAX = 6
 # Objects per level of the tree. A sample costs at most 1 MiB, and finds a holder that lacks half of the blocks 94 times in 100.
 SAMPLE_COUNT = 4
 # More levels than any tree has.
@@ -45,6 +47,7 @@ class Transfer:
         """Holds a point on this node; set by `Holder`."""
         self._server = ObjectServer(context, stores)
         self._limit = RateLimit(context.rate_bytes_per_s)
+        self._requests: dict[NodeId, trio.Semaphore] = {}
         context.streams.serve_stream(OBJECTS_PROTOCOL, self._server.serve, is_bulk=True)
 
     @property
@@ -136,8 +139,9 @@ class Transfer:
         if node_id == self._context.node_id:
             assert self.accept_here is not None
             return await self.accept_here(node_id, request, report)
-        with self._server.inviting(node_id, set_id, is_urgent=is_urgent):
-            receipt = await self._await_receipt(node_id, request, report)
+        async with self._requests.setdefault(node_id, trio.Semaphore(REQUEST_PER_HOLDER_MAX)):
+            with self._server.inviting(node_id, set_id, is_urgent=is_urgent):
+                receipt = await self._await_receipt(node_id, request, report)
         if receipt.node_id != node_id or not is_receipt_valid(receipt, set_id, root):
             raise RemoteFault("its receipt is invalid")
         return receipt

@@ -66,6 +66,8 @@ class ObjectServer:
     async def serve(self, node_id: NodeId, stream: ByteStream) -> None:
         """Serve one stream."""
         try:
+            if not self._context.state.view.may_write(node_id):
+                raise DeniedError("it serves only members of its cluster")
             with self._slots.take(node_id):
                 with trio.fail_after(PATIENCE_S):
                     request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), Open)
@@ -81,16 +83,15 @@ class ObjectServer:
     async def _admit(self, node_id: NodeId, request: Open) -> bool:
         """Return whether the stream is exempt from the bandwidth limit. Raises `DeniedError` or `NotFoundError`."""
         deadline_s, set_id = trio.current_time() + CATCH_UP_S, request.set_id
-        while self._context.state.view.may_write(node_id):
+        while True:
             is_user = self._is_user(node_id, request)
             if is_user or self._is_holder(node_id, set_id):
                 if not self._stores.has(set_id):
                     raise NotFoundError("it has no objects of this set")
                 return is_user and request.is_urgent
             if trio.current_time() >= deadline_s:
-                break
+                raise DeniedError("this node neither holds nor uses the set", hint="formation backup list")
             await trio.sleep(CATCH_UP_POLL_S)
-        raise DeniedError("this node neither holds nor uses the set", hint="formation backup list")
 
     def _is_holder(self, node_id: NodeId, set_id: str) -> bool:
         return (node_id, set_id, False) in self._invited or is_holder(self._context.state.view.backup_set(set_id), node_id)

@@ -10,7 +10,6 @@ from functools import partial
 import structlog
 import trio
 
-from formation.backup.store import ObjectStore
 from formation.core.errors import DecodeError, FormationError, NotFoundError, QuorumError
 from formation.core.event.copies import PointsHeld, PointsLost
 from formation.core.ids import Digest, NodeId
@@ -22,7 +21,7 @@ from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keeping import is_holder, successors
 from formation.vmm.copies.objects.wire import Open
-from formation.vmm.copies.stores import Holding, Stores
+from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 
 log = structlog.get_logger(__name__)
@@ -53,6 +52,7 @@ class _Progress:
     is_checking: bool = False
     is_fetching: bool = False
     fetch_at_s: float = 0.0
+    heal_at_s: float = 0.0
     release_at_s: float = 0.0
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Of the fetch in progress."""
@@ -118,14 +118,14 @@ class Repair:
         backup_set = self._context.state.view.backup_set(set_id)
         listed = [] if backup_set is None else [one for one in backup_set.points if self._context.node_id in one.holders]
         # A state that is catching up lists points that this node has since deleted with good reason.
-        if backup_set is None or not listed or not self._context.state.is_settled:
+        if backup_set is None or not listed or not self._context.state.is_settled or trio.current_time() < progress.heal_at_s:
             return
         try:
             holding = self._stores.holding(set_id)
             if trio.current_time() >= progress.recheck_at_s:
                 progress.recheck_at_s = trio.current_time() + RECHECK_S
                 holding.doubt()
-            broken = await _broken(holding, listed)
+            broken = await self._broken(set_id, listed)
         except FormationError as exc:
             if exc.retryable:
                 raise
@@ -135,16 +135,21 @@ class Repair:
         if not broken:
             return
         holding.repair_until_s = trio.current_time() + REPAIR_KEEP_S
+        if not self._context.state.status().has_quorum:
+            progress.heal_at_s = trio.current_time() + REPORT_TIMEOUT_S
         with trio.move_on_after(HEAL_S):
             for point in reversed(broken):
                 with suppress(FormationError):
                     await self._fetch(backup_set, point)
-        if lost := tuple(point.number for point in await _broken(self._stores.holding(set_id), broken)):
+        if lost := tuple(point.number for point in await self._broken(set_id, broken)):
             log.warning("copy.points_lost", set_id=set_id, numbers=lost)
             await self._report(set_id, PointsLost(numbers=lost))
         else:
             log.info("copy.points_healed", set_id=set_id, numbers=[point.number for point in broken])
             holding.repair_until_s = 0.0
+
+    async def _broken(self, set_id: str, points: Iterable[Point]) -> list[Point]:
+        return [point for point in points if not await self._stores.is_whole(set_id, point.root)]
 
     async def _release(self, set_id: str, progress: _Progress) -> list[int]:
         """Withdraw from the points that the chosen holders have taken over, and return the numbers that may be deleted."""
@@ -249,7 +254,8 @@ class Repair:
             await fetch.run([source for source in sources if self._context.is_live(source)])
 
     async def _report_held(self, set_id: str, held: list[Point]) -> None:
-        if numbers := tuple(point.number for point in held if point.root in self._stores.holding(set_id).whole):
+        broken = await self._broken(set_id, held)
+        if numbers := tuple(point.number for point in held if point not in broken):
             await self._report(set_id, PointsHeld(numbers=numbers))
         held.clear()
 
@@ -287,24 +293,3 @@ class Repair:
                 except FormationError as exc:
                     log.info("copy.image_not_fetched", digest=digest, error=exc.message)
                 not_before[digest] = trio.current_time() + REPORT_TIMEOUT_S
-
-
-async def _broken(holding: Holding, points: Iterable[Point]) -> list[Point]:
-    """Return the points that lack an object, and remember the others as whole."""
-    broken = []
-    for point in points:
-        if point.root in holding.whole:
-            continue
-        doubt_count = holding.doubt_count
-        if not await trio.to_thread.run_sync(_is_whole, holding.store, point.root, list(holding.whole)[-1:]):
-            broken.append(point)
-        elif doubt_count == holding.doubt_count:
-            holding.whole[point.root] = None
-    return broken
-
-
-def _is_whole(store: ObjectStore, root: bytes, complete: list[bytes]) -> bool:
-    try:
-        return not store.missing(root, complete=complete, limit=1)
-    except DecodeError:
-        return False

@@ -1,23 +1,35 @@
 """Transfers of points and the limits of holders, on complete nodes in virtual time."""
 
 import shutil
+from contextlib import suppress
+from random import Random
 from types import SimpleNamespace
 
 import pytest
 import trio
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.codec import encode
-from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, RemoteFault, UnavailableError
+from formation.core.errors import (
+    ConflictError,
+    DeniedError,
+    FormationError,
+    HostError,
+    NotFoundError,
+    RemoteFault,
+    UnavailableError,
+)
 from formation.core.event.copies import is_receipt_valid, sign_receipt
 from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.spec import Cordon
 from formation.core.units import GIB, MIB
+from formation.p2p.wire.frames import encode_frame
 from formation.p2p.wire.rpc import encode_response
 from formation.vmm.copies import stores
-from formation.vmm.copies.objects.wire import HOLD_PROTOCOL, OBJECTS_PROTOCOL, HoldUpdate
+from formation.vmm.copies.objects.wire import HOLD_PROTOCOL, OBJECTS_PROTOCOL, HoldRequest, HoldUpdate, Open
 from tests.sim.machines import run_inline
 from tests.unit.backup.points import KEYRING, blocks_at
 from tests.unit.node.copies.holding import hand_runner, noise
@@ -55,7 +67,9 @@ async def trickle(stream, data):
 
 
 async def withhold(stream, data):
-    await (stream.send_all(data) if len(data) <= 5 else trio.sleep_forever())
+    if len(data) > 5:
+        await trio.sleep_forever()
+    await stream.send_all(data)
 
 
 async def test_point_reaches_a_holder_as_ciphertext_and_only_new_objects_follow(tmp_path, autojump_clock):
@@ -187,8 +201,8 @@ async def test_sharing_policy_capacity_and_cordon_limit_a_holder(tmp_path, autoj
                 with pytest.raises(DeniedError, match=why):
                     await vm.send(point, holder, size_bytes=0)
             await vmm.update_policy(lambda _: SharingPolicy())
+            vmm._capacity = replace(vmm._capacity, disk_gib=1)
             with pytest.raises(ConflictError, match="capacity"):
-                vmm._capacity = replace(vmm._capacity, disk_gib=1)
                 await vm.send(point, holder, size_bytes=2 * GIB)
             for index in vm.others:
                 await vm.nodes[index].vmm.set_cordon(Cordon.CORDONED)
@@ -247,3 +261,43 @@ async def test_runner_gives_up_on_a_holder_that_pretends(tmp_path, autojump_cloc
             vm.nodes[liar].p2p.serve_stream(HOLD_PROTOCOL, handler)
             with trio.fail_after(200), pytest.raises(error):
                 await vm.send(point, liar)
+
+
+async def test_mutated_streams_only_fail_the_transfer(tmp_path, autojump_clock):
+    """Fuzz both ends of both protocols: an unexpected exception fails the test, or is logged by the server."""
+    rng = Random(1)
+
+    def mutated(data):
+        at = rng.randrange(len(data))
+        return rng.choice([data, data[:at], data[:at] + rng.randbytes(rng.randint(1, 4)) + data[at + rng.randint(0, 4) :]])
+
+    async def send_mutated(stream, data):
+        await stream.send_all(mutated(data))
+        if rng.random() < 0.2:
+            await stream.send_eof()
+
+    async with hand_runner(tmp_path) as vm:
+        holder, content = vm.others[0], blocks_at([1, 70])
+        await vm.plan(holder)
+        root = await vm.take(content, holder)
+        tamper(vm, holder, send_mutated)
+        requests = {
+            OBJECTS_PROTOCOL: encode_frame(encode(Open(vm.vm_id, False, b""))) + encode_frame(root * 2),
+            HOLD_PROTOCOL: encode_frame(encode(HoldRequest(vm.vm_id, root, 1, False, (root,)))),
+        }
+        with capture_logs() as logs:
+            for _ in range(150):
+                with trio.move_on_after(0.2), suppress(FormationError):
+                    await vm.copies(vm.runner).transfer.fetch(vm.vm_id, root, [vm.id(holder)])
+                await vm.copies(vm.runner).stores.change(vm.vm_id, lambda catalog: replace(catalog, arrivals=()))
+                await vm.copies(vm.runner).stores.collect(vm.vm_id)
+                for protocol, request in requests.items():
+                    stream = await vm.nodes[vm.runner].p2p.open_stream(vm.id(holder), protocol)
+                    with trio.move_on_after(0.05), suppress(UnavailableError):
+                        await stream.send_all(mutated(request))
+                        await stream.send_eof()
+                        while await stream.receive_some(4096):
+                            pass
+                    await stream.aclose()
+        assert [entry for entry in logs if entry["log_level"] == "error"] == []
+        assert (vm.held_by(holder), vm.content_at(holder, root)) == ([1], content)

@@ -5,12 +5,13 @@ import shutil
 import pytest
 import trio
 
+from formation.backup.objects import object_id
 from formation.core.event import BackupSetRemoved, PointNamed, PointRemoved
 from formation.core.spec import Cordon
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
 from tests.sim.machines import run_inline
-from tests.unit.backup.points import blocks_at
+from tests.unit.backup.points import blocks_at, file_of
 from tests.unit.node.copies.holding import hand_runner, noise
 from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
 from tests.unit.node.nodes import eventually
@@ -42,6 +43,7 @@ async def test_new_holder_fetches_the_kept_points_before_the_old_one_drops_them(
     async with hand_runner(tmp_path) as vm:
         old, new = vm.others
         first, second = await two_points(vm, old)
+        await trio.sleep(10)
         await vm.nodes[old].vmm.set_cordon(Cordon.DRAINING)
         assert [(one["name"], one["point_count"]) for one in vm.nodes[old].reads.status()["sole_backups"]] == [("db", 2)]
         await vm.nodes.kill(new)
@@ -72,8 +74,8 @@ async def test_scrub_heals_damage_or_reports_exactly_the_affected_points(tmp_pat
         first, second = await two_points(vm, holder, other)
         block = block_only_in(vm, holder, first, second)
         vm.damage(holder, block)
-        await eventually(lambda: not vm.store(holder).has(block))
-        await eventually(lambda: vm.store(holder).has(block))
+        path = file_of(vm.store(holder), block)
+        await eventually(lambda: path.exists() and object_id(path.read_bytes()) == block)
         assert (vm.held_by(holder), vm.content_at(holder, first)) == ([1, 2], FIRST)
 
         await vm.nodes.kill(other)
