@@ -85,7 +85,7 @@ def _run_pull(provider: PeerProcess, puller: PeerProcess, size_mb: int, sheet: S
 def _run_other(way: str, folder: Path, size_mb: int, sheet: Sheet) -> None:
     served = folder / "served"
     served.mkdir(parents=True, exist_ok=True)
-    with _server(way, served) as port:
+    with serve_folder(way, served) as port:
         for changed in (0.0, CHANGED_SHARE):
             (served / "blob").write_bytes(make_content(size_mb * 10**6, sheet.round, changed=changed, packs=False))
             begun_s = time.monotonic()
@@ -108,7 +108,8 @@ def _run_other(way: str, folder: Path, size_mb: int, sheet: Sheet) -> None:
 
 
 @contextmanager
-def _server(way: str, served: Path) -> Iterator[int]:
+def serve_folder(way: str, served: Path, *, is_writable: bool = False) -> Iterator[int]:
+    """Run an rsync daemon or an HTTP server on loopback, and yield its port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -116,7 +117,7 @@ def _server(way: str, served: Path) -> Iterator[int]:
         command = [sys.executable, "-m", "http.server", str(port), "--bind", "127.0.0.1"]
     else:
         config = served.parent / "rsyncd.conf"
-        config.write_text(f"use chroot = no\n[served]\npath = {served}\n")
+        config.write_text(f"use chroot = no\n[served]\npath = {served}\nread only = {not is_writable}\n")
         command = ["rsync", "--daemon", "--no-detach", f"--port={port}", "--address=127.0.0.1", f"--config={config}"]
     process = subprocess.Popen(
         command, cwd=served, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
