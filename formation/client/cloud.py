@@ -387,7 +387,7 @@ class Vm(VmFacts):
         else:
             event = prepare_recovery(api, record, source[0], source[1].number, self._cloud._find_signer().key, to=node_id)
         self._cloud.submit(event, self.id)
-        return self.start()
+        return self.refresh() if record["spec"]["desired"] == "running" else self.start()
 
     def delete(self) -> None:
         """Request that the VM and its disks are deleted. Its backups and named volumes are kept."""

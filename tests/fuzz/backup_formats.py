@@ -10,15 +10,20 @@ import zstandard
 from formation.backup.attachment import Attachment, decode_attachment, encode_attachment
 from formation.backup.cipher import Cipher
 from formation.backup.index import Entry, read_page
+from formation.backup.key_bundle import open_bundle
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, ROOT, Position, children_of
 from formation.backup.reader import read_manifest, verify_object
 from formation.core import codec
+from formation.core.crypto.keys import KeyPair
+from formation.core.crypto.sealed_box import seal
 from formation.core.spec import VmSpec, VolumeSpec
+from formation.vmm.copies.keys import KeyRequest
 from tests.fuzz.documents import Take
 from tests.unit.backup.points import KEYRING
 
 _CIPHER = Cipher(KEYRING)
+_NODE = KeyPair(bytes(32))
 _LEAF = Position(1, 0)
 _CHILDREN = {0: bytes(32)}
 _OBJECTS = (_CIPHER.encrypt(BLOCK, {}, b"block"), _CIPHER.encrypt(Position(2, 5), {3: bytes(32), 63: bytes(32)}, b"page"))
@@ -47,6 +52,8 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         (codec.encode([[["data", 1, 1], ["root", 1, 0]], b"attached"]),),
     ),
     "backup keyring": (Keyring.decode, (Keyring((*KEYRING.keys, (2, bytes(32)))).encode(),)),
+    "backup key request": (lambda data: codec.decode(data, KeyRequest), (codec.encode(KeyRequest("vm-a", "", b"keys")),)),
+    "backup key bundle": (lambda data: open_bundle(seal(data, _NODE.node_id), _NODE), (codec.encode([KEYRING.encode()]),)),
     "backup attachment": (decode_attachment, (encode_attachment(Attachment(_SPEC, b"secrets")),)),
 }
 """Name → (decoder, valid inputs)."""

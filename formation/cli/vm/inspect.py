@@ -61,11 +61,12 @@ def wait_for_vms(
             if for_ != _DELETED:
                 raise
             continue
-        _wait(cli, found, for_, deadline_s=deadline_s, timeout_s=timeout_s)
+        wait_for_phase(cli, found, for_, deadline_s=deadline_s, timeout_s=timeout_s)
         cli.out.remark(f"{label_of(found)} is {for_}")
 
 
-def _wait(cli: Cli, vm: dict[str, Any], for_: str, *, deadline_s: float, timeout_s: float) -> None:
+def wait_for_phase(cli: Cli, vm: dict[str, Any], for_: str, *, deadline_s: float, timeout_s: float) -> None:
+    """Wait until a VM is in a phase that `vm wait --for` accepts. Raises if it fails instead, or at the deadline."""
     name, vm_id, seen_s = label_of(vm), str(vm["vm_id"]), time.monotonic()
     while True:
         try:

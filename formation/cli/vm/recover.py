@@ -9,12 +9,14 @@ import typer
 
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.vm_columns import VM_FIELDS
 from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
+from formation.cli.vm.inspect import wait_for_phase
 from formation.cli.vm.lifecycle import change_vm
-from formation.core.errors import ConflictError, DeniedError, UsageError
+from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -116,7 +118,17 @@ def _recover(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeo
     vm_id = str(vm["vm_id"])
     _stop(cli, vm, timeout_s=timeout_s)
     submit_event(cli, event, vm_id)
-    return change_vm(cli, find_vm(cli, vm_id), "running", no_wait=no_wait, timeout_s=timeout_s)
+    vm = find_vm(cli, vm_id)
+    if vm["spec"]["desired"] != "running":
+        return change_vm(cli, vm, "running", no_wait=no_wait, timeout_s=timeout_s)
+    # A node may have claimed the VM already, and a start would then be rejected.
+    if not no_wait:
+        wait_for_phase(cli, vm, "ready", deadline_s=time.monotonic() + timeout_s, timeout_s=timeout_s)
+    if cli.out.is_for_people:
+        cli.out.line(f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
+    else:
+        cli.out.record(find_vm(cli, vm_id), VM_FIELDS, name="vm_id")
+    return EXIT_PENDING if no_wait else 0
 
 
 def _stop(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> None:

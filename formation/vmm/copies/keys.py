@@ -121,7 +121,7 @@ class Keys:
             else:
                 previous = held.keyrings[-1] if held.keyrings else None
                 keyring = Keyring.generate() if previous is None else previous.rotated()
-                if previous is not None and not self._has_room(backup_set, keyring) and self.is_recorded(set_id, previous):
+                if previous is not None and not self._has_room(backup_set, keyring) and self._is_trusted(set_id, previous):
                     # Copies under an old key are better than none.
                     if self._is_due(set_id, "warn"):
                         log.warning("copies.key_not_rotated", set_id=set_id, fix="its owner must run: formation account reseal")
@@ -241,7 +241,7 @@ class Keys:
         recorded = without_subsumed([one for one in (await self._files.get(set_id)).keyrings if self._is_known(set_id, one)])
         boxes = [box for keyring in recorded for box in self.sealed_for(backup_set.owner, keyring)]
         missing = tuple(box for box in boxes if box not in backup_set.sealed_keys)
-        if missing and self._is_due(set_id, "seal"):
+        if missing and self._has_room(backup_set, recorded[-1]) and self._is_due(set_id, "seal"):
             with trio.move_on_after(REQUEST_TIMEOUT_S):
                 await self._context.state.append_event(KeysSealed(sealed_keys=missing[-SEALED_COUNT_MAX:]), set_id)
         return {box.recipient for box in missing} <= {box.recipient for box in backup_set.sealed_keys}
@@ -300,6 +300,15 @@ class Keys:
         backup_set = self._context.state.view.backup_set(set_id)
         return backup_set is not None and any(self._box(keyring, box.recipient) == box for box in backup_set.sealed_keys)
 
+    def _is_trusted(self, set_id: str, keyring: Keyring) -> bool:
+        """Whether the owner or the last runner recorded this keyring. Any holder can record one of its own."""
+        backup_set = self._context.state.view.backup_set(set_id)
+        if backup_set is None or not self.is_recorded(set_id, keyring):
+            return False
+        authors = {"", self._node_id, *(point.runner for point in backup_set.points[-1:])}
+        boxes = zip(backup_set.sealed_keys, backup_set.sealed_by, strict=True)
+        return any(by in authors and self._box(keyring, box.recipient) == box for box, by in boxes)
+
     def _has_room(self, backup_set: BackupSet | None, keyring: Keyring) -> bool:
         """Whether the state would accept a new keyring from this node. It limits the size of a set's sealed keys."""
         if backup_set is None:
@@ -346,7 +355,7 @@ class Keys:
         return seal_bundle(held.keyrings, node_id) if held.keyrings else b""
 
     async def _accept(self, set_id: str, bundle: bytes, *, sender: str) -> None:
-        """Store received keyrings. That clears `known_to`, so this node creates a key before it next writes."""
+        """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes."""
         backup_set = self._context.state.view.backup_set(set_id)
         if backup_set is None:
             raise NotFoundError("the node does not know these backups", hint="try again in a moment")
@@ -362,16 +371,15 @@ class Keys:
             held = await self._files.get(set_id)
             if not (new := [keyring for keyring in keyrings if keyring not in held.keyrings]):
                 return
-            if held.known_to and self._holds_lease(set_id, self._node_id) and self._contains(held.keyrings[-1], new):
+            is_writer = all(point.runner == self._node_id for point in backup_set.points[-1:])
+            if held.known_to and is_writer and self._holds_lease(set_id, self._node_id):
+                own_last = self._needed(set_id, (*new, *held.keyrings))
+                await self._files.put(set_id, HeldKeys(keyrings=own_last, known_to=held.known_to))
                 return
             # The runner sends its current keyring last. The generation tells which of those from others is the newest.
             ordered = (*held.keyrings, *new) if is_runner else sorted((*held.keyrings, *new), key=lambda one: one.generation)
             await self._files.put(set_id, HeldKeys(keyrings=self._needed(set_id, ordered)))
         log.info("copies.keys_received", set_id=set_id, sender=sender or "the owner")
-
-    @staticmethod
-    def _contains(keyring: Keyring, others: Iterable[Keyring]) -> bool:
-        return all(keyring.merged(other) == keyring for other in others)
 
     async def _fetch_from(self, node_id: NodeId, set_id: str, vm_id: str) -> bool:
         try:

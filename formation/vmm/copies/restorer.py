@@ -235,8 +235,16 @@ class Restorer:
             }
             reserve(sum(-(-size_bytes // GIB) for size_bytes in sizes.values()))
             await self._fetch(source, point, job, index_only=False)
+            write = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
             async with self._writing:
-                await trio.to_thread.run_sync(_write_disks, store, keyring, point.root, sizes, folder, job)
+                try:
+                    await trio.to_thread.run_sync(write)
+                except NotFoundError:
+                    # A local object was damaged. Find the others in one pass, because each would cost another attempt.
+                    await trio.to_thread.run_sync(_drop_damaged, store, point.root, job)
+                    self._stores.holding(source.set_id).doubt()
+                    await self._fetch(source, point, job, index_only=False)
+                    await trio.to_thread.run_sync(write)
         if attachment.secrets and digest_of(attachment.secrets) == record.spec.secrets:
             await self._context.secrets.keep(attachment.secrets)
 
@@ -244,7 +252,8 @@ class Restorer:
         began_at_bytes = job.done_bytes
 
         def note(received_bytes: int) -> None:
-            if began_at_bytes + received_bytes > job.done_bytes and point.number == source.points[-1].number:
+            # An index is not kept between attempts, so fetching it again is no progress.
+            if received_bytes and not index_only and point == source.points[-1]:
                 job.stalled_since_s = math.inf
             job.done_bytes = began_at_bytes + received_bytes
 
@@ -367,6 +376,16 @@ def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[
                     raise _DamagedPointError(f"its disk {name} does not decrypt") from exc
             job.done_bytes = before_bytes + size_bytes
         sync_directory(folder)
+
+
+def _drop_damaged(store: ObjectStore, root: bytes, job: _Job) -> None:
+    """Read a tree's objects, which removes the damaged ones."""
+    with suppress(NotFoundError):
+        for object_id in store.walk(root):
+            if job.is_cancelled:
+                return
+            with suppress(NotFoundError):
+                store.get(object_id)
 
 
 def _remove(folder: Path) -> None:

@@ -64,7 +64,7 @@ class DiskRestore:
         )
         await self._ledger.add(vm_id, held)
         restored = await self._restorer.restore_head(record, head, reserve=partial(self._reserve, record))
-        notice = self._notice(record, restored)
+        notice = self._notice(record, restored, is_own=head.set_id == vm_id)
         with trio.CancelScope(shield=True):
             # The catalog is written first, because nothing would repeat that once the disks are in place.
             entry = msgspec.structs.replace(
@@ -90,7 +90,7 @@ class DiskRestore:
         if shortfall := self._admission.grant(record, msgspec.structs.replace(NOTHING, disk_gib=disk_gib)):
             raise ConflictError(f"its disks do not fit on the node: {shortfall}", hint="formation account usage")
 
-    def _notice(self, record: VmRecord, restored: Restored) -> str:
+    def _notice(self, record: VmRecord, restored: Restored, *, is_own: bool) -> str:
         placement, point = record.placement, restored.point
         assert placement is not None
         age = format_duration(max(0, self._clock.now_ns() // NS_PER_MS - point.taken_ms) // 1000)
@@ -101,7 +101,7 @@ class DiskRestore:
         elif placement.why.startswith(FAILED_OVER):
             cause = placement.why.partition(";")[0]
         else:
-            cause = "its owner created it from a backup" if record.spec.recovery is None else "its owner recovered it"
+            cause = "its owner recovered it" if is_own else "the point is a backup of another VM"
         notes = [f"{RESTORED} {point.number}, which was {age} old: {cause}"]
         if restored.skipped:
             notes.append(f"skipped {restored.skipped}")
