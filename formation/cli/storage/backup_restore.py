@@ -75,7 +75,9 @@ def restore_backup(
             raise UsageError("--only-on and --anywhere are for a new VM", hint="add --as NAME, or use formation vm update")
         return _restore_in_place(cli, backups, found, secret, to=node_id, yes=yes, no_wait=no_wait, timeout_s=timeout_s)
     restriction = resolve_only_on_flag(cli, only_on or []) if only_on or anywhere else None
-    plan = client.plan(backups, found, name=backups["name"] if as_ is None else as_, only_on=restriction, key=secret)
+    plan = client.plan(
+        backups, found, name=backups["name"] if as_ is None else as_, only_on=restriction, to=node_id, key=secret
+    )
     cli.out.remark(f"A new VM starts from {point_text(backups, found)}:\n{_describe(plan, node_names(cli))}")
     for change in plan.changes:
         cli.out.warn(change)

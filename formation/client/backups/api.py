@@ -147,7 +147,14 @@ class Backups:
             return manifest, decode_attachment(manifest.attachment)
 
     def plan(
-        self, backups: Record, point: Record, *, name: str, only_on: Sequence[str] | None = None, key: KeyPair | None = None
+        self,
+        backups: Record,
+        point: Record,
+        *,
+        name: str,
+        only_on: Sequence[str] | None = None,
+        to: str = "",
+        key: KeyPair | None = None,
     ) -> NewVm:
         """Plan a new VM from a point, without changing anything. `only_on` has node ids, and replaces the restriction."""
         from formation.client.backups.new_vm import Surroundings, plan_new_vm
@@ -159,7 +166,7 @@ class Backups:
             networks={each["name"] for each in self._api.rows("/v1/networks", "networks", {"account": backups["owner"]})},
         )
         return plan_new_vm(
-            attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around
+            attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around, to=to
         )
 
     def create_vm(self, plan: NewVm, backups: Record, *, to: str = "", key: KeyPair | None = None) -> str:

@@ -17,7 +17,7 @@ from formation.core.errors import ConflictError, DecodeError, UsageError
 from formation.core.event import VmRequested
 from formation.core.ids import check_label
 from formation.core.model.copies import PointRef
-from formation.core.model.restriction import is_within
+from formation.core.model.restriction import is_within, permits
 from formation.core.model.secret import Secret, parse_secrets
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.share import lacking_share
@@ -57,11 +57,13 @@ def plan_new_vm(
     name: str,
     only_on: Sequence[str] | None,
     around: Surroundings,
+    to: str = "",
 ) -> NewVm:
     """Plan a VM that starts from a point.
 
     Args:
       only_on: replaces the stored restriction; None keeps it.
+      to: the id of the node that the VM is to start on; empty: any.
 
     Raises:
       UsageError: the name or the stored configuration is invalid.
@@ -84,16 +86,17 @@ def plan_new_vm(
             f"the backups of {backups['name']} are restricted to named nodes, so the new VM can only run on those",
             hint="restore it there and change its restriction, or export and import the point",
         )
-    nodes = [node for node in around.nodes if not only_on or node["node_id"] in only_on]
+    nodes = [node for node in around.nodes if permits(only_on, node["node_id"]) and to in ("", node["node_id"])]
+    nowhere = f"{nodes[0]['name']} does not have it" if to and nodes else "no node has it"
     changes: list[str] = []
     if stored.secrets and not values:
         changes.append("its secrets are not in the point, so it starts without them")
     if stored.scaling is not None:
         changes.append(f"it is a single VM, not a replica of {stored.scaling.service}")
     shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
-    changes += [f"share {share.name} is not mounted: no node offers it" for share in stored.shares if share not in shares]
+    changes += [f"share {share.name} is not mounted: {nowhere}" for share in stored.shares if share not in shares]
     require = {key: value for key, value in stored.require.items() if any(_has_label(node, key, value) for node in nodes)}
-    changes += [f"{key}={value} is not required: no node has it" for key, value in stored.require.items() if key not in require]
+    changes += [f"{key}={value} is not required: {nowhere}" for key, value in stored.require.items() if key not in require]
     is_copy = any(vm["vm_id"] == backups["set_id"] for vm in around.vms)
     if is_copy and stored.apart:
         changes.append(f"it is not in the group {stored.apart}, which {backups['name']} is still in")
@@ -132,7 +135,7 @@ def _restriction(stored: VmSpec, backups: Record, around: Surroundings) -> tuple
 
 
 def _has_label(node: Record, key: str, value: str) -> bool:
-    return value == node["labels"].get(key) or (key == "node" and value == node["name"])
+    return bool(value == node["labels"].get(key))
 
 
 def _free_ports(publish: Sequence[PortMap], vms: Sequence[Record], changes: list[str]) -> tuple[PortMap, ...]:

@@ -70,7 +70,9 @@ class BackupRecords:
         """Return the names of the VMs that would start from each point."""
         used = defaultdict(list)
         for backups in self._reads.state.view.backup_sets():
-            if backups.head is not None and not backups.deleted_ms:
+            # That a VM would start from its own newest point goes without saying.
+            if backups.head not in (None, PointRef(backups.set_id, backups.last_number)) and not backups.deleted_ms:
+                assert backups.head is not None
                 used[backups.head].append(backups.name)
         return used
 
