@@ -108,6 +108,18 @@ from formation.core.event import (
 )
 from formation.core.event.copies import box_id, import_set_id, sign_receipt
 from formation.core.event.state import Seat
+from formation.core.event.volumes import (
+    VolumeAttached,
+    VolumeCreated,
+    VolumeDeleted,
+    VolumeDetached,
+    VolumeKept,
+    VolumePurged,
+    VolumeRecovered,
+    VolumeReleased,
+    VolumeResized,
+    VolumeTaken,
+)
 from formation.core.event.voters import Motion, NodeLeft, VoterApproved
 from formation.core.health import HealthCheck
 from formation.core.ids import account_id_of, node_id_of, vm_id_of
@@ -171,6 +183,7 @@ MOTION = Motion(add=SEATS[:1], remove=(bytes(32),), is_dismissal=True, is_forced
 SET_ID = import_set_id(USER.account_id, bytes(32))
 SEALED = SealedKeys(USER.public_key, b"box")
 RECEIPT = sign_receipt(USER, SET_ID, bytes(32), is_verified=True)
+VOLUME_ID = "vol-" + "a" * 16
 EVENTS: tuple[Event, ...] = (
     NodeAdvertised(
         name="n0",
@@ -315,6 +328,16 @@ EVENTS: tuple[Event, ...] = (
     PointRemoved(number=3),
     PointsHeld(numbers=(1, 2)),
     PointsLost(numbers=(1, 2)),
+    VolumeCreated(name="data", size_gib=10),
+    VolumeResized(volume_id=VOLUME_ID, size_gib=20),
+    VolumeDeleted(volume_id=VOLUME_ID),
+    VolumeRecovered(volume_id=VOLUME_ID, node_id=USER.node_id),
+    VolumeAttached(volume=VolumeSpec(name="data", size_gib=10, path="/data")),
+    VolumeDetached(name="data"),
+    VolumeKept(name="data"),
+    VolumeTaken(volume_id=VOLUME_ID, disk_id="disk-ab3de5gh7j", taken_ms=1),
+    VolumeReleased(volume_id=VOLUME_ID, disk_id="disk-ab3de5gh7j", used_mib=33, written_ms=1),
+    VolumePurged(volume_id=VOLUME_ID),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 
