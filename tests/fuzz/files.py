@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import socket
 import stat
 import struct
 from collections.abc import Callable, Mapping
@@ -12,8 +13,9 @@ from typing import Any
 
 import msgspec
 import trio
-from trio.testing import MemoryReceiveStream
+from trio.testing import MemoryReceiveStream, MemorySendStream
 
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.codec import encode_plain
 from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.ids import digest_of
@@ -27,8 +29,12 @@ from formation.pack.fs.cpio import directory, read_cpio, regular_file, write_cpi
 from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.provenance import Provenance, _signed_bytes, read_provenance, sign_provenance
 from formation.pack.reference import parse_base
-from formation.vmm.hypervisor.process.file_sync import receive_round
+from formation.vmm.hypervisor.process.file_sync import END_OF_ROUND, RemoteDisk, receive_round
 from formation.vmm.hypervisor.process.migrate import LineReader
+from formation.vmm.hypervisor.process.seed import receive_digests
+from formation.vmm.hypervisor.qemu import nbd
+from formation.vmm.hypervisor.qemu.nbd_client import NbdDisk
+from formation.vmm.hypervisor.qemu.nbd_server import serve_disk
 from formation.vmm.hypervisor.qemu.topology import parse_shape
 from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
 from tests.fuzz.wires import KEY
@@ -94,6 +100,40 @@ def _take_round(data: bytes) -> None:
             assert Path(file.name).stat().st_size <= 64
 
 
+def _take_digests(data: bytes) -> None:
+    stream: Any = MemoryReceiveStream()
+    stream.put_data(data)
+    stream.put_eof()
+    (digests,) = trio.run(receive_digests, LineReader(stream), {"root": 4 * BLOCK_SIZE_BYTES})
+    assert set(digests) <= set(range(4))
+
+
+def _take_nbd_replies(data: bytes) -> None:
+    """Capture a disk of 8 bytes from a server that sends this."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(data[:_SOCKET_BUFFER_BYTES])
+        theirs.shutdown(socket.SHUT_WR)
+        disk = NbdDisk(ours, name="root", size_bytes=8, bitmap="changes", check=lambda: None)
+        disk.prepare("view")
+        assert [(block, len(disk.read(block))) for block in disk.blocks()] in ([], [(0, 8)])
+
+
+def _take_nbd_requests(data: bytes) -> None:
+    """Serve a disk of 64 bytes to a client that sends this, and check that the records fit the disk."""
+    records: list[bytes] = []
+
+    async def keep(record: bytes) -> None:
+        records.append(record)
+
+    requests = MemoryReceiveStream()
+    requests.put_data(data)
+    requests.put_eof()
+    stream: Any = trio.StapledStream(MemorySendStream(), requests)
+    trio.run(serve_disk, stream, RemoteDisk(0, 64, {0: bytes(32)}), keep)
+    _take_round(b"".join(records) + END_OF_ROUND)
+
+
 def _small_erofs() -> bytes:
     """Return a minimal EROFS image from the superblock on: one directory with one file that has an xattr."""
     root, file = 36, 39
@@ -127,6 +167,23 @@ _SHAPE = {
     "disks": [{"name": "root", "size_bytes": 1}, {"name": "data", "size_bytes": 1, "slot": 1}],
 }
 _ROUND = struct.pack(">BBQI BBQI3s BBQI", 1, 0, 64, 0, 2, 0, 8, 3, b"one", 3, 0, 0, 0)
+_SOCKET_BUFFER_BYTES = 65_536
+_NBD_REPLIES = b"".join(
+    (
+        nbd.GREETING + bytes(2),
+        *(nbd.OPTION_REPLY.pack(nbd.OPTION_REPLY_MAGIC, 0, kind, 0) for kind in (1, 4, 1, 3, 1)),
+        nbd.CHUNK.pack(nbd.CHUNK_MAGIC, 1, nbd.ChunkType.BLOCK_STATUS, 0, 12) + struct.pack(">III", 0, 8, 1),
+        nbd.CHUNK.pack(nbd.CHUNK_MAGIC, 1, nbd.ChunkType.OFFSET_DATA, 0, 16) + bytes(8) + b"the data",
+    )
+)
+_NBD_REQUESTS = b"".join(
+    (
+        bytes(4) + nbd.OPTION.pack(nbd.OPTION_MAGIC, nbd.Option.GO, 0),
+        nbd.REQUEST.pack(nbd.REQUEST_MAGIC, 0, nbd.Command.WRITE_ZEROES, 1, 0, 64),
+        nbd.REQUEST.pack(nbd.REQUEST_MAGIC, 0, nbd.Command.WRITE, 2, 8, 3) + b"one",
+        nbd.REQUEST.pack(nbd.REQUEST_MAGIC, 0, nbd.Command.FLUSH, 3, 0, 0),
+    )
+)
 _CONTEXT = make_tar(folder("a/"), member("a/b", "b"), link("c", "a"), hard_link("d", "a/b"), member("é" * 80))
 
 FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
@@ -148,6 +205,9 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "provenance's statement": (_take_statement, _both(_STATEMENT)),
     "machine's shape": (refusing(lambda data: parse_shape(json_of(data), what="it"), ConflictError), _both(_SHAPE)),
     "moving files": (refusing(_take_round, HostError, UnavailableError), (_ROUND,)),
+    "seed's digests": (refusing(_take_digests, HostError, UnavailableError), (struct.pack(">II32xI", 1, 3, 0),)),
+    "NBD replies": (refusing(_take_nbd_replies, HostError), (_NBD_REPLIES,)),
+    "NBD requests": (refusing(_take_nbd_requests, HostError), (_NBD_REQUESTS,)),
     "network's manifest": (refusing(_from_file(read_manifest), UsageError, DeniedError), (MANIFEST.to_toml().encode(),)),
 }
 """Name → (decoder, valid inputs)."""

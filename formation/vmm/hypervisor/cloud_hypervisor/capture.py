@@ -111,7 +111,7 @@ class Capturer:
         if all(file.mark in since for file in files):
             token = make_token([earlier, *(file.mark for file in files)])
             return Capture(disks=[file.changes(since) for file in files], taken_ms=taken_ms, pause_ms=0, token=token)
-        await trio.to_thread.run_sync(settle, files, since, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(settle, files, since, abandon_on_cancel=True)  # type: ignore[call-arg]
         base = self._digests.get(earlier, {})
         copies = _Clones(path, stack) if await trio.to_thread.run_sync(has_reflinks, path) else _Stages(path, stack, base)
         await copies.prepare([file for file in files if file.mark not in since])

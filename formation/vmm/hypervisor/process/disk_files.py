@@ -134,7 +134,7 @@ async def flush_disks(folder: Path, names: Collection[str]) -> None:
 
     for _ in range(_FLUSH_COUNT_MAX):
         began_s = trio.current_time()
-        await trio.to_thread.run_sync(flush, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(flush, abandon_on_cancel=True)  # type: ignore[call-arg]
         if trio.current_time() - began_s < _FLUSH_QUICK_S:
             return
 

@@ -1,13 +1,17 @@
 """Captures the disks of a running QEMU without stopping its guest.
 
-One `blockdev-reopen` puts a copy-before-write filter under every writable disk. That is the capture's moment, because QEMU
-drains all of those disks for it. From then on the filter saves a block to a scratch file before the guest overwrites it, and
-the node reads the old content over NBD. If the scratch file fails, the filter drops the capture and the guest's write succeeds.
-A backup job could not be used: before QEMU 10.1 its filter fails the write.
+Every writable disk gets a copy-before-write filter. From then on the filter saves a block to a scratch file before the guest
+overwrites it, and the node reads the old content over NBD through a view. If the scratch file fails, the filter drops the
+capture and the guest's write succeeds. A backup job could not be used: before QEMU 10.1 its filter fails the write.
 
-    device -> disk-NAME -> capture-filter-N -> the disk's file
-                              ^      `-> capture-scratch-N
-    NBD -> capture-view-N ----'
+The filters can be attached in two ways:
+
+    one by one:  device -> capture-filter-N -> capture-shim-N -> disk-NAME -> file
+    at once:     device -> disk-NAME -> capture-filter-N -> file
+
+One by one, QEMU flushes nothing; the shim keeps it from flushing the disk when the filter is deleted. That gives one moment if
+at most one disk was written to meanwhile. Otherwise one `blockdev-reopen` attaches all at once. QEMU then holds the guest up
+while it flushes the host's cache, also to detach them, so the node flushes most of it first.
 
 Each capture starts a dirty bitmap just before its moment, and copies the earlier capture's bitmap just after it. So a write
 near the moment may be reported twice, but is never missed. A bitmap's name is its mark in the token. Bitmaps keep recording
@@ -43,12 +47,16 @@ from formation.vmm.hypervisor.process.disk_files import (
 from formation.vmm.hypervisor.process.layout import disk_file, scratch_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node
-from formation.vmm.hypervisor.qemu.disks import Disk, list_disks
+from formation.vmm.hypervisor.qemu.disks import Disk, device_path, list_disks, parse_bitmaps
 from formation.vmm.hypervisor.qemu.nbd_client import NbdDisk
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 
+# A disk that is written to now and then rarely spoils two attempts. Two busy disks spoil most.
+ONE_BY_ONE_TRY_COUNT_MAX = 3
+
 _VIEW = "capture-view-"
 _FILTER = "capture-filter-"
+_SHIM = "capture-shim-"
 _SCRATCH = "capture-scratch-"
 _POINT_BITMAP = "point-"
 _CHANGES_BITMAP = "capture-changes"
@@ -82,12 +90,9 @@ async def begin_capture(
     else:
         marks = [f"{_POINT_BITMAP}{taken_ms:012x}{secrets.token_hex(8)}"]
         files = await trio.to_thread.run_sync(open_disks, folder.path, disks, stack)
-        await _add_filters(qmp, folder, files)
+        await _check_capturable(qmp, folder)
         await _start_bitmaps(qmp, disks, marks[0], earlier)
-        await flush_disks(folder.path, disks)
-        taken_ms, began_s = clock.now_ns() // NS_PER_MS, trio.current_time()
-        await _set_children(qmp, {file.name: f"{_FILTER}{index}" for index, file in enumerate(files)})
-        pause_ms = round((trio.current_time() - began_s) * 1000)
+        taken_ms, pause_ms = await _attach_filters(qmp, folder, files, marks[0], clock)
         await _export(qmp, files, earlier)
         for index, file in enumerate(files):
             with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
@@ -95,7 +100,7 @@ async def begin_capture(
             bitmap, check = _CHANGES_BITMAP if earlier[file.name] else "", partial(check_scratch_space, folder.path)
             sources[file.name] = source = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check)
             stack.callback(source.close)
-            await trio.to_thread.run_sync(source.prepare, f"{_VIEW}{index}", abandon_on_cancel=True)
+            await trio.to_thread.run_sync(source.prepare, f"{_VIEW}{index}", abandon_on_cancel=True)  # type: ignore[call-arg]
     token = make_token([*marks, *(file.mark for file in idle)])
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
 
@@ -107,58 +112,89 @@ async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: f
       flush_s_max: how long to write the guest's cached data out first. QEMU holds the guest up while it writes the rest.
     """
     nodes = await _list_nodes(qmp)
-    if any(name.startswith(_SCRATCH) for name in nodes):
+    if any(name.startswith((_SHIM, _SCRATCH)) for name in nodes):
         with suppress(HostError):
             # It is not running if the capture failed early.
             await qmp.execute("nbd-server-stop")
         await _delete_nodes(qmp, nodes, _VIEW)
         disks = {name: disk for name, disk in (await list_disks(qmp)).items() if not disk.is_read_only}
         for name, disk in disks.items():
-            if _CHANGES_BITMAP in disk.bitmaps:
-                await qmp.execute("block-dirty-bitmap-remove", {"node": disk_id(name), "name": _CHANGES_BITMAP})
-        with trio.move_on_after(flush_s_max), suppress(HostError):
-            await flush_disks(folder.path, [name for name in (ROOT_DISK, *folder.volume_names()) if name in disks])
-        await _set_children(qmp, {name: _file_node(nodes, name) for name in disks})
-        await _delete_nodes(qmp, nodes, _FILTER)
-        await _delete_nodes(qmp, nodes, _SCRATCH)
+            if _CHANGES_BITMAP in _bitmaps_of(nodes, name):
+                await _change_bitmap(qmp, "remove", name, name=_CHANGES_BITMAP)
+            if disk.node != disk_id(name):
+                await _set_drive(qmp, name, disk_id(name))
+        if not any(name.startswith(_SHIM) for name in nodes):
+            with trio.move_on_after(flush_s_max), suppress(HostError):
+                await flush_disks(folder.path, [name for name in (ROOT_DISK, *folder.volume_names()) if name in disks])
+            await _set_children(qmp, {name: _file_node(nodes, name) for name in disks})
+        for prefix in (_FILTER, _SHIM, _SCRATCH):
+            await _delete_nodes(qmp, nodes, prefix)
     with read_errors(ROOT_DISK):
         await trio.to_thread.run_sync(folder.drop_scratch_files)
 
 
-async def _add_filters(qmp: QmpConnection, folder: VmDirectory, files: Sequence[DiskFile]) -> None:
-    """Create each disk's scratch file and filter, without attaching them."""
+async def _check_capturable(qmp: QmpConnection, folder: VmDirectory) -> None:
     nodes, status = await _list_nodes(qmp), await qmp.execute("query-status")
     is_active = all(node.get("active", True) for node in nodes.values())
     if not is_active or not isinstance(status, dict) or status.get("status") not in _CAPTURABLE_STATUSES:
         raise CaptureInterruptedError(f"{folder.vm_id} is migrating")
     check_scratch_space(folder.path)
-    for index, file in enumerate(files):
-        name, target = scratch_file(index), f"{_SCRATCH}{index}"
-        await trio.to_thread.run_sync(folder.make_scratch_file, name, file.size_bytes)
-        options = {"filename": name, "locking": "off", "discard": "unmap", "cache": {"no-flush": True}}
-        await qmp.execute("blockdev-add", {"driver": "file", "node-name": target, **options})
-        options = {"file": _file_node(nodes, file.name), "target": target, "on-cbw-error": "break-snapshot", "discard": "unmap"}
-        await qmp.execute("blockdev-add", {"driver": "copy-before-write", "node-name": f"{_FILTER}{index}", **options})
 
 
 async def _start_bitmaps(qmp: QmpConnection, disks: Mapping[str, Disk], new: str, earlier: Mapping[str, str]) -> None:
-    actions = []
     for name, disk in disks.items():
         unused = sorted(bitmap for bitmap in disk.bitmaps if bitmap.startswith(_POINT_BITMAP) and bitmap != earlier[name])
-        actions += [_bitmap_action("remove", name, name=bitmap) for bitmap in unused[:-_SPARE_BITMAP_COUNT]]
-        actions.append(_bitmap_action("add", name, name=new, granularity=BLOCK_SIZE_BYTES))
-    await qmp.execute("transaction", {"actions": actions})
+        for bitmap in unused[:-_SPARE_BITMAP_COUNT]:
+            await _change_bitmap(qmp, "remove", name, name=bitmap)
+        await _change_bitmap(qmp, "add", name, name=new, granularity=BLOCK_SIZE_BYTES)
+
+
+async def _attach_filters(
+    qmp: QmpConnection, folder: VmDirectory, files: Sequence[DiskFile], bitmap: str, clock: Clock
+) -> tuple[int, int]:
+    """Create the capture's moment. Return its time and the longest that the guest was held up, in milliseconds."""
+    filters, pause_s = {file.name: f"{_FILTER}{index}" for index, file in enumerate(files)}, 0.0
+    for _ in range(ONE_BY_ONE_TRY_COUNT_MAX):
+        for index, file in enumerate(files):
+            shim = {"driver": "raw", "node-name": f"{_SHIM}{index}", "file": disk_id(file.name), "discard": "unmap"}
+            await qmp.execute("blockdev-add", shim)
+            await _add_filter(qmp, folder, index, file.size_bytes, over=f"{_SHIM}{index}")
+        for name in filters:
+            await _change_bitmap(qmp, "clear", name, name=bitmap)
+        taken_ms = clock.now_ns() // NS_PER_MS
+        for name, node in filters.items():
+            began_s = trio.current_time()
+            await _set_drive(qmp, name, node)
+            pause_s = max(pause_s, trio.current_time() - began_s)
+        nodes = await _list_nodes(qmp)
+        if sum(_bitmaps_of(nodes, name).get(bitmap) != 0 for name in filters) <= 1:
+            return taken_ms, round(pause_s * 1000)
+        await end_capture(qmp, folder, flush_s_max=0)
+    nodes = await _list_nodes(qmp)
+    for index, file in enumerate(files):
+        await _add_filter(qmp, folder, index, file.size_bytes, over=_file_node(nodes, file.name))
+    await flush_disks(folder.path, filters)
+    taken_ms, began_s = clock.now_ns() // NS_PER_MS, trio.current_time()
+    await _set_children(qmp, filters)
+    return taken_ms, round(max(pause_s, trio.current_time() - began_s) * 1000)
+
+
+async def _add_filter(qmp: QmpConnection, folder: VmDirectory, index: int, size_bytes: int, *, over: str) -> None:
+    """Create a disk's scratch file and filter, without attaching them."""
+    name, target = scratch_file(index), f"{_SCRATCH}{index}"
+    await trio.to_thread.run_sync(folder.make_scratch_file, name, size_bytes)
+    options = {"filename": name, "locking": "off", "discard": "unmap", "cache": {"no-flush": True}}
+    await qmp.execute("blockdev-add", {"driver": "file", "node-name": target, **options})
+    options = {"file": over, "target": target, "on-cbw-error": "break-snapshot", "discard": "unmap"}
+    await qmp.execute("blockdev-add", {"driver": "copy-before-write", "node-name": f"{_FILTER}{index}", **options})
 
 
 async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mapping[str, str]) -> None:
     """Serve the captured disks over NBD, each with the changes since the earlier capture if they are known."""
-    actions = []
     for name, bitmap in earlier.items():
         if bitmap:
-            actions.append(_bitmap_action("add", name, name=_CHANGES_BITMAP, granularity=BLOCK_SIZE_BYTES, disabled=True))
-            actions.append(_bitmap_action("merge", name, target=_CHANGES_BITMAP, bitmaps=[bitmap]))
-    if actions:
-        await qmp.execute("transaction", {"actions": actions})
+            await _change_bitmap(qmp, "add", name, name=_CHANGES_BITMAP, granularity=BLOCK_SIZE_BYTES, disabled=True)
+            await _change_bitmap(qmp, "merge", name, target=_CHANGES_BITMAP, bitmaps=[bitmap])
     await qmp.execute("nbd-server-start", {"addr": {"type": "unix", "data": {"path": DISKS_SOCKET}}})
     for index, file in enumerate(files):
         view = f"{_VIEW}{index}"
@@ -169,8 +205,18 @@ async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mappin
         await qmp.execute("block-export-add", {"type": "nbd", "id": view, "node-name": view, "writable": True, **changes})
 
 
-def _bitmap_action(verb: str, disk: str, /, **data: object) -> dict[str, object]:
-    return {"type": f"block-dirty-bitmap-{verb}", "data": {"node": disk_id(disk), **data}}
+async def _change_bitmap(qmp: QmpConnection, verb: str, disk: str, /, **data: object) -> None:
+    # Not in a transaction, which would hold the guest up until all of its requests have completed.
+    await qmp.execute(f"block-dirty-bitmap-{verb}", {"node": disk_id(disk), **data})
+
+
+def _bitmaps_of(nodes: Mapping[str, Mapping[str, Any]], disk: str) -> dict[str, int]:
+    return parse_bitmaps(nodes.get(disk_id(disk), {}).get("dirty-bitmaps"))
+
+
+async def _set_drive(qmp: QmpConnection, disk: str, node: str) -> None:
+    """Put a block node under a disk's device."""
+    await qmp.execute("qom-set", {"path": device_path(disk), "property": "drive", "value": node})
 
 
 async def _set_children(qmp: QmpConnection, children: Mapping[str, str]) -> None:

@@ -38,8 +38,10 @@ class Disk:
     is_read_only: bool
     bytes_per_s: int
     """The bandwidth limit shared by all disks; 0 is unlimited."""
+    node: str
+    """The block node under the device, which may be a capture's filter."""
     bitmaps: Mapping[str, int]
-    """The name of each dirty bitmap -> the number of bytes that it marks."""
+    """The name of each dirty bitmap of that node -> the number of bytes that it marks."""
 
 
 async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
@@ -56,12 +58,20 @@ async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
                     **rest,
                 },
             } if name := _name_of(path):
-                bitmaps = _parse_bitmaps(rest.get("dirty-bitmaps"))
-                found[name] = Disk(name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=bps, bitmaps=bitmaps)
+                node, bitmaps = str(rest.get("node-name")), parse_bitmaps(rest.get("dirty-bitmaps"))
+                found[name] = Disk(
+                    name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=bps, node=node, bitmaps=bitmaps
+                )
     return found
 
 
-def _parse_bitmaps(items: object) -> dict[str, int]:
+def device_path(name: str) -> str:
+    """Return the path of a disk's device in QEMU's object tree."""
+    return _PREFIX + disk_id(name) + _BACKEND
+
+
+def parse_bitmaps(items: object) -> dict[str, int]:
+    """Convert the `dirty-bitmaps` of a block node as for `Disk.bitmaps`."""
     found = {}
     for item in items if isinstance(items, list) else ():
         match item:
@@ -93,7 +103,7 @@ async def limit_disks(qmp: QmpConnection, bytes_per_s: int) -> None:
     each = {"bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0}
     for name, disk in (await list_disks(qmp)).items():
         if disk.bytes_per_s != bytes_per_s:
-            device = _PREFIX + disk_id(name) + _BACKEND
+            device = device_path(name)
             await qmp.execute("block_set_io_throttle", {"id": device, "group": _LIMIT_GROUP, "bps": bytes_per_s, **each})
 
 

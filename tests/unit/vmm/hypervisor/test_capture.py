@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
+import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -16,14 +18,16 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import HostError, NotFoundError
-from formation.core.units import GIB
+from formation.core.units import GIB, MIB
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 from formation.vmm.hypervisor.cloud_hypervisor.api import VmmApi
 from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET
 from formation.vmm.hypervisor.cloud_hypervisor.resize import read_info
-from formation.vmm.hypervisor.hardware import Volume
+from formation.vmm.hypervisor.hardware import Quota, Volume
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.qemu.arguments import DISK_SLOT_COUNT
+from formation.vmm.hypervisor.qemu.disks import list_disks
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 from tests.unit.vmm.captures import Content, Copy, read_disks
 from tests.unit.vmm.machines import (
@@ -40,6 +44,13 @@ from tests.unit.vmm.machines import (
 DATA = Volume(name="data", size_gib=1)
 # Blocks that mke2fs leaves empty.
 A, B, C, D = 1100, 1200, 1300, 1400
+
+
+@pytest.fixture(params=["one by one", "at once"])
+def attachment(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both ways of attaching QEMU's filters. An idle guest would always get the first."""
+    if request.param == "at once":
+        monkeypatch.setattr("formation.vmm.hypervisor.qemu.capture.ONE_BY_ONE_TRY_COUNT_MAX", 0)
 
 
 @dataclass
@@ -107,6 +118,7 @@ async def test_idle_vm_yields_nothing_whether_running_paused_or_stopped(bench: B
 
 
 @processes_only
+@pytest.mark.usefixtures("attachment")
 async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(bench: Bench) -> None:
     async with booted(bench) as guest:
         copy = Copy()
@@ -134,6 +146,7 @@ async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(
 
 
 @processes_only
+@pytest.mark.usefixtures("attachment")
 async def test_abandoned_and_cancelled_captures_lose_no_changes(bench: Bench) -> None:
     async with booted(bench) as guest:
         copy = Copy()
@@ -151,6 +164,7 @@ async def test_abandoned_and_cancelled_captures_lose_no_changes(bench: Bench) ->
 
 
 @pytest.mark.parametrize("bench", BENCHES[1:3], indirect=True)
+@pytest.mark.usefixtures("attachment")
 async def test_operations_take_precedence_and_later_captures_follow_them(bench: Bench, tmp_path: Path) -> None:
     async with booted(bench, LETTING_GO, Volume(name="fixed", size_gib=1, is_read_only=True)) as guest:
         copy, vm = Copy(), guest.vm
@@ -173,6 +187,41 @@ async def test_operations_take_precedence_and_later_captures_follow_them(bench: 
         async with guest.hypervisor.capture(VM, since=copy.token):
             await vm.stop(ask_guest=False)
         assert not list(guest.folder.glob("capture-*"))
+
+
+@qemu_only
+async def test_writes_to_two_disks_while_the_filters_are_attached_do_not_split_the_moment(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The guest writes each number to the root disk before the volume, so the volume's can never be ahead."""
+    async with booted(bench) as guest:
+        execute, numbers = guest.vm.control.execute, itertools.count(1)
+
+        async def write_after(name: str, *arguments: Any) -> Any:
+            result = await execute(name, *arguments)
+            if name in ("qom-set", "blockdev-reopen"):
+                number = next(numbers)
+                await guest.write("root", A, number)
+                await guest.write("data", A, number)
+            return result
+
+        monkeypatch.setattr(guest.vm.control, "execute", write_after)
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        assert copy.content["root"][1].get(A, b"\0")[0] == copy.content["data"][1].get(A, b"\0")[0] > 0
+
+
+@qemu_only
+async def test_vm_with_the_most_volumes_and_a_disk_limit_is_captured(bench: Bench) -> None:
+    bench.quota = Quota(disk_mib=100)
+    volumes = [Volume(name=f"volume-with-a-name-{index}", size_gib=1) for index in range(DISK_SLOT_COUNT - 1)]
+    async with booted(bench, COUNTING, *volumes) as guest:
+        copy = Copy()
+        await copy.update(guest.hypervisor)
+        await guest.write(volumes[-1].name, A, 1)
+        await copy.update(guest.hypervisor)
+        assert [(name, blocks) for name, blocks in copy.read.items() if blocks] == [(volumes[-1].name, [A])]
+        assert {disk.bytes_per_s for disk in (await list_disks(guest.vm.control)).values()} == {100 * MIB}
 
 
 @processes_only
@@ -220,22 +269,33 @@ async def test_nearly_full_disk_fails_the_capture_and_not_the_guest(bench: Bench
         await guest.check_clean()
 
 
+@contextmanager
+def unwritable(path: Path) -> Iterator[None]:
+    """Make writes to a file fail, also for processes that have it open."""
+    with path.open("r+b", buffering=0) as file:
+        subprocess.run(["chattr", "+i", path], check=False)
+        try:
+            with suppress(PermissionError):
+                file.write(b"\0")
+                pytest.skip("only root on ext4 can make an open file immutable")
+            yield
+        finally:
+            subprocess.run(["chattr", "-i", path], check=False)
+
+
 @qemu_only
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a file immutable")
-async def test_failing_scratch_file_fails_the_capture_and_not_the_write(bench: Bench) -> None:
+@pytest.mark.usefixtures("attachment")
+async def test_failing_scratch_file_fails_the_capture_and_not_the_write(bench: Bench, tmp_path: Path) -> None:
+    (tmp_path / "probe").touch()
+    with unwritable(tmp_path / "probe"):
+        pass
     async with booted(bench) as guest:
         copy = Copy()
         await copy.update(guest.hypervisor)
         await guest.write("data", A, 1)
         async with guest.hypervisor.capture(VM, since=copy.token) as capture:
-            scratch = guest.folder / "capture-1.tmp"
-            if (await trio.run_process(["chattr", "+i", scratch], check=False)).returncode:
-                pytest.skip("the file system has no immutable files")
-            try:
+            with unwritable(guest.folder / "capture-1.tmp"):
                 await guest.write("data", A, 2)
-            finally:
-                with trio.CancelScope(shield=True):
-                    await trio.run_process(["chattr", "-i", scratch])
             assert guest.disks()["data"][1][A][0] == 2
             with pytest.raises(HostError, match="could not preserve disk data"):
                 await copy.apply(capture)

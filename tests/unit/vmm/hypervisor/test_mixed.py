@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from formation.core.clock import SystemClock
 from formation.core.errors import ConflictError
-from formation.testing.hypervisor import FakeHost
+from formation.testing.hypervisor import FakeHost, FakeHypervisor
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, choose_hypervisor
 from formation.vmm.hypervisor.host_shutdown import shut_down_guests
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
@@ -75,6 +76,21 @@ async def test_existing_vm_stays_with_qemu_and_a_new_one_gets_cloud_hypervisor(b
         for vm_id in (VM, OTHER_VM):
             await hypervisor.remove_vm(vm_id)
         assert (clone.has_ended, hypervisor.inventory(), processes_in(bench.folder)) == (True, (), [])
+
+
+@pytest.mark.parametrize(
+    ("accelerator", "has_reflinks", "expected"),
+    [("kvm", False, QEMU), ("kvm", True, CLOUD_HYPERVISOR), ("tcg", False, CLOUD_HYPERVISOR)],
+)
+async def test_vm_with_copies_gets_qemu_where_cloud_hypervisor_would_pause_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accelerator: str, has_reflinks: bool, expected: str
+) -> None:
+    monkeypatch.setattr("formation.vmm.hypervisor.mixed.has_reflinks", lambda _: has_reflinks)
+    capabilities = {kind: replace(TCG, name=f"{kind}/{accelerator}", accelerator=accelerator) for kind in BOTH}
+    drivers = {kind: FakeHypervisor(clock=SystemClock(), capabilities=can) for kind, can in capabilities.items()}
+    hypervisor, request = MixedHypervisor(tmp_path, drivers, BOTH, unusable={}), Bench("fake", tmp_path, FakeHost()).request()
+    assert kind_of(await hypervisor.boot_vm(replace(request, has_copies=True))) == expected
+    assert kind_of(await hypervisor.boot_vm(replace(request, vm_id=OTHER_VM))) == CLOUD_HYPERVISOR
 
 
 async def test_running_vm_survives_the_removal_of_its_hypervisor(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
