@@ -224,6 +224,7 @@ class VmmService:
             hypervisor=hypervisor,
             ledger=self._ledger,
             leases=self._leases,
+            copies=self.copies,
             pick=self._places.pick,
         )
         self._arrivals = MigrationTarget(
@@ -235,6 +236,7 @@ class VmmService:
             hypervisor=hypervisor,
             ledger=self._ledger,
             leases=self._leases,
+            copies=self.copies,
             clock=clock,
             lack=self._places.rejection_reason,
             schedule=self._workers.schedule_in,

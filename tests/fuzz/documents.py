@@ -47,7 +47,7 @@ from formation.pack.store.chunks import ChunkList, chunk_list_bytes, parse_chunk
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
-from formation.vmm.migration.wire import Channel, Offer, PlacementRef, TransferDone
+from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D
 
@@ -206,6 +206,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "rotation": (struct_of(Rotation), (encode(Rotation(("vm-a",), (Drain("vm-b", 1, True),))),)),
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),
+    "migration's seed": (struct_of(Seed), (encode(Seed(7)),)),
     "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),
     "migration's wish": (struct_of(MigratePermit), (encode(MigratePermit(from_node="a", to_node="b")),)),
     "cloud hypervisor": (_take_hypervisor, (encode_plain({"source": "vm", "event": "shutdown", "properties": {}}),)),

@@ -35,7 +35,7 @@ from formation.node.submit import Accepted
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.state.lineage import Question, Report
 from formation.vmm.disks.retained import DiskSet
-from formation.vmm.migration.wire import Channel, Offer, PlacementRef, TransferDone
+from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 
 TEXT = (Path(__file__).parents[2] / "schemas" / "p2p.cddl").read_text()
 ACCEPTED = Accepted(object_id="vm-" + "a" * 16, trace_id="0123456789abcdef", lane="ab" * 42, seq=7)
@@ -123,6 +123,7 @@ GOLDEN = {
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),
     "rotation_drained": (encode(Drained(7)), "81" + "07"),
     "migrate_whole": (encode(TransferDone(600, 64)), "82" + "190258" + "1840"),
+    "migrate_seed": (encode(Seed(7)), "8107"),
     "migrate_channel": (encode(Channel(b"t" * 16, "memory")), "82" + "50" + (b"t" * 16).hex() + "66" + b"memory".hex()),
     "hold": (encode(PlacementRef("vm-" + "a" * 16, 7, 2)), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "07" + "02"),
     "letter": (

@@ -7,6 +7,7 @@ ordered operation transfers the lease, and only the final holder resumes it.
 |---|---|
 | offers the VM under its placement's fence | verifies the holder, reserves capacity, fetches the image |
 | records that it may transfer the VM | has recorded the source |
+| sends the VM's keys, and names a point that the target holds | restores it as the seed of the disks |
 | sends the guest (`BootedVm.send`) until it is paused | receives |
 | sends `TransferDone` | notes the time (`Leases.expect`) and acknowledges |
 | transfers the lease, and waits until that is final | sees itself as the holder, and resumes the guest |
@@ -33,6 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 import structlog
@@ -48,6 +50,7 @@ from formation.core.spec import NodeRecord, VmRecord
 from formation.p2p.router.framing import request_on, send_frame
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.p2p.transport import ByteStream
+from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.retention import MOVING_TO
 from formation.vmm.eviction import migration_blocker
@@ -55,6 +58,7 @@ from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.seeding import give_keys, keep_giving_keys, request_seed
 from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
 from formation.vmm.migration.wire import (
     ASK_PROTOCOL,
@@ -116,6 +120,7 @@ class Migration:
         hypervisor: Hypervisor,
         ledger: Ledger,
         leases: Leases,
+        copies: Copies,
         pick: Callable[[VmRecord, str], NodeRecord],
     ) -> None:
         self._node_id = node_id
@@ -124,10 +129,13 @@ class Migration:
         self._hypervisor = hypervisor
         self._ledger = ledger
         self._leases = leases
+        self._copies = copies
         self._pick = pick
         self._limiter = trio.CapacityLimiter(SEND_COUNT_MAX)
         self._requests: dict[str, _Request] = {}
         self._sending: set[str] = set()
+        self._unseeded: set[str] = set()
+        """The VMs whose next attempt sends the disks in full, because a hypervisor failed the last one, which had a seed."""
         self._promised: dict[str, NodeId] = {}
         """VM id -> the target that acknowledged the complete transfer."""
         self._handed_over: dict[str, tuple[NodeId, tuple[int, int]]] = {}
@@ -276,10 +284,22 @@ class Migration:
             while is_permitted():  # noqa: ASYNC110 - the state has no event for one field
                 await trio.sleep(RESTRICTION_POLL_S)
 
+        async def send() -> int:
+            await give_keys(self._copies, vm.vm_id, to)
+            is_seeded = vm.vm_id not in self._unseeded and await request_seed(self._copies, vm.vm_id, to, open_channel)
+            self._unseeded.discard(vm.vm_id)
+            try:
+                return await vm.send(open_channel, is_seeded=is_seeded)
+            except HostError:
+                if is_seeded:
+                    self._unseeded.add(vm.vm_id)
+                raise
+
+        renew_keys = partial(keep_giving_keys, self._copies, vm.vm_id, to)
         # The owner may have narrowed the restriction since the target was chosen.
         with suppress(CallerGoneError):
             if is_permitted():
-                return await run_while(lambda: pulse.run(lambda: vm.send(open_channel)), wait_excluded)
+                return await run_while(lambda: pulse.run(lambda: run_while(send, renew_keys)), wait_excluded)
         raise ConflictError("the VM's owner has excluded the target node", hint="formation vm show lists its nodes")
 
     async def _go_on(self, vm: BootedVm, held: LedgerEntry) -> None:

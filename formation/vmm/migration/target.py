@@ -30,12 +30,14 @@ from formation.p2p.router.framing import receive_frame
 from formation.p2p.router.handlers import run_while
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
+from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, Hypervisor, need_feature
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.seeding import SEED_CHANNEL, serve_seed
 from formation.vmm.migration.source import MOVE_S_MAX, STALL_S_MAX
 from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
 from formation.vmm.migration.wire import (
@@ -79,7 +81,7 @@ class _IncomingVm:
     """A VM that is being received, or has arrived while the source still holds its lease."""
 
     holder: NodeId
-    needs: Resources
+    record: VmRecord
     token: bytes = field(default_factory=partial(secrets.token_bytes, TOKEN_SIZE_BYTES))
     pulse: StallDetector = field(default_factory=partial(StallDetector, still_s_max=STALL_S_MAX))
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -124,6 +126,7 @@ class MigrationTarget:
         hypervisor: Hypervisor,
         ledger: Ledger,
         leases: Leases,
+        copies: Copies,
         clock: Clock,
         lack: Callable[[VmRecord], str],
         schedule: Callable[[str, float], None],
@@ -136,6 +139,7 @@ class MigrationTarget:
         self._hypervisor = hypervisor
         self._ledger = ledger
         self._leases = leases
+        self._copies = copies
         self._clock = clock
         self._lack = lack
         self._schedule = schedule
@@ -148,7 +152,7 @@ class MigrationTarget:
 
     def promised(self) -> Iterator[tuple[str, Resources]]:
         """Yield (VM id, reserved resources) for each incoming VM."""
-        return ((vm_id, coming.needs) for vm_id, coming in self._coming.items())
+        return ((vm_id, coming.record.spec.resources) for vm_id, coming in self._coming.items())
 
     def is_receiving(self, vm_id: str) -> bool:
         """Whether the VM is being transferred, or has just arrived and its lease transfer is expected."""
@@ -326,7 +330,7 @@ class MigrationTarget:
 
     async def _receive(self, caller: NodeId, record: VmRecord, offer: Offer, stream: ByteStream) -> None:
         vm_id = record.vm_id
-        coming = self._coming[vm_id] = _IncomingVm(caller, record.spec.resources)
+        coming = self._coming[vm_id] = _IncomingVm(caller, record)
         try:
             with coming.scope:
                 await run_while(partial(self._prepare, record, offer, coming), stream.wait_reset)
@@ -380,7 +384,11 @@ class MigrationTarget:
                 raise UnavailableError("timed out waiting for the header of a migration channel") from exc
             coming = self._coming_by(caller, channel.token)
             assert coming.arrival is not None
-            await coming.arrival.accept(channel.name, MonitoredStream(stream, coming.pulse))
+            if channel.name == SEED_CHANNEL:
+                serve = partial(serve_seed, self._copies, coming.record, coming.arrival, MonitoredStream(stream, coming.pulse))
+                await run_while(serve, coming.ended.wait)
+            else:
+                await coming.arrival.accept(channel.name, MonitoredStream(stream, coming.pulse))
 
     def _coming_by(self, caller: NodeId, token: bytes) -> _IncomingVm:
         for coming in self._coming.values():

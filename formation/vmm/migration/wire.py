@@ -71,3 +71,10 @@ class Channel(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     token: Token
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     """The driver's name for the channel."""
+
+
+class Seed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The second frame on the `seed` channel; array of one."""
+
+    point: Annotated[int, msgspec.Meta(ge=1, le=(1 << 48) - 1)]
+    """The number of a point of the VM that the target holds."""
