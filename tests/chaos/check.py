@@ -13,7 +13,23 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import TypeVar
 
-from tests.chaos.history import FAILOVER_OFF, Beat, Booted, Call, Disks, Failure, Fault, Lease, Record, Rest, only, read_history
+from tests.chaos.history import (
+    FAILOVER_OFF,
+    Beat,
+    Booted,
+    Call,
+    Disks,
+    Failure,
+    Fault,
+    Found,
+    Lease,
+    Point,
+    Record,
+    Rest,
+    only,
+    read_history,
+)
+from tests.chaos.ledger import disks_restored
 from tests.chaos.locks import why_not_linearizable
 
 # One bug can violate a rule hundreds of times.
@@ -116,7 +132,17 @@ def recovers(history: list[Record]) -> Iterator[str]:
     yield from (f"{rest.node} served nobody after the last fault" for rest in only(Rest, history) if rest.node not in served)
 
 
-RULES = (nothing_lost, linearizable, one_holder, one_instance, data_kept, never_stopped, equal_at_rest, recovers)
+RULES = (
+    nothing_lost,
+    linearizable,
+    one_holder,
+    one_instance,
+    data_kept,
+    disks_restored,
+    never_stopped,
+    equal_at_rest,
+    recovers,
+)
 
 
 def violations(history: list[Record]) -> dict[str, list[str]]:
@@ -132,6 +158,8 @@ def summary(history: list[Record]) -> Iterator[str]:
     yield f"leases: {len({(lease.key, lease.fence) for lease in only(Lease, history)})}"
     beats = only(Beat, history)
     yield f"guests: {len(beats)} beats of {len({beat.boot for beat in beats})} boots of {len({beat.vm for beat in beats})} VMs"
+    inherited = sum(found.volume.length > 0 for found in only(Found, history))
+    yield f"disks: {len(only(Point, history))} points, {inherited} boots that found a ledger"
 
 
 def report(history: list[Record]) -> int:

@@ -61,6 +61,35 @@ class Beat(_Record, frozen=True, kw_only=True):
     vm: str
     boot: str
     number: int
+    written: int = 0
+    """The number of ledger entries that the guest has synced on both disks."""
+
+
+class Ledger(msgspec.Struct, frozen=True, array_like=True):
+    """The number of entries in a ledger file, and the start of its SHA-256 in hex."""
+
+    length: int
+    digest: str
+
+
+class Found(_Record, frozen=True, kw_only=True):
+    """The ledgers that a guest found on its disks when it booted."""
+
+    at_s: float
+    node: str
+    vm: str
+    boot: str
+    volume: Ledger
+    root: Ledger
+
+
+class Point(_Record, frozen=True, kw_only=True):
+    """A point of a VM's disks that another correct node holds."""
+
+    vm: str
+    number: int
+    taken_s: float
+    """By the clock of the VM's node."""
 
 
 class Booted(_Record, frozen=True, kw_only=True):
@@ -108,7 +137,7 @@ class Rest(_Record, frozen=True, kw_only=True):
     """The VM of each hypervisor process on this node."""
 
 
-Record = Call | Lease | Beat | Booted | Disks | Fault | Failure | Rest
+Record = Call | Lease | Beat | Found | Point | Booted | Disks | Fault | Failure | Rest
 R = TypeVar("R", bound=Record)
 
 

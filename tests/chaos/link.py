@@ -78,6 +78,8 @@ class Link:
 
     def __init__(self, hosts: Sequence[Host], rng: Random) -> None:
         self.counts: Counter[str] = Counter()
+        self.sent_bytes: Counter[str] = Counter()
+        """By source address."""
         self._rng = rng
         self._addresses = {host.tun_fd: host.address for host in hosts}
         self._fds = {host.address: host.tun_fd for host in hosts}
@@ -104,6 +106,7 @@ class Link:
         target = socket.inet_ntoa(packet[16:20])
         if packet[0] >> 4 != 4 or target not in self._fds:
             return
+        self.sent_bytes[source] += len(packet)
         harms = [harm for harm in tuple(self._harms) if (source, target) in harm.ways]
         if len(self._queue) >= QUEUED_COUNT_MAX or any(self._rng.random() < harm.loss_share for harm in harms):
             self.counts["lost"] += 1

@@ -19,12 +19,13 @@ from formation.cli.demo.local_network import local_network
 from formation.core.errors import FormationError
 from formation.core.event import ClaimMade
 from formation.core.manifest import Draft
+from formation.core.spec import FAILOVER_S_MIN
 from tests.chaos.check import equal_at_rest
-from tests.chaos.faults import FAULTS, Planned, choose_victim, plan
+from tests.chaos.faults import FAULTS, Planned, choose_victim, crash, plan
 from tests.chaos.history import Disks, Failure, Fault, Record, Recorder
 from tests.chaos.lab import Lab, Machine
 from tests.chaos.node import LIE_COUNT
-from tests.chaos.users import Desk, LeaseUser, NameUser, VmUser
+from tests.chaos.users import Desk, LeaseUser, NameUser, PointWatcher, VmUser
 from tests.chaos.witness import Witness, synced_boots
 from tests.e2e.conftest import Commands
 
@@ -44,14 +45,16 @@ class Run:
         self._lab = Lab(folder, voter_count=voter_count, logs=out, rng=self._rng("link"))
         self._desk = Desk(self._lab, self._recorder)
         self._witness = Witness(self._lab, self._recorder)
+        self._points = PointWatcher(self._desk, self._rng("points"))
         self._has_failed = False
         self._rests: list[Record] = []
 
     def play(self, *, duration_s: float, vm_count: int, failover_s: int, kinds: Sequence[str], outage_s: float = 0.0) -> None:
         lab = self._lab
         calendar = plan(self._rng("plan"), duration_s=duration_s, liar_count=len(lab.liars), kinds=kinds)
-        with repeating([lab.link.step, self._witness.step, self._supervise]):
+        with repeating([lab.link.step, self._witness.step, self._points.step, self._supervise]):
             image = self._found()
+            self._fail_over(VmUser(self._desk, self._witness, image, self._rng("first"), failover_s=FAILOVER_S_MIN))
             owners = [
                 VmUser(self._desk, self._witness, image, self._rng(f"vm {index}"), failover_s=each_s)
                 for index, each_s in enumerate([*[failover_s] * vm_count, 0])
@@ -83,6 +86,21 @@ class Run:
         self._lab.network.wait_until_meshed(timeout_s=PATIENCE_S)
         Commands(self._lab.network)("image", "build", str(GUEST))
         return dict(self._lab.correct[0].node.client.get("/v1/images/beat"))
+
+    def _fail_over(self, owner: VmUser) -> None:
+        """Crash the machine of a VM that has a copy, so that even the shortest run has a failover to check."""
+        self._expect("a VM runs", owner.have_running)
+        # By then the guest has written to its ledger.
+        vm_id, written_s = owner.vm_id(), self._recorder.now_s() + 2
+        points = self._points.newest
+        self._expect("its ledger is copied", lambda: vm_id in points and points[vm_id].taken_s > written_s)
+        machine, begin_s = owner.holder(), self._recorder.now_s()
+        fault = crash(self._lab, machine, self._rng("crash"))
+        how = next(fault)
+        self._expect("it fails over", lambda: owner.have_running() and owner.holder() is not machine)
+        next(fault, None)
+        self._recorder.note(Fault(begin_s=begin_s, end_s=self._recorder.now_s(), kind="crash", node=machine.name, how=how))
+        self._expect("it is deleted", owner.have_none)
 
     def _outage(self, owner: VmUser, duration_s: float) -> None:
         """Keep a VM's node down for longer than any scheduled fault lasts."""

@@ -20,13 +20,16 @@ from tests.chaos.history import (
     Disks,
     Failure,
     Fault,
+    Found,
     Lease,
     Outcome,
+    Point,
     Record,
     Recorder,
     Rest,
     Verb,
 )
+from tests.chaos.ledger import ledger_of
 from tests.chaos.locks import why_not_linearizable
 
 
@@ -68,6 +71,18 @@ def ending(rest: Rest) -> list[Record]:
     return [*LIFE, rest, replace(rest, node="n2", running=())]
 
 
+def failover(volume: str, root: str) -> list[Record]:
+    """Boot `a` writes six entries, with a point after the third. Boot `b` finds entries of these boots."""
+    beats = [Beat(at_s=10 + n, node="n1", vm="db", boot="a", number=n, written=n) for n in range(7)]
+    return [
+        *ending(REST),
+        Found(at_s=10, node="n1", vm="db", boot="a", volume=ledger_of(""), root=ledger_of("")),
+        *beats,
+        Point(vm="db", number=1, taken_s=13.5),
+        Found(at_s=30, node="n2", vm="db", boot="b", volume=ledger_of(volume), root=ledger_of(root)),
+    ]
+
+
 GOOD = ending(REST)
 WITHOUT_FAILOVER = replace(call("a", "create", "web", 0), value=FAILOVER_OFF)
 BAD: dict[str, tuple[str, list[Record]]] = {
@@ -86,6 +101,10 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "an old boot goes on": ("one_instance", [*GOOD, replace(BEAT, at_s=4, number=3)]),
     "a guest is left behind": ("one_instance", [*GOOD, replace(BEAT, at_s=2, number=2)]),
     "synced data is gone": ("data_kept", [*GOOD, Disks(at_s=10, boots=("second",))]),
+    "a failover starts empty": ("disks_restored", failover("", "")),
+    "a failover starts from an older point": ("disks_restored", failover("aa", "aa")),
+    "a restored disk is damaged": ("disks_restored", failover("axa", "aaa")),
+    "the disks are of different moments": ("disks_restored", failover("aaaaa", "aaa")),
     "a VM without failover boots again": ("never_stopped", [*GOOD, WITHOUT_FAILOVER]),
     "states differ": ("equal_at_rest", [*LIFE, REST, replace(REST, node="n2", vms={"web": "n2"})]),
     "a process is left": ("equal_at_rest", ending(replace(REST, running=("web", "old")))),
@@ -99,6 +118,7 @@ BAD: dict[str, tuple[str, list[Record]]] = {
 def test_a_valid_history_is_accepted() -> None:
     """It has overlapping calls, calls that take effect after a timeout, a migration, a failover and a node restart."""
     assert violations(GOOD) == {}
+    assert violations(failover("aaa", "aaa")) == violations(failover("aaaa", "aaa")) == {}
     assert violations([*GOOD, WITHOUT_FAILOVER, Fault(begin_s=2.5, end_s=3, kind="crash", node="n2")]) == {}
 
 

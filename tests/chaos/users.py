@@ -10,11 +10,12 @@ import re
 import socket
 import time
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from formation.cli.demo.local_network import LocalNode
 from formation.client.intents import build_signed_intent
 from formation.client.keystore import Signer
 from formation.client.vm_request import request_of
@@ -24,10 +25,12 @@ from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.event import ClaimMade, ClaimReleased, Event, ValuePut, VmDeleted, event_body
 from formation.core.ids import vm_id_of
 from formation.core.intent import SignedIntent
+from formation.core.model.copies import CopyPolicy
+from formation.core.spec import VolumeSpec
 from formation.node.bulk import SOCKET_NAME
 from formation.p2p.wire.frames import encode_frame
 from tests.chaos import witness
-from tests.chaos.history import FAILOVER_OFF, Call, Lease, Outcome, Recorder, Rest, Verb
+from tests.chaos.history import FAILOVER_OFF, Call, Lease, Outcome, Point, Recorder, Rest, Verb
 from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
 
 # Names and accounts change this often, so the checker's search stays small and a long run reaches no quota.
@@ -36,6 +39,9 @@ LEASE_TTL_MS = 5_000
 LEASE_KEYS = tuple(f"address/100.64.0.{number}" for number in range(1, 7))
 # A guest counts as running if its last beat is this recent.
 _FRESH_S = 2.0
+VOLUME = VolumeSpec(name="data", size_gib=1, path="/data")
+# Two copies, because one holder may be Byzantine.
+COPIES = CopyPolicy(count=2, every_s=10)
 _LOCK_REFUSAL = re.compile("held by|nobody holds")
 
 
@@ -161,6 +167,34 @@ class LeaseUser:
                 self._recorder.note(lease)
 
 
+def copies_seen_by(node: LocalNode) -> Iterator[tuple[str, dict[str, Any], set[str]]]:
+    """Yield the VM, the record and the other holders of each point that is not only on the node that took it."""
+    for backups in node.client.rows("/v1/backups", "backups"):
+        for point in backups["points"]:
+            if holders := set(point["holders"]) - {point["runner"]}:
+                yield backups["set_id"], point, holders
+
+
+class PointWatcher:
+    """Records each point that a correct node other than the VM's own holds."""
+
+    def __init__(self, desk: Desk, rng: Random) -> None:
+        self.newest: dict[str, Point] = {}
+        self._desk, self._rng = desk, rng
+        self._noted: set[tuple[str, int]] = set()
+
+    def step(self) -> None:
+        recorder, correct = self._desk.recorder, {machine.node.key.node_id for machine in self._desk.lab.correct}
+        with contextlib.suppress(FormationError):
+            for vm_id, row, holders in copies_seen_by(self._rng.choice(self._desk.lab.correct).node):
+                if (vm_id, row["number"]) not in self._noted and correct & holders:
+                    self._noted.add((vm_id, row["number"]))
+                    taken_s = recorder.now_s() - (time.time() - row["taken_ms"] / 1000)
+                    self.newest[vm_id] = Point(vm=vm_id, number=row["number"], taken_s=taken_s)
+                    recorder.note(self.newest[vm_id])
+        time.sleep(1)
+
+
 class VmUser:
     """Keeps one VM, through any correct node. An unanswered intent may create a second VM, which is then deleted."""
 
@@ -195,6 +229,10 @@ class VmUser:
         _, (vm, *_) = self._look()
         return next(machine for machine in self._desk.lab.machines if machine.name == vm["node"])
 
+    def vm_id(self) -> str:
+        _, (vm, *_) = self._look()
+        return str(vm["vm_id"])
+
     def have_moved(self) -> bool:
         at, vms = self._look()
         return any(self._is_heard(vm) and self._move(at, vm) for vm in vms)
@@ -217,7 +255,8 @@ class VmUser:
     def _create(self, at: Machine) -> None:
         name = f"beat-{self._rng.randbytes(4).hex()}"
         env = {"NAME": name, "WITNESS": f"{WITNESS_ADDRESS}:{WITNESS_PORT}"}
-        intent = self._desk.sign(self._user, request_of(self._image, name=name, env=env, failover_s=self._failover_s))
+        request = request_of(self._image, name=name, env=env, failover_s=self._failover_s, volumes=(VOLUME,), copies=COPIES)
+        intent = self._desk.sign(self._user, request)
         self._witness.vm_ids[name] = vm_id_of(intent.digest)
         self._desk.send(at, "create", intent, "" if self._failover_s else FAILOVER_OFF)
 

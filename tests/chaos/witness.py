@@ -17,13 +17,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.chaos.history import Beat, Booted, Recorder
+from tests.chaos.history import Beat, Booted, Found, Ledger, Recorder
 from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
 from tests.e2e.nat_lab import sh
 
 _LOOK_INTERVAL_S = 0.1
 _SO_TIMESTAMPNS = 35
-_BEAT = re.compile(r"beat (\S+) (\d+) (\S+)")
+_BEAT = re.compile(r"beat (\S+) (\d+) (\S+) (\d+) (\d+) (\S+) (\d+) (\S+)")
 _MARKER = re.compile(rb"synced-([0-9a-f-]{36})")
 _VM_ID = re.compile(r"\0(vm-[a-z0-9]+)\0")
 
@@ -79,6 +79,7 @@ class Witness:
         """By the name in a guest's beats. The creator of a VM adds its entry."""
         self.last_beats: dict[str, Beat] = {}
         self._recorder = recorder
+        self._boots: set[str] = set()
         self._ears = {machine.host.inside(_listen): machine.name for machine in lab.correct}
         self._seen: set[Hypervisor] = set()
         self._noted: set[Hypervisor] = set()
@@ -94,7 +95,12 @@ class Witness:
         seconds, nanoseconds = struct.unpack("qq", stamp)
         if said := _BEAT.search(data.decode()):
             at_s = self._recorder.now_s() - (time.time() - seconds - nanoseconds / 1e9)
-            beat = Beat(at_s=at_s, node=self._ears[ear], vm=self.vm_ids[said[3]], boot=said[1], number=int(said[2]))
+            node, vm, boot = self._ears[ear], self.vm_ids[said[3]], said[1]
+            if boot not in self._boots:
+                self._boots.add(boot)
+                volume, root = Ledger(int(said[5]), said[6]), Ledger(int(said[7]), said[8])
+                self._recorder.note(Found(at_s=at_s, node=node, vm=vm, boot=boot, volume=volume, root=root))
+            beat = Beat(at_s=at_s, node=node, vm=vm, boot=boot, number=int(said[2]), written=int(said[4]))
             self.last_beats[beat.vm] = beat
             self._recorder.note(beat)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.faults import FAULTS
-from tests.chaos.history import Beat, Booted, Call, Disks, Fault, Lease, only, read_history
+from tests.chaos.history import Beat, Booted, Call, Disks, Fault, Found, Lease, Point, only, read_history
 from tests.chaos.run import HISTORY_FILE
 from tests.docs.documents import blocks_for
 from tests.e2e.conftest import ROOT
@@ -34,3 +34,5 @@ def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:
     assert only(Booted, history)
     assert len(only(Disks, history)[0].boots) >= 2
     assert only(Lease, history)
+    assert only(Point, history)
+    assert any(found.volume.length for found in only(Found, history))
