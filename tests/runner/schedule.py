@@ -39,6 +39,7 @@ ORDER = {
         "tests/unit/vmm/",
         "",
         "tests/e2e/test_database.py",
+        "tests/e2e/test_lost_machine.py",
         "tests/e2e/test_documents.py",
         "tests/e2e/test_web_stack.py",
         "tests/e2e/test_failover.py",
