@@ -188,6 +188,11 @@ class IntentSubmitter:
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
         check_clone(self._reads, spec)
+        if spec.from_point is not None and view.vm(vm_id) is None:
+            # The request takes effect when it is certified, so a later refusal would only make the VM disappear.
+            backups = self._state.replica.state.backups
+            if void := backups.void_source(spec.from_point, owner=signed.account_id, only_on=spec.only_on):
+                raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation backup list")
         if view.image(spec.image) is None:
             raise _no_image(spec.image)
         return vm_id, trace_id_of(signed.digest), level_of(event)

@@ -26,6 +26,7 @@ from formation.core.event import (
     ClaimRenewed,
     ClaimTransferred,
     CommitteeProposed,
+    CopiesPlanned,
     DelegationGiven,
     DelegationRevoked,
     GrantGiven,
@@ -33,12 +34,14 @@ from formation.core.event import (
     NodeAdmitted,
     NodeDismissed,
     OwnershipTransferred,
+    PointRecorded,
     RecordKind,
     VmClaimed,
     VmDeleted,
     VmRequested,
     Writer,
 )
+from formation.core.event.copies import BackupEvent
 from formation.core.ids import public_key_of_account, public_key_of_node
 from formation.state.checkpoint import StateTree
 from formation.state.consensus.learner import PROPOSALS_PER_VIEW_MAX, VIEW_AHEAD_MAX
@@ -591,6 +594,13 @@ class ReferenceModel:
             return True
         if op.digest and (op.digest in self.seen or self.before_ms > op.expires_ms + INTENT_FINAL_MS_MAX):
             return True
+        if isinstance(event, CopiesPlanned | PointRecorded):
+            held = self.claims.get(f"{PLACEMENT}/{op.object_id}")
+            if held is None or held[:2] != (op.node_id, event.fence) or self.now_ms >= held[2]:
+                return True
+        if isinstance(event, BackupEvent):
+            # The model covers only the fencing of backup sets.
+            return None
         verdict = self._act(op, fence, state)
         if verdict is False and op.digest:
             self.seen.add(op.digest)

@@ -143,6 +143,20 @@ def partition(rng: random.Random) -> Plan:
 
 
 @scenario
+def backups(rng: random.Random) -> Plan:
+    """Points are recorded across partitions, while nodes restart from checkpoints."""
+    return _rough(
+        rng,
+        mix="backups",
+        op_count=120,
+        loss=rng.choice((0.0, 0.05)),
+        partition_count=rng.randint(0, 1),
+        crash_count=rng.randint(1, 2),
+        checkpoint_op_count=8,
+    )
+
+
+@scenario
 def addresses(rng: random.Random) -> Plan:
     """VMs are created on both sides of partitions, while nodes restart from checkpoints or join from a snapshot."""
     is_late = rng.random() < 0.3

@@ -16,6 +16,7 @@ SEEDS_PER_TEST = 14
 SEED_COUNTS = {**dict.fromkeys(SIZE_SCENARIOS, SEEDS_PER_TEST), "resize-up-and-down": 4}
 # Its runs are long and all follow one script.
 SEED_COUNTS["missed-handover"] = SEEDS_PER_TEST
+SEED_COUNTS["backups"] = SEEDS_PER_TEST
 BATCHES = [
     pytest.param(scenario, seeds[first : first + SEEDS_PER_TEST], id=f"{scenario}-{first}")
     for scenario in MUST_HOLD
@@ -44,6 +45,7 @@ REQUIRED_EVENTS: dict[str, tuple[str, ...]] = {
     "crash": ("crashes", "closes"),
     "crash-at-commit": ("crashes",),
     "addresses": ("addresses", "vm.deleted", "crashes", "stored checkpoints"),
+    "backups": ("point.recorded", "points.lost", "crashes", "stored checkpoints"),
     "checkpoints": ("checkpoints", "stored checkpoints"),
     "snapshot": ("joins", "installs"),
     "committee": ("handovers",),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from formation.core.clock import NS_PER_MS
@@ -16,11 +17,13 @@ from formation.core.event import (
     AccountKeyRotated,
     AccountRecoverySet,
     AccountRegistered,
+    BackupSetRemoved,
     ClaimMade,
     ClaimReleased,
     ClaimRenewed,
     ClaimTransferred,
     CommitteeProposed,
+    CopiesPlanned,
     DelegationGiven,
     DelegationRevoked,
     Event,
@@ -34,6 +37,10 @@ from formation.core.event import (
     NodeAdvertised,
     NodeDismissed,
     OwnershipTransferred,
+    PointNamed,
+    PointRecorded,
+    PointsHeld,
+    PointsLost,
     Topic,
     ValueCounted,
     ValuePut,
@@ -43,9 +50,11 @@ from formation.core.event import (
     VmRequested,
     event_body,
 )
+from formation.core.event.copies import sign_receipt
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId, account_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
+from formation.core.model.copies import SealedKeys
 from formation.core.spec import Desired, Resources
 from formation.state.log.op import PlainOp, delegated_op, event_op, intent_op
 
@@ -91,6 +100,7 @@ MIXES: dict[str, dict[str, int]] = {
         "registered": 1,
     },
     "addresses": {"range_vote": 6, "new_vm": 6, "delete": 3, "place": 3, "upgraded": 2, "ipv4_report": 1},
+    "backups": {"request": 2, "place": 4, "point": 12, "holder": 3, "backup_owner": 3, "place_release": 1},
     "leases": {"request": 1, "place": 8, "renew": 8, "place_release": 1, "place_move": 1, "value": 1},
 }
 
@@ -250,6 +260,30 @@ class Workload:
     def _ipv4_report(self, node: Node) -> tuple[Topic, PlainOp]:
         event = Ipv4Configured(address=f"10.1.0.{self._rng.randrange(8)}", is_configured=self._rng.random() < 0.5)
         return self._own(node, event, self._vm())
+
+    # ── backup sets ──
+
+    def _point(self, node: Node) -> tuple[Topic, PlainOp]:
+        """Plan or record a point of a VM that this node believes it runs, or else claim one."""
+        state = node.replica.state
+        own = state.claims.of_owner("placement", node.node_id, state.time_ms)
+        if not own:
+            return self._place(node)
+        (vm_id, lease), holder = self._rng.choice(own), self._rng.choice(self._cluster.founders())
+        if state.backups.get(vm_id) is None or self._rng.random() < 0.1:
+            sealed = SealedKeys(state.accounts.key_in_force(state.accounts.owner_of(vm_id)), self._rng.randbytes(8))
+            return self._own(node, CopiesPlanned(fence=lease.fence, holders=(holder.node_id,), sealed_keys=(sealed,)), vm_id)
+        root, key = self._rng.randbytes(32), SimpleNamespace(node_id=holder.node_id, sign=fake_sign(holder.key))
+        receipts = (sign_receipt(key, vm_id, root, is_verified=self._rng.random() < 0.5),)
+        event = PointRecorded(fence=lease.fence, root=root, taken_ms=0, size_bytes=1, image=IMAGE, receipts=receipts)
+        return self._own(node, event, vm_id)
+
+    def _holder(self, node: Node) -> tuple[Topic, PlainOp]:
+        return self._own(node, self._rng.choice((PointsHeld, PointsLost))(numbers=(self._rng.randint(1, 3),)), self._vm())
+
+    def _backup_owner(self, node: Node) -> tuple[Topic, PlainOp]:
+        events = (PointNamed(number=self._rng.randint(1, 3), name="kept"), BackupSetRemoved(), VmDeleted())
+        return self.make_intent(self._account(), self._rng.choices(events, (6, 1, 1))[0], self._vm())[:2]
 
     # ── claims ──
 

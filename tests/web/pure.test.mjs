@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 const web = "../../formation/node/dashboard/web";
 const { clean, cut, duration, number, size, withoutEscapes } = await import(`${web}/text.js`);
-const { committee, committeeText, emptyModel, listedEvents, passes, rates, withEvents, withLog } = await import(`${web}/model.js`);
+const { committee, committeeText, copyOf, emptyModel, listedEvents, passes, rates, withEvents, withLog } = await import(`${web}/model.js`);
 const { EventReader } = await import(`${web}/wire.js`);
 const { SampleReader, parseSample, useBetween } = await import(`${web}/use.js`);
 const { arrange } = await import(`${web}/topology.js`);
@@ -107,4 +107,11 @@ test("nodes in the diagram do not overlap, and all are within its bounds", () =>
           assert.ok(Math.abs(other.x - x) >= cardWidth || Math.abs(other.y - y) >= 100, `${count} at ${width}`);
       });
     }
+});
+
+test("a copy is described by its age, holders and progress", () => {
+  const copies = { state: "late", holders: ["n2", "n3"], taken_ms: 1000, activity: "sending", done_bytes: 1, total_bytes: 4 };
+  assert.deepEqual(copyOf({ copies }, 301_000), { tone: "bad", text: "late: 5m old, on n2, n3; sending 25 %" });
+  assert.deepEqual(copyOf({ copies: { state: "alone", holders: [] } }, 0), { tone: "busy", text: "no copy" });
+  assert.deepEqual([copyOf({}, 0), copyOf({ copies: { state: "off", holders: [] } }, 0)], [null, null]);
 });

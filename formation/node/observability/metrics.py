@@ -159,6 +159,13 @@ COPY_AGE = _gauge(
 COPY_PROGRESS = _gauge(
     "formation_vm_copy_progress_ratio", "Progress of a long transfer of a VM on this node.", "vm_id", "vm", "activity"
 )
+COPY_POINTS = _counter("formation_copy_points_total", "Points that this node recorded for its VMs.")
+COPY_FAILURES = _counter("formation_copy_failures_total", "Failed attempts to copy this node's VMs.")
+COPY_STAGED = _counter(
+    "formation_copy_staged_bytes_total", "Stored size of the new objects of points, which each holder pulls."
+)
+COPY_CAPTURES = _counter("formation_copy_captures_total", "Captures of the disks of this node's VMs.")
+COPY_PAUSE = _counter("formation_copy_pause_seconds_total", "Time for which captures paused this node's guests.")
 
 DNS_ANSWERS = _counter("formation_dns_answers_total", "DNS answers from the cluster's zone, by response code.", "outcome")
 DNS_FORWARDED = _counter("formation_dns_forwarded_total", "DNS queries forwarded to upstream resolvers.", "outcome")
@@ -320,6 +327,12 @@ def _put_images_and_vms(snapshot: MetricSnapshot, reads: NodeQueries, pack: Pack
 
 
 def _put_copies(snapshot: MetricSnapshot, reads: NodeQueries) -> None:
+    copier = reads.vmm.copies.copier.statistics
+    snapshot.put(COPY_POINTS, copier.point_count)
+    snapshot.put(COPY_FAILURES, copier.failure_count)
+    snapshot.put(COPY_STAGED, copier.staged_bytes)
+    snapshot.put(COPY_CAPTURES, copier.capture_count)
+    snapshot.put(COPY_PAUSE, copier.pause_ms / 1000)
     now_s = reads.clock.now_ns() / NS_PER_S
     vms = [(vm, reads.copies(vm)) for vm in reads.state.view.vms()]
     states = Counter(summary.state for _, summary in vms)

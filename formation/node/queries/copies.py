@@ -34,7 +34,7 @@ def summarise_copies(
     status, points = vm.status.copy, () if backups is None else backups.points
     # Points after the head belong to disks that the owner has given up.
     head = backups.head.number if backups and backups.head and backups.head.set_id == backups.set_id else 0
-    elsewhere = [point for point in points if point.number <= head and set(point.holders) - {runner}]
+    elsewhere = [point for point in points if point.number <= head and point.holders != (runner,)]
     good = next((point for point in reversed(elsewhere) if _holders(point, runner, is_live)), None)
     holders = () if good is None else _holders(good, runner, is_live)
     away = sorted(name_of(node) for point in elsewhere[-1:] for node in point.holders if node != runner and not is_live(node))
