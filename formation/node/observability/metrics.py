@@ -164,6 +164,7 @@ COPY_FAILURES = _counter("formation_copy_failures_total", "Failed attempts to co
 COPY_STAGED = _counter(
     "formation_copy_staged_bytes_total", "Stored size of the new objects of points, which each holder pulls."
 )
+COPY_SENT = _counter("formation_copy_sent_bytes_total", "Bytes of objects that this node served to other nodes.")
 COPY_CAPTURES = _counter("formation_copy_captures_total", "Captures of the disks of this node's VMs.")
 COPY_PAUSE = _counter("formation_copy_pause_seconds_total", "Time for which captures paused this node's guests.")
 
@@ -331,6 +332,7 @@ def _put_copies(snapshot: MetricSnapshot, reads: NodeQueries) -> None:
     snapshot.put(COPY_POINTS, copier.point_count)
     snapshot.put(COPY_FAILURES, copier.failure_count)
     snapshot.put(COPY_STAGED, copier.staged_bytes)
+    snapshot.put(COPY_SENT, reads.vmm.copies.transfer.served_bytes)
     snapshot.put(COPY_CAPTURES, copier.capture_count)
     snapshot.put(COPY_PAUSE, copier.pause_ms / 1000)
     now_s = reads.clock.now_ns() / NS_PER_S
