@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -125,13 +125,14 @@ class _DiskReader:
             yield from self.leaves(position.child(slot), child, old.get(slot))
 
     def verify_leaf(self, leaf: _Leaf) -> int:
-        for _ in self._blocks(leaf):
+        for _ in self._blocks(leaf, self._store.get):
             pass
         return self._end_of(leaf)
 
     def copy_to(self, fd: int, progress: Progress) -> None:
         def copy_leaf(leaf: _Leaf) -> int:
-            for offset, content in self._blocks(leaf):
+            # The tag and the digest prove the content, and checking the id too would double the CPU time.
+            for offset, content in self._blocks(leaf, self._store.get_unverified):
                 write_at(fd, content, offset)
             start_writeback(fd, leaf.position.number * _LEAF_SIZE_BYTES, _LEAF_SIZE_BYTES)
             return self._end_of(leaf)
@@ -147,20 +148,27 @@ class _DiskReader:
     def _end_of(self, leaf: _Leaf) -> int:
         return min((leaf.position.number + 1) * _LEAF_SIZE_BYTES, self._disk.size_bytes)
 
-    def _blocks(self, leaf: _Leaf) -> Iterator[tuple[int, bytes]]:
+    def _blocks(self, leaf: _Leaf, read: Callable[[bytes], bytes]) -> Iterator[tuple[int, bytes]]:
         """Yield the offset and the verified content of each block that differs from the base."""
         old = read_page(self._store, self._cipher, leaf.position, leaf.base)
         for slot, entry in read_page(self._store, self._cipher, leaf.position, leaf.entry).items():
             if entry == old.get(slot):
                 continue
             offset = (leaf.position.number << SLOT_BITS | slot) * BLOCK_SIZE_BYTES
-            data = self._store.get(entry.object_id)
-            _, content = self._cipher.decrypt(data, BLOCK)
-            # A false digest would make a later point skip a changed block.
-            found = (len(data), len(content), self._cipher.digest(content, entry.key_id))
-            if found != (entry.size_bytes, BLOCK_SIZE_BYTES, entry.digest):
-                raise DecodeError(f"backup of disk {self._disk.name}: the block at byte {offset} does not match the index")
+            try:
+                content = self._decrypt_block(read(entry.object_id), entry, offset)
+            except DecodeError:
+                # Distinguish a damaged file, which another holder can replace, from an invalid point.
+                content = self._decrypt_block(self._store.get(entry.object_id), entry, offset)
             rest_bytes = self._disk.size_bytes - offset
             if rest_bytes <= 0 or any(content[rest_bytes:]):
                 raise DecodeError(f"backup of disk {self._disk.name}: there is data beyond the end of the disk")
             yield offset, content[:rest_bytes]
+
+    def _decrypt_block(self, data: bytes, entry: Entry, offset: int) -> bytes:
+        _, content = self._cipher.decrypt(data, BLOCK)
+        # A false digest would make a later point skip a changed block.
+        found = (len(data), len(content), self._cipher.digest(content, entry.key_id))
+        if found != (entry.size_bytes, BLOCK_SIZE_BYTES, entry.digest):
+            raise DecodeError(f"backup of disk {self._disk.name}: the block at byte {offset} does not match the index")
+        return content

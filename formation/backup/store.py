@@ -19,7 +19,7 @@ from pathlib import Path
 
 from formation.backup import objects, tree
 from formation.backup.objects import OBJECT_SIZE_MAX_BYTES
-from formation.core.errors import HostError, NotFoundError
+from formation.core.errors import DecodeError, HostError, NotFoundError
 from formation.core.files.atomic_write import sync_directory
 from formation.core.files.starvation import raise_if_starved
 from formation.core.model.copies import OBJECT_ID_SIZE_BYTES
@@ -33,6 +33,10 @@ _SHARDS = "0123456789abcdef"
 _FILE_SYSTEM_BLOCK_BYTES = 4096
 # A bad sector, and the failed checksums of ext4 and XFS.
 _DAMAGE = frozenset({errno.EIO, errno.EBADMSG, errno.EUCLEAN})
+
+
+class WrongObjectError(DecodeError):
+    """The data is not the object that was requested."""
 
 
 class DiskFullError(HostError):
@@ -110,15 +114,23 @@ class ObjectStore:
             f"backup object {object_id.hex()[:16]} in {self.folder} is {'missing' if data is None else 'damaged'}"
         )
 
-    def put(self, data: bytes) -> bytes:
+    def get_unverified(self, object_id: bytes) -> bytes:
+        """Return what is stored, or nothing, to a caller that has a cheaper check than SHA-256. If that fails, call `get`."""
+        with storage_errors("read", self.folder):
+            return self._read(object_id) or b""
+
+    def put(self, data: bytes, *, expected_id: bytes | None = None) -> bytes:
         """Store an object, replacing a damaged copy, and return its id. It is durable after `sync`.
 
         Raises:
+          WrongObjectError: the data does not have `expected_id`, and is not stored.
           DecodeError: the data is not an object.
           DiskFullError: there is no space.
         """
-        objects.decode_header(data)
         object_id = objects.object_id(data)
+        if expected_id not in (None, object_id):
+            raise WrongObjectError("backup object: the content does not match the id")
+        objects.decode_header(data)
         with storage_errors("write to", self.folder):
             stored = self._read(object_id)
             if stored == data:

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from formation.backup.objects import BLOCK, encode_header, object_id
-from formation.backup.store import INCOMING_COUNT_MAX, DiskFullError, ObjectStore
+from formation.backup.store import INCOMING_COUNT_MAX, DiskFullError, ObjectStore, WrongObjectError
 from formation.core.errors import DecodeError, HostError, NotFoundError
 from tests.unit.backup.points import MemoryDisk, block_of, blocks_at, file_of, pull, write
 
@@ -32,6 +32,8 @@ def test_absent_store_is_empty_and_is_not_created(store: ObjectStore) -> None:
     assert (store.has(bytes(32)), store.has(b""), store.size_bytes(), store.collect([bytes(32)])) == (False, False, 0, 0)
     with pytest.raises(DecodeError):
         store.put(b"not an object")
+    with pytest.raises(WrongObjectError):
+        store.put(object_of(1), expected_id=bytes(32))
     assert not store.folder.exists()
 
 

@@ -155,6 +155,17 @@ def test_progress_can_cancel_and_leaves_no_thread_or_file(store: ObjectStore, tm
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("backup_")]
 
 
+@pytest.mark.parametrize("is_swapped", [False, True])
+def test_restore_reports_and_removes_a_damaged_block(store: ObjectStore, is_swapped: bool) -> None:
+    """A swapped file is a valid block of the same disk."""
+    root = write(store, MemoryDisk(blocks_at([0, 1]))).root
+    *_, other, damaged = store.walk(root)
+    file_of(store, damaged).write_bytes(store.get(other) if is_swapped else store.get(damaged)[:-1] + b"!?")
+    with pytest.raises(NotFoundError, match="damaged"):
+        restored(store, root)
+    assert store.missing(root, limit=9) == [damaged]
+
+
 def test_verification_skips_only_what_the_base_has(store: ObjectStore) -> None:
     base = write(store, MemoryDisk(blocks_at(range(70))))
     store.collect([], index_only_roots=[base.root])

@@ -12,8 +12,7 @@ from functools import partial
 
 import trio
 
-from formation.backup.objects import object_id
-from formation.backup.store import ObjectStore, allocated_size
+from formation.backup.store import ObjectStore, WrongObjectError, allocated_size
 from formation.core.errors import DecodeError, FormationError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.units import MIB
@@ -204,7 +203,8 @@ class Fetch:
 def _put_verified(store: ObjectStore, objects: list[tuple[bytes, bytes]]) -> int:
     """Store objects up to the first corrupt one, and return how many were stored."""
     for index, (wanted, data) in enumerate(objects):
-        if object_id(data) != wanted:
+        try:
+            store.put(data, expected_id=wanted)
+        except WrongObjectError:
             return index
-        store.put(data)
     return len(objects)
