@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from formation.client.backups.api import Backups
 from formation.client.facts import Event, Finished, Image, VmFacts, image_of, vm_fields
 from formation.client.node import Client, segment
 from formation.client.volumes import Volumes
@@ -41,6 +42,7 @@ class Cloud:
         self._find_signer = find_signer
         self.vms = Vms(self)
         self.images = Images(self)
+        self.backups = Backups(api, find_signer)
         self.volumes = Volumes(api, find_signer)
 
     def __enter__(self) -> Cloud:

@@ -17,6 +17,7 @@ import trio
 
 import formation.client
 from formation.client import cloud, volumes
+from formation.client.backups import api as backups
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.facts import Event, VmFacts
 
@@ -52,6 +53,7 @@ class Cloud:
         self.sync = sync
         self.vms = Vms(sync.vms)
         self.images = Images(sync.images)
+        self.backups = Backups(sync.backups)
         self.volumes = Volumes(sync.volumes)
 
     async def __aenter__(self) -> Cloud:
@@ -96,6 +98,21 @@ class Volumes:
     recover = _awaited(volumes.Volumes.recover)
     recover_empty = _awaited(volumes.Volumes.recover_empty)
     remove = _awaited(volumes.Volumes.remove)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Backups:
+    """The cluster's backups."""
+
+    sync: backups.Backups
+
+    list = _awaited(backups.Backups.list)
+    get = _awaited(backups.Backups.get)
+    create = _awaited(backups.Backups.create)
+    restore_as = _awaited(backups.Backups.restore_as)
+    export = _awaited(backups.Backups.export)
+    import_file = _awaited(backups.Backups.import_file)
+    remove = _awaited(backups.Backups.remove)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

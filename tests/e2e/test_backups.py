@@ -53,5 +53,9 @@ def test_a_backup_outlives_its_vm_and_its_cluster(tmp_path):
         assert "node=attic is not required" in formation("backup", "restore", "db").stderr
         assert inside(formation, "db", read) == saved
         assert "only on shed" in formation("backup", "create", "db").stderr
-        formation("backup", "remove", "db", "--yes")
-        assert formation.json("backup", "list", "db") == []
+        newest = formation.json("backup", "list", "db")[-1]
+        assert not formation.json("backup", "remove", "db", newest["name"], "--yes")[0]["is_removed"]
+        formation("vm", "delete", "db", "--yes", "--force")
+        assert "(imported" in formation("backup", "remove", "db", "--yes", status=6).stderr
+        formation("backup", "remove", newest["set_id"], "--yes")
+        assert [each["state"] for each in formation.json("backup", "list")] == ["imported"]

@@ -7,6 +7,7 @@ import socket
 import stat
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Any
@@ -16,6 +17,7 @@ import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream
 
 from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.client.backups.files import VerifiedFile
 from formation.core.codec import encode_plain
 from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.ids import digest_of
@@ -38,6 +40,7 @@ from formation.vmm.hypervisor.qemu.nbd_server import serve_disk
 from formation.vmm.hypervisor.qemu.topology import parse_shape
 from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
 from tests.fuzz.wires import KEY
+from tests.unit.backup.archives import OWNER, archive_of, read_archive
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.wire.state_values import MANIFEST
 
@@ -134,6 +137,19 @@ def _take_nbd_requests(data: bytes) -> None:
     _take_round(b"".join(records) + END_OF_ROUND)
 
 
+def _take_backup(data: bytes) -> None:
+    """Read an exported backup as a node does, in small pieces, and as its owner does."""
+    with suppress(UsageError):
+        read_archive(data, step=97)
+    for _ in VerifiedFile([data], OWNER, what="it").read("", lambda *_: None):
+        pass
+
+
+def _small_backup() -> bytes:
+    with TemporaryDirectory() as name:
+        return archive_of(Path(name))
+
+
 def _small_erofs() -> bytes:
     """Return a minimal EROFS image from the superblock on: one directory with one file that has an xattr."""
     root, file = 36, 39
@@ -200,6 +216,7 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "context's list": (refusing(lambda data: _parse(json_of(data)), UsageError), _both(["a/b", "file", True, 1, "0" * 64])),
     "layer's headers": (lambda data: DOCUMENTS["container's layer"][0](_with_checksums(data)), (_short(LAYER),)),
     "erofs": (_from_file(read_erofs, bytes(1024)), (_small_erofs(),)),
+    "exported backup": (refusing(_take_backup, UsageError, DeniedError), (_small_backup(),)),
     "cpio": (read_cpio, (write_cpio([directory("a"), regular_file("a/b", b"c")]),)),
     "provenance": (refusing(read_provenance, DeniedError), (_PROVENANCE,)),
     "provenance's statement": (_take_statement, _both(_STATEMENT)),

@@ -138,9 +138,15 @@ def remove_backup(
     refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
         return 1
-    client.remove(backups["set_id"], None if point is None else points[0]["number"])
+    is_removed = client.remove(backups["set_id"], None if point is None else points[0]["number"])
     if not cli.out.is_for_people:
-        cli.out.rows([{"set_id": backups["set_id"], **each} for each in points], POINT_COLUMNS, name="number")
+        cli.out.rows(
+            [{"set_id": backups["set_id"], **each, "is_removed": is_removed} for each in points], POINT_COLUMNS, name="number"
+        )
+        return 0
+    if not is_removed:
+        cli.out.line(f"Point {points[0]['number']} has lost its name. It stays until newer points replace it.")
+        cli.out.hint(f"{backups['name']} would start from it after a failure. To delete it now, remove all points.")
         return 0
     cli.out.line(f"Deleted {what}")
     if point is None and backups["state"] == "active" and backups["policy"]["count"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -97,7 +98,7 @@ def import_backup(
     from formation.core.errors import NotFoundError
     from formation.core.files.user_file import open_user_file
 
-    secret, path = decryption_key(cli, key), None if str(file) == "-" else file
+    secret, path = decryption_key(cli, key), _source_path(file)
     what = str(path or "standard input")
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"verified and imported {what}") as on_progress:
         backups = backups_of(cli).import_file(source, name=name, key=secret, what=what, on_progress=on_progress)
@@ -131,9 +132,18 @@ def extract_backup(
 
     if directory.exists():
         raise ConflictError(f"{directory} already exists", hint="choose another name")
-    secret, path = decryption_key(cli, key), None if str(file) == "-" else file
+    secret, path = decryption_key(cli, key), _source_path(file)
     what = str(path or "standard input")
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"decrypted {what}") as on_progress:
         paths = extract_disks(VerifiedFile(read_chunks(source, what), secret, what=what), directory, on_progress)
     columns = (Column("FILE", lambda row: row["path"], whole=True), Column("SIZE", lambda row: format_size(row["size_bytes"])))
     cli.out.rows([{"path": str(each), "size_bytes": each.stat().st_size} for each in paths], columns, name="path")
+
+
+def _source_path(file: Path) -> Path | None:
+    """Return None for standard input."""
+    if str(file) != "-":
+        return file
+    if sys.stdin.isatty():
+        raise UsageError("a backup is not read from a terminal", hint="give a file, or redirect the input")
+    return None

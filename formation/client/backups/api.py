@@ -115,18 +115,31 @@ class Backups:
             default = time.strftime("at-%Y%m%d-%H%M%S", time.gmtime())
             if any(each["name"] == default for each in backups["points"]):
                 default += f"-{point['number']}"
-            self._submit(PointNamed(number=point["number"], name=name or default), vm_id)
+            self._change(PointNamed(number=point["number"], name=name or default), vm_id)
         return {"set_id": vm_id, **self.point(vm_id, point["number"])[1]}
 
-    def remove(self, vm: str, point: str | int | None = None) -> None:
-        """Remove one point, by number or name, or all points of a set."""
-        from formation.core.event.copies import BackupSetRemoved, PointRemoved
+    def remove(self, vm: str, point: str | int | None = None) -> bool:
+        """Remove one point, by number or name, or all points of a set.
+
+        Returns:
+          False if the point only lost its name, because the VM would start from it after a failure, and not from an older one.
+
+        Raises:
+          ConflictError: a VM would start from the point.
+        """
+        from formation.core.event.copies import BackupSetRemoved, PointNamed, PointRemoved
 
         backups = self.get_own(vm)
-        if point is None:
-            self._submit(BackupSetRemoved(), backups["set_id"])
+        set_id, found = backups["set_id"], None if point is None else pick_point(backups, point, now_ms=0, is_exact=True)
+        is_head = found is not None and backups["state"] == "active" and backups["head"] == [set_id, found["number"]]
+        if found is None or (is_head and len(backups["points"]) == 1 and not backups["policy"]["count"]):
+            self._change(BackupSetRemoved(), set_id)
+        elif is_head and found["name"]:
+            self._change(PointNamed(number=found["number"], name=""), set_id)
+            return False
         else:
-            self._submit(PointRemoved(number=pick_point(backups, point, now_ms=0, is_exact=True)["number"]), backups["set_id"])
+            self._change(PointRemoved(number=found["number"]), set_id)
+        return True
 
     def contents(self, backups: Record, point: Record, *, key: KeyPair | None = None) -> tuple[PointManifest, Attachment]:
         """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
@@ -324,6 +337,12 @@ class Backups:
     def _permit(self, verb: str, object_id: str) -> bytes:
         signer, network_id = self._find_signer(), network_id_of(self._api)
         return build_signed_intent(signer, network_id, verb=verb, body=_EMPTY_MAP, object_id=object_id).signed.raw
+
+    def _change(self, event: Event, set_id: str) -> None:
+        try:
+            self._submit(event, set_id)
+        except ConflictError as exc:
+            raise ConflictError(exc.message, hint=f"formation backup list {set_id} shows why each point is kept") from exc
 
     def _submit(self, event: Event, object_id: str = "") -> str:
         from formation.core.event import event_body

@@ -37,7 +37,8 @@ IMPORT_COUNT_MAX = 4
 STALL_S_MAX = 600.0
 # How long the objects wait for the owner's intent, which the client submits as soon as it has the receipt.
 RECORD_WAIT_S = 30.0
-RECORD_POLL_S = 0.1
+RETRY_WAIT_S = 60.0
+POLL_S = 0.1
 _IMAGE_FILE = "image.tar"
 
 
@@ -64,6 +65,10 @@ class PointImports:
         owner = check_permit(self._reads, request.permit, verb=IMPORT_VERB, object_id=set_id, caller=request.account_id)
 
         async def job(send: SendLine) -> None:
+            # A retry can arrive while the node still removes the remains of the failed attempt.
+            with trio.move_on_after(RETRY_WAIT_S):
+                while set_id in self._running:  # noqa: ASYNC110 - short and rare
+                    await trio.sleep(POLL_S)
             self._check_free(set_id)
             self._running.add(set_id)
             try:
@@ -120,7 +125,7 @@ class PointImports:
         with trio.CancelScope(shield=True, deadline=trio.current_time() + RECORD_WAIT_S):
             await send({"receipt": b64encode(encode(receipt)).decode()})
             while not is_recorded():  # noqa: ASYNC110 - short and rare
-                await trio.sleep(RECORD_POLL_S)
+                await trio.sleep(POLL_S)
 
     async def _finish(self, store: ObjectStore, header: Header, scratch: Path) -> None:
         await trio.to_thread.run_sync(store.sync)
