@@ -125,6 +125,7 @@ class _Changes:
         self._folder = folder
         self._disks = {name: RemoteDisk(index, size, seeds[index]) for index, (name, size) in enumerate(sizes_bytes.items())}
         self._sending = trio.Lock()
+        self._sent_bytes = 0
 
     async def serve(self, name: str, *, task_status: TaskStatus[None]) -> None:
         """Be the destination of one disk's mirror job."""
@@ -137,6 +138,7 @@ class _Changes:
     async def finish(self) -> None:
         """End the round, once the mirror jobs are complete."""
         await self._send(b"".join(disk.flush() for disk in self._disks.values()) + END_OF_ROUND)
+        log.info("vm.disk_changes_sent", vm_id=self._folder.vm_id, size_bytes=self._sent_bytes)
 
     async def _send(self, records: bytes) -> None:
         if records:
@@ -144,6 +146,7 @@ class _Changes:
                 if self.failure is not None:
                     raise self.failure
                 await self._channel.send_all(records)
+                self._sent_bytes += len(records)
 
 
 async def carry(stream: ByteStream, sock: trio.SocketStream) -> None:
