@@ -71,6 +71,7 @@ from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.workers import Workers
 from formation.vmm.migration.source import Migration
+from formation.vmm.migration.stopped import stopped_move_blocker
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, ReportedStatus, Step
 from formation.vmm.runtime_state import RuntimeState
@@ -434,21 +435,30 @@ class VmmService:
         await self._sweep()
 
     async def move_vm(self, vm_id: str, to: str = "") -> NodeId:
-        """Live-migrate a local VM, and return its new node. Cancelling the wait does not stop the migration.
+        """Migrate a running or stopped local VM, and return its new node. Cancelling the wait does not stop the migration.
 
         Args:
           to: the target's NodeId; if empty, the allocator chooses.
 
         Raises:
-          ConflictError: the VM is not running here, cannot migrate, or fits on no other node.
-          FormationError: the migration failed, and the VM keeps running here.
+          ConflictError: the VM is not here, cannot migrate, or fits on no other node.
+          FormationError: the migration failed, and the VM stays here.
         """
         record = self._state.view.vm(vm_id)
-        vm = self._need_running_vm(vm_id)
-        need_feature(self._hypervisor.capabilities, Feature.MIGRATE)
-        if record is None or record.spec.desired is not Desired.RUNNING or vm.boot_ms is None:
-            raise ConflictError("only a running VM can be migrated", hint="formation vm wait, or formation vm start")
-        why_not, hint = migration_blocker(record.spec)
+        if (
+            record is not None
+            and self._observer.goal(vm_id) in (Goal.STOPPED, Goal.MOVING)
+            and self._observer.is_at_rest(record)
+        ):
+            why_not, hint = stopped_move_blocker(record, self._state.view)
+        else:
+            vm = self._need_running_vm(vm_id)
+            if record is None or record.spec.desired is not Desired.RUNNING or vm.boot_ms is None:
+                raise ConflictError(
+                    "only a running VM or a stopped one can be migrated", hint="formation vm wait, or formation vm stop"
+                )
+            need_feature(self._hypervisor.capabilities, Feature.MIGRATE)
+            why_not, hint = migration_blocker(record.spec)
         if why_not:
             raise ConflictError(f"cannot migrate {record.spec.name}: {why_not}", hint=hint)
         self._places.pick(record, to)
@@ -627,13 +637,25 @@ class VmmService:
             )
         if record.placement.node_id != self._node_id:
             return ""
-        if not shall_run(record):
-            return "it is not running"
+        if not shall_run(record) and record.spec.desired is not Desired.STOPPED:
+            return f"it is not running; to move it, first: formation vm stop {record.spec.name}"
         if why := self._places.restriction_blocker(record):
             return why
+        if record.spec.desired is Desired.STOPPED:
+            return self._stopped_stay_reason(record)
         if may_begin_elsewhere(record) and not record.spec.snapshots:
             return ""
         return migration_blocker(record.spec)[0] or self._migration.why_not(vm_id)
+
+    def _stopped_stay_reason(self, record: VmRecord) -> str:
+        if record.spec.shares:
+            return "it uses a shared directory of its node"
+        if self._observer.retention.head_to_restore(record) is not None:
+            return "its disks have not been restored on this node yet"
+        if self._migration.is_requested(record.vm_id):
+            return ""
+        decision = self._places.decide(record)
+        return self._migration.why_not_stopped(record) or ("" if decision.node_id else f"it is stopped, and {decision.why}")
 
     def uses_disks(self, vm_id: str) -> bool:
         """Whether a VM has, or is about to get, a process on this node."""

@@ -161,9 +161,9 @@ def cut_off(formation: Commands, victim: LocalNode) -> Callable[[], None]:
     return heal
 
 
-def runs_elsewhere(formation: Commands, asked: LocalNode, lost_name: str) -> bool:
+def runs_elsewhere(formation: Commands, asked: LocalNode, lost_name: str, name: str = "web") -> bool:
     try:
-        shown = formation.json("vm", "show", "web", node=asked)
+        shown = formation.json("vm", "show", name, node=asked)
     except (AssertionError, FormationError):
         return False
     return shown["phase"] == "running" and shown["node"] not in ("", lost_name)
@@ -226,3 +226,50 @@ def test_a_vm_outlives_its_node_and_never_runs_twice(formation: Commands, count:
     formation("uncordon", node=victim)
     wait_for(lambda: formation.json("vm", "show", "stays")["phase"] == "running", what="stays runs")
     assert "waits for its node" in formation("vm", "show", "stays").stdout
+    formation("vm", "delete", "web", "stays", "--yes")
+    data_outlives_its_node(formation, secrets)
+
+
+def data_outlives_its_node(formation: Commands, secrets: tuple[str, ...]) -> None:
+    """A volume survives a failover, a key rotation, a recovery with the owner's key, and a move while stopped."""
+    options = ("--volume", "data=1GiB:/data", "--copy-every", "5s", "--failover", f"{FAILOVER_S}s", "--stop-timeout", "0")
+    formation("vm", "create", "counter", "notes", *options, *secrets, "--entrypoint", "sleep", "--", "infinity")
+    notes: list[str] = []
+
+    def commit_and_lose_node(note: str) -> tuple[LocalNode, LocalNode]:
+        vm = formation.json("vm", "show", "notes")
+        formation("vm", "exec", "notes", "--", "sh", "-c", f"echo {note} >>/data/notes; sync")
+        notes.append(note)
+        formation("backup", "create", "notes")
+        victim = holder(formation, vm)
+        formation.network.kill(victim)
+        for pid in hypervisors_of(vm["vm_id"]):
+            os.kill(pid, signal.SIGKILL)
+        return victim, next(node for node in formation.network.nodes if node is not victim)
+
+    def check(asked: LocalNode, report: str) -> None:
+        output = formation("vm", "exec", "notes", "--", "cat", "/data/notes", "/run/secrets/token", node=asked).stdout
+        assert output.splitlines() == [*notes, "known to few"]
+        assert report in formation("vm", "show", "notes", node=asked).stdout
+
+    victim, asked = commit_and_lose_node("first")
+    has_moved = partial(runs_elsewhere, formation, asked, victim.name, "notes")
+    wait_for(has_moved, what="notes runs on its standby", timeout_s=MOVE_TIMEOUT_S)
+    check(asked, f"old: failover from {victim.name}")
+    formation.network.start(victim)
+    formation.network.wait_until_meshed()
+
+    formation("vm", "update", "notes", "--failover", "off")
+    formation("account", "rotate")
+    victim, asked = commit_and_lose_node("second")
+    wait_for(
+        lambda: not any(n["live"] for n in formation.json("node", "list", node=asked) if n["name"] == victim.name), what="lost"
+    )
+    assert "would start from point" in formation("vm", "recover", "notes", node=asked, status=2).stderr
+    formation("vm", "recover", "notes", "--yes", node=asked)
+    check(asked, "old: its owner recovered it")
+
+    formation("vm", "stop", "notes", node=asked)
+    assert "moved while stopped" in formation("vm", "migrate", "notes", node=asked).stderr
+    formation("vm", "start", "notes", node=asked)
+    check(asked, "running")

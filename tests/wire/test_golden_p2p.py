@@ -34,6 +34,7 @@ from formation.node.proxy.migrate import MigratePermit
 from formation.node.submit import Accepted
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.state.lineage import Question, Report
+from formation.vmm.copies.keys import KeyRequest
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 
@@ -90,6 +91,7 @@ GOLDEN = {
         "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "7847" + b"sha256:".hex() + "30" * 64,
     ),
     "secrets_copy": (encode(["vm-" + "a" * 16, b"12"]), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "42" + "3132"),
+    "key_request": (encode(KeyRequest("s", "v", b"12")), "83" + "6173" + "6176" + "42" + "3132"),
     "migrate_wish": (
         encode(MigratePermit(from_node="a", to_node="")),
         "a2" + "67" + b"to_node".hex() + "60" + "69" + b"from_node".hex() + "61" + b"a".hex(),

@@ -50,7 +50,7 @@ def drain_node(
 ) -> None:
     """Move all VMs off this node.
 
-    Cordons the node and live-migrates its VMs with their disks. A VM leaves only when another node has capacity for it. A VM
+    Cordons the node and migrates its running and stopped VMs with their disks. A VM leaves only when another node has room. One
     that cannot migrate stays with its data; the command then gives the reason and fails. Only a replica without volumes is
     stopped and started elsewhere instead. Backups that only this node holds are copied to another node, or named in a warning.
     """

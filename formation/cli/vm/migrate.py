@@ -1,4 +1,4 @@
-"""`formation vm migrate`: live-migrate a VM to another node."""
+"""`formation vm migrate`: move a running or stopped VM to another node."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
 from formation.core.errors import ConflictError, FormationError, InterruptedByUserError, QuorumError
+from formation.core.failover import CANNOT_RESTORE, RESTORED
 from formation.core.units import format_duration, parse_duration_s
 
 # The node responds only when the migration ends, and its own timeout is shorter than this.
@@ -23,7 +24,7 @@ _REQUEST_TIMEOUT_S = 2 * 3600.0 + 60.0
 _REPORT_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.1
 # The status reason of a migrated VM contains one of these. Nodes of version 0.1.0 write the second.
-_REPORT_TEXTS = ("migrated from", "came from")
+_REPORT_TEXTS = ("migrated from", "came from", RESTORED, CANNOT_RESTORE)
 
 To = Annotated[str, typer.Option("--to", metavar="NODE", help="Target node: name, id or id prefix. Default: the best fit.")]
 
@@ -43,23 +44,27 @@ def migrate_vm(
     to: To = "",
     timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = "1h",
 ) -> None:
-    """Live-migrate a VM to another node.
+    """Move a VM to another node.
 
-    The VM moves with its memory and disks, and the guest does not reboot. Published ports move to the new node's address, which
-    closes connections through them. Both nodes need the same hypervisor. If the migration fails, the VM keeps running where it
-    is.
+    A running VM moves with its memory and disks, and the guest does not reboot. Published ports move to the new node's address,
+    which closes connections through them. Both nodes need the same hypervisor, unless the VM is stopped. If the migration
+    fails, the VM stays where it is.
     """
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
     label, placement = label_of(found), found.get("placement")
     if not placement:
         raise ConflictError(f"{label} has not been placed on a node yet", hint=f"formation vm why {label}")
     body = {"to": to, "permit": _permit(cli, found, to)}
+    is_stopped, began_s = found["spec"].get("desired") == "stopped", time.monotonic()
     target = _wait(cli, label, f"/v1/vms/{found['vm_id']}/migrate", body, timeout_s=timeout_s)
-    moved = _await_report(cli, str(found["vm_id"]), str(target.get("node_id", "")))
+    # The target of a stopped VM still has to write the disks, if the VM has any.
+    has_disks = is_stopped and (found.get("status") or {}).get("has")
+    deadline_s = max(began_s + timeout_s if has_disks else 0.0, time.monotonic() + _REPORT_TIMEOUT_S)
+    moved = _await_report(cli, str(found["vm_id"]), str(target.get("node_id", "")), deadline_s=deadline_s)
     if not cli.out.is_for_people:
         cli.out.record(moved, VM_FIELDS, name="vm_id")
         return
-    cli.out.line(f"{label} is running on {target.get('node', '')}")
+    cli.out.line(f"{label} is {'stopped' if is_stopped else 'running'} on {target.get('node', '')}")
     if reason := str(moved.get("reason") or ""):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 
@@ -94,7 +99,7 @@ def _wait(cli: Cli, label: str, path: str, body: dict[str, str], *, timeout_s: f
     try:
         with Progress(cli.out) as progress:
             while thread.is_alive() and time.monotonic() < began_s + timeout_s:
-                progress.tick(f"{label} to migrate; it keeps running", began_s)
+                progress.tick(f"{label} to migrate", began_s)
                 thread.join(FRAME_S)
     except KeyboardInterrupt as exc:
         raise InterruptedByUserError("interrupted; the migration continues", hint=f"formation vm show {label}") from exc
@@ -105,9 +110,8 @@ def _wait(cli: Cli, label: str, path: str, body: dict[str, str], *, timeout_s: f
     return responses[0]
 
 
-def _await_report(cli: Cli, vm_id: str, node_id: str) -> dict[str, Any]:
-    """Return the VM once its new node has reported the migration, or after a short timeout."""
-    deadline_s = time.monotonic() + _REPORT_TIMEOUT_S
+def _await_report(cli: Cli, vm_id: str, node_id: str, *, deadline_s: float) -> dict[str, Any]:
+    """Return the VM once its new node has reported the migration, or at the deadline."""
     while True:
         vm = find_vm(cli, vm_id)
         is_there = (vm.get("placement") or {}).get("node_id") == node_id

@@ -79,13 +79,13 @@ class MigrateApi:
         return (ApiRoute("POST", "/v1/vms/{ref}/migrate", self.post_migrate, body=Move),)
 
     async def post_migrate(self, request: RouteRequest) -> RouteResponse:
-        """Live-migrate a VM, and wait until it has moved.
+        """Migrate a running or stopped VM, and wait until it has moved.
 
         Raises:
           UsageError: the body is invalid.
           DeniedError: the permit is missing or does not allow the migration.
           ConflictError: the VM cannot be migrated.
-          FormationError: the migration failed, and the VM keeps running on its node.
+          FormationError: the migration failed, and the VM stays on its node.
         """
         try:
             body = msgspec.json.decode(request.body or b"{}", type=Move)

@@ -77,7 +77,7 @@ def eviction_reason(vm_id: str, node_name: str, *, vm_name: str = "") -> str:
         return reason
     return (
         f"{reason}; save its disks with: formation disk export {vm_name} FILE; "
-        f"start it elsewhere with empty disks: formation vm recover {vm_name} --to NODE"
+        f"start it elsewhere, from its newest copy or with empty disks: formation vm recover {vm_name} --to NODE"
     )
 
 

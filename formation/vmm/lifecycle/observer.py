@@ -13,7 +13,7 @@ import trio
 
 from formation.core.failover import HANDED_OVER
 from formation.core.ids import NodeId
-from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec
+from formation.core.spec import Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
 from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.placement import Placer
@@ -148,6 +148,8 @@ class VmObserver:
         is_leaving = self._placer.is_leaving(record) and not has_come
         if may_run and holds and (is_leaving or self._migration.is_requested(vm_id)) and self._can_move(record):
             return Goal.MOVING
+        if may_run and holds and not (has_process or has_come) and self._moves_stopped(record):
+            return Goal.MOVING
         if is_leaving and may_begin_elsewhere(record) and not self._moves_soon(record):
             return Goal.LEAVING if holds else Goal.LEFT
         if not may_run:
@@ -174,6 +176,22 @@ class VmObserver:
         # An outdated VM restarts first, because the target would assume that it matches the current spec.
         is_current = vm is not None and vm.recipe in ("", boot_digest(record.spec))
         return record.spec.desired is Desired.RUNNING and vm is not None and is_current and self._migration.is_able(record, vm)
+
+    def _moves_stopped(self, record: VmRecord) -> bool:
+        """Whether a stopped VM is to be moved, on request or by a drain. Only a request takes it away from its shares."""
+        is_requested = self._migration.is_requested(record.vm_id)
+        if not (is_requested or self._placer.cordon is Cordon.DRAINING) or not self.is_at_rest(record):
+            return False
+        if self._migration.why_not_stopped(record):
+            return False
+        return is_requested or (not record.spec.shares and self._placer.decide(record).node_id is not None)
+
+    def is_at_rest(self, record: VmRecord) -> bool:
+        """Whether a VM that is placed here is stopped, and its disks are as its spec requests."""
+        runtime = self.runtime(record.vm_id)
+        is_stopped = record.spec.desired is Desired.STOPPED and runtime.vm is None and not runtime.must_adopt
+        is_fitted = self.fitted_revision(record.vm_id) == record.spec.revision
+        return is_stopped and is_fitted and self.retention.head_to_restore(record) is None
 
     def _moves_soon(self, record: VmRecord) -> bool:
         """Whether a VM that is not running has disks here that it can migrate with once it runs."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
+import msgspec
 import structlog
 import trio
 
@@ -160,10 +162,18 @@ class Reconciler:
             step = next_step(goal, self._observer.observe(vm_id))
             if step is None or step is Step.WAIT or runtime.must_wait(goal):
                 await self._provisioner.return_devices(vm_id)
+                await self._follow_fence(vm_id, goal)
                 self._tidy(vm_id, goal)
                 return
             await self._do_guarded(vm_id, goal, step)
         log.error("vm.runs_in_circles", vm_id=vm_id)
+
+    async def _follow_fence(self, vm_id: str, goal: Goal) -> None:
+        """Record the new lease of a stopped VM, so that its disks still count as current."""
+        record, held = self._state.view.vm(vm_id), self._ledger.get(vm_id)
+        if goal is Goal.STOPPED and held and record and record.placement and self._observer.goal(vm_id) is goal:
+            with suppress(HostError):
+                await self._ledger.add(vm_id, msgspec.structs.replace(held, fence=record.placement.fence))
 
     async def _track_disks(self, vm_id: str) -> None:
         """Record every spec that this node sees, so that it notices one that has gone back in time, or a new owner."""
@@ -353,11 +363,10 @@ class Reconciler:
 
     async def _move(self, record: VmRecord) -> None:
         runtime = self._observer.runtime(record.vm_id)
-        assert runtime.vm is not None
         # Whatever the outcome, the status must be reported again.
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         try:
-            await self._migration.send(record, runtime.vm)
+            await self._migration.send(record, self._observer.running().get(record.vm_id))
         except FormationError as exc:
             runtime.remark = f"migration failed: {exc.message}"
             raise

@@ -135,7 +135,7 @@ class StatusReporter:
     async def report_stopped(self, record: VmRecord) -> None:
         """Report that the VM has stopped, on request or because it lost its memory while paused."""
         runtime = self._observer.runtime(record.vm_id)
-        reason = ""
+        reason, runtime.remark = runtime.remark if runtime.remark.startswith("migration failed") else "", ""
         if record.spec.desired is Desired.PAUSED:
             why = LAPSED_REASON if self._observer.goal(record.vm_id) is Goal.LAPSED else runtime.failure or "its process exited"
             reason = f"the paused VM lost its memory: {why}"

@@ -60,6 +60,7 @@ from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.migration.seeding import give_keys, keep_giving_keys, request_seed
 from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
+from formation.vmm.migration.stopped import send_disks, stopped_move_blocker
 from formation.vmm.migration.wire import (
     ASK_PROTOCOL,
     DATA_PROTOCOL,
@@ -180,6 +181,13 @@ class Migration:
         can = self._hypervisor.capabilities
         if Feature.MIGRATE not in can.features:
             return f"{can.name} does not support live migration"
+        return self._last_failure(vm_id)
+
+    def why_not_stopped(self, record: VmRecord) -> str:
+        """Return why a stopped VM cannot be moved, or is no longer retried; empty otherwise."""
+        return stopped_move_blocker(record, self._state.view)[0] or self._last_failure(record.vm_id)
+
+    def _last_failure(self, vm_id: str) -> str:
         count, why = self._failures.get(vm_id, (0, ""))
         return f"migration failed: {why}" if count >= TRY_COUNT_MAX else ""
 
@@ -208,8 +216,8 @@ class Migration:
 
     # --- steps ---
 
-    async def send(self, record: VmRecord, vm: BootedVm) -> None:
-        """Send a VM until it is paused on both nodes; call `settle` next. On an error it keeps running here."""
+    async def send(self, record: VmRecord, vm: BootedVm | None) -> None:
+        """Send a VM until it is paused on both nodes, or a stopped VM's disks; call `settle` next. On an error it stays."""
         vm_id = record.vm_id
         request = self._requests.get(vm_id)
         failure: FormationError | None = None
@@ -218,8 +226,11 @@ class Migration:
             async with self._limiter:
                 began_s = trio.current_time()
                 to = self._pick(record, request.to if request is not None else "")
-                with trio.fail_after(MOVE_S_MAX):
-                    await self._send_to(record, vm, to, began_s)
+                if vm is None:
+                    await self._send_stopped(record, to)
+                else:
+                    with trio.fail_after(MOVE_S_MAX):
+                        await self._send_to(record, vm, to, began_s)
         except trio.TooSlowError as exc:
             failure = ConflictError(
                 f"the migration took longer than {MOVE_S_MAX / 3600:.0f} h", hint="stop the VM and start it on the other node"
@@ -238,6 +249,18 @@ class Migration:
                     "the migration was cancelled because the VM's state changed", hint="check its state with: formation vm show"
                 )
                 self.refuse(vm_id, failure or meanwhile)
+
+    async def _send_stopped(self, record: VmRecord, to: NodeRecord) -> None:
+        vm_id, held = record.vm_id, self._ledger.get(record.vm_id)
+        assert record.placement is not None
+        log.info("vm.moves", vm_id=vm_id, to=to.node_id)
+        held = held or LedgerEntry(name=record.spec.name, trace_id=record.trace_id)
+        held = msgspec.structs.replace(held, fence=record.placement.fence)
+        await self._ledger.add(vm_id, held)
+        await send_disks(self._copies, record, to)
+        with trio.CancelScope(shield=True):
+            await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
+            self._promised[vm_id] = NodeId(to.node_id)
 
     async def _send_to(self, record: VmRecord, vm: BootedVm, to: NodeRecord, began_s: float) -> None:
         vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self._ledger.get(record.vm_id)

@@ -248,17 +248,19 @@ async def test_damaged_blocks_come_from_another_holder_or_the_point_is_skipped(t
         assert (nodes.holder(vm_id), nodes.rows(vm_id)) == (heir, [old, new] if has_spare else [old])
 
 
-async def test_a_restore_reports_progress_outlasts_its_lease_and_survives_a_restart(tmp_path, autojump_clock, monkeypatch):
+async def test_a_restore_reports_progress_outlasts_its_lease_and_survives_a_restart(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await copied_vm(nodes)
         row, home, heir = await commit(nodes, vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
-        monkeypatch.setattr(nodes[heir].vmm.copies.transfer, "fetch", lambda *_, **__: trio.sleep_forever())
-        await nodes.cut_power(home)
-        await eventually(lambda: nodes.record(vm_id).status.copy.activity == "restoring")
-        fence = nodes.record(vm_id).placement.fence
-        await trio.sleep(3 * AFTER_S)
-        assert (nodes.record(vm_id).placement.fence, nodes.runs_on(vm_id)) == (fence, [])
-        await nodes.kill(heir)
+        # Restores take turns at the disk.
+        nodes[heir].vmm.copies.restorer._writing.total_tokens = 1
+        async with nodes[heir].vmm.copies.restorer._writing:
+            await nodes.cut_power(home)
+            await eventually(lambda: nodes.record(vm_id).status.copy.activity == "restoring")
+            fence = nodes.record(vm_id).placement.fence
+            await trio.sleep(3 * AFTER_S)
+            assert (nodes.record(vm_id).placement.fence, nodes.runs_on(vm_id)) == (fence, [])
+            await nodes.kill(heir)
         await nodes.boot_machines(heir)
         await nodes.settle(vm_id)
         assert nodes.rows(vm_id) == [row]

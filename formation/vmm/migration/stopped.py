@@ -1,0 +1,39 @@
+"""Sends the disks of a stopped VM to its next node as a point.
+
+The target fetches only the objects that it lacks, and gets the keys. `Migration` then transfers the lease as for a running VM,
+and the target restores the head like any node that lacks a VM's disks. The original is retained until it has reported that.
+"""
+
+from __future__ import annotations
+
+from formation.core.errors import ConflictError
+from formation.core.event import PointRecorded, VmStopped
+from formation.core.ids import NodeId
+from formation.core.spec import NodeRecord, VmRecord
+from formation.state.machine.versions import check_known_to_all
+from formation.vmm.copies.service import Copies
+from formation.vmm.dependencies import StateView
+from formation.vmm.disks.retention import MOVING_TO
+from formation.vmm.eviction import migration_blocker
+
+
+def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
+    """Return what prevents the move of a stopped VM, and a hint; both are empty if nothing does."""
+    try:
+        check_known_to_all(PointRecorded, (node for node in view.nodes() if view.may_write(node.node_id)))
+    except ConflictError:
+        return "it is not running, and some members are too old to move a stopped VM", "start the VM, or upgrade all members"
+    if record.spec.restore and record.status.generation < record.spec.boot_generation:
+        return "it is about to restore a snapshot", "try again once it runs"
+    return migration_blocker(record.spec) if record.spec.snapshots else ("", "")
+
+
+async def send_disks(copies: Copies, record: VmRecord, to: NodeRecord) -> None:
+    """Give a node the present content of a stopped VM's disks, if it has any, and the keys. Raises `FormationError`."""
+    vm_id, context = record.vm_id, copies.context
+    # This is durable on return, as a lease transfer requires.
+    event = VmStopped(trace_id=record.trace_id, generation=record.spec.generation, reason=MOVING_TO + to.name)
+    await context.state.append_event(event, vm_id)
+    if vm_id in context.hypervisor.inventory():
+        await copies.copier.copy_now(vm_id, also_to=NodeId(to.node_id))
+    await copies.keys.hand_over(vm_id, NodeId(to.node_id))

@@ -1,0 +1,65 @@
+"""Stopped VMs move with their disks, on complete nodes in virtual time."""
+
+import pytest
+import trio
+
+from formation.core.errors import ConflictError
+from formation.core.event import (
+    SnapshotWished,
+)
+from formation.core.failover import RESTORED
+from formation.core.spec import Cordon, Desired
+from tests.sim.machines import cluster, run_inline
+from tests.unit.node.nodes import eventually
+from tests.unit.node.vms.test_restore import DATA, copied_vm, desire, reason, standby
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _inline_threads(monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+
+
+async def test_a_stopped_vm_moves_there_and_back_and_its_original_outlives_a_stalled_restore(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0, volumes=(DATA,))
+        rows, home = [nodes.write(vm_id)], nodes.holder(vm_id)
+        target = (home + 1) % 4
+        await desire(nodes, vm_id, Desired.STOPPED)
+        blocker = tmp_path / f"n{target}" / "vms" / "restoring"
+        blocker.touch()
+        assert await nodes[home].vmm.move_vm(vm_id, nodes.keys[target].node_id) == nodes.keys[target].node_id
+        await desire(nodes, vm_id, Desired.STOPPED)
+        await trio.sleep(20)
+        assert nodes.retained_rows() == set(rows)
+        blocker.unlink()
+        await eventually(lambda: not nodes.retained_rows())
+        assert "moved while stopped" in reason(nodes, vm_id)
+        await desire(nodes, vm_id, Desired.RUNNING)
+        rows.append(nodes.write(vm_id))
+        assert (nodes.holder(vm_id), nodes.rows(vm_id)) == (target, rows)
+
+        await desire(nodes, vm_id, Desired.STOPPED)
+        await nodes[target].vmm.move_vm(vm_id, nodes.keys[home].node_id)
+        await desire(nodes, vm_id, Desired.RUNNING)
+        assert (nodes.holder(vm_id), nodes.rows(vm_id)) == (home, rows)
+        await eventually(lambda: not nodes.retained_rows())
+
+
+async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await copied_vm(nodes, failover_s=0)
+        row, home, heir = nodes.write(vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
+        await desire(nodes, vm_id, Desired.STOPPED)
+        await nodes[home].vmm.set_cordon(Cordon.DRAINING)
+        await eventually(lambda: RESTORED in reason(nodes, vm_id))
+        assert (nodes.holder(vm_id), nodes.worlds[heir].data[vm_id]) == (heir, [row])
+        await nodes.submit(SnapshotWished(name="kept"), vm_id)
+        await eventually(lambda: nodes.record(vm_id).status.snapshots)
+        with pytest.raises(ConflictError, match="snapshots"):
+            await nodes[heir].vmm.move_vm(vm_id)
+        await nodes[heir].vmm.set_cordon(Cordon.DRAINING)
+        await trio.sleep(10)
+        assert nodes.holder(vm_id) == heir
+        assert "snapshots" in nodes[heir].vmm.stay_reason(vm_id)
