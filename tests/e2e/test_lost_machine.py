@@ -124,6 +124,7 @@ def wait_for_database(formation, node):
 
 
 def destroy_and_check(lab, vm_id, rng, *, is_during_copy):
+    """Return the destroyed node, and for how many seconds before its end the commits were lost."""
     formation, nodes = lab.formation, lab.network.nodes
     home = next(node for node in nodes if node.name == formation.json("vm", "show", "db")["node"])
     other = next(node for node in nodes if node is not home)
@@ -163,9 +164,7 @@ def destroy_and_check(lab, vm_id, rng, *, is_during_copy):
     assert kept >= load.committed_by(copied_s) > 0
     lost_s = destroyed_s - max(seen_s for seen_s, count in load.samples if count <= kept)
     print(f"{home.name}, during a copy: {is_during_copy}; kept {kept}, lost {lost_s:.1f} s, back in {back_s:.0f} s", flush=True)
-    if DESTRUCTION_COUNT > 1:
-        assert lost_s <= 2 * EVERY_S
-    return home
+    return home, lost_s
 
 
 def test_postgresql_comes_back_on_its_standby():
@@ -183,7 +182,11 @@ def test_postgresql_comes_back_on_its_standby():
         stack.enter_context(lab.link.harmed(lab.slow))
         for host in lab.hosts.values():
             host.inside(partial(sh, UPLINK))
+        losses_s = []
         for number in range(DESTRUCTION_COUNT):
-            destroyed = destroy_and_check(lab, vm_id, rng, is_during_copy=number % 2 == 0)
+            destroyed, lost_s = destroy_and_check(lab, vm_id, rng, is_during_copy=number % 2 == 0)
+            losses_s.append(lost_s)
             if number + 1 < DESTRUCTION_COUNT:
                 lab.start(destroyed)
+    if DESTRUCTION_COUNT > 1:
+        assert max(losses_s) <= 2 * EVERY_S
