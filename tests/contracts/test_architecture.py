@@ -53,6 +53,7 @@ OTHER_PURE = """
     pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
     vmm/copies/choice vmm/copies/runner/cadence
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
+    vmm/copies/keeping vmm/copies/objects/wire
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
 """
 # The real clock imports `time` in one method. The others name `Random` only as the type of an argument.

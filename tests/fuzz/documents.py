@@ -47,6 +47,8 @@ from formation.pack.store.chunks import ChunkList, chunk_list_bytes, parse_chunk
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
+from formation.core.event.copies import Receipt
+from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open, split_ids
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D
@@ -205,6 +207,10 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "rotation's watch": (struct_of(Watch), (encode(Watch(True)),)),
     "rotation": (struct_of(Rotation), (encode(Rotation(("vm-a",), (Drain("vm-b", 1, True),))),)),
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
+    "objects' request": (struct_of(Open), (encode(Open("vm-" + "a" * 16, True, b"proof")),)),
+    "objects' ids": (split_ids, (bytes(64),)),
+    "hold request": (struct_of(HoldRequest), (encode(HoldRequest("vm-" + "a" * 16, bytes(32), 7, False, (bytes(32),))),)),
+    "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),
     "migration's seed": (struct_of(Seed), (encode(Seed(7)),)),
     "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),

@@ -132,8 +132,9 @@ class Holder:
         async def send_updates() -> None:
             """Return when the runner is gone."""
             while True:
-                with trio.move_on_after(UPDATE_EVERY_S):
+                with trio.move_on_after(UPDATE_EVERY_S) as scope:
                     await stream.wait_reset()
+                if not scope.cancelled_caught:
                     return
                 # Half of an update would garble the response that follows.
                 with trio.CancelScope(shield=True):

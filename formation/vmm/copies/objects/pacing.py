@@ -8,8 +8,6 @@ import trio
 
 from formation.vmm.copies.objects.wire import ID_COUNT_MAX
 
-# One object is on the link while the request for the next travels back.
-WINDOW_COUNT_MIN = 3
 # A small point needs one round trip for each level of its tree.
 WINDOW_COUNT_FIRST = 32
 # The delay that a transfer may add to a link's queue, besides one round trip. LEDBAT (RFC 6817) has the same target.
@@ -43,7 +41,7 @@ class Window:
         while self._arrivals and self._arrivals[0] < now_s - self._horizon_s:
             self._arrivals.popleft()
         is_new = now_s < self._started_s + 2 * self._horizon_s
-        return max(len(self._arrivals), WINDOW_COUNT_FIRST if is_new else WINDOW_COUNT_MIN)
+        return max(len(self._arrivals), WINDOW_COUNT_FIRST if is_new else 1)
 
 
 class Patience:

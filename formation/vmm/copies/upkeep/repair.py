@@ -246,7 +246,7 @@ class Repair:
     async def _fetch(self, backup_set: BackupSet, point: Point) -> None:
         set_id, check = backup_set.set_id, partial(self._holder.check_room, backup_set.owner)
         # Nodes that have lost the point, or hold its neighbours, have most of its objects.
-        others = (holder for one in (backup_set, *backup_set.points) for holder in one.holders)
+        others = (*backup_set.holders, *(holder for one in backup_set.points for holder in one.holders))
         sources = [NodeId(one) for one in (*point.holders, *others, self._stores.runner_of(set_id)) if one]
         async with self._stores.pin(set_id, None) as holding:
             await self._stores.collect(set_id, is_urgent=False)
