@@ -97,7 +97,8 @@ def leave_cluster(
         if images := node.get("sole_images"):
             listed = format_names(images, count_max=_NAMED_COUNT_MAX)
             cli.out.warn(f"no other node has these images: {listed}. Save them with formation image export, or rebuild them")
-        warn_of_sole_backups(cli, [one for one in node.get("sole_backups", []) if force or one["handover"] == "none"])
+        if force or not yes:
+            warn_of_sole_backups(cli, node.get("sole_backups", []))
         if not yes and not _confirm(cli, node, force=force):
             return 0
         if not force and not _leave(cli, node, timeout_s=timeout_s):
@@ -175,7 +176,7 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
                 hint="fix the cause (a stopped VM moves once it is started), or save (formation disk export) and delete them; "
                 "to stay in the cluster: formation uncordon",
             )
-        _check_handed_over(node, hand_over_backups(cli, deadline_s=deadline_s))
+        _hand_over_backups(cli, deadline_s=deadline_s)
     if node["is_voter"]:
         # The drain may have left retained disks.
         cli.client.post_json("/v1/leave", {"dry_run": True})
@@ -194,15 +195,15 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
     return True
 
 
-def _check_handed_over(node: dict[str, Any], sole: list[dict[str, Any]]) -> None:
-    """Refuse to take away backups, except those that the user was warned about before confirming."""
-    warned = {one["set_id"] for one in node.get("sole_backups", []) if one["handover"] == "none"}
-    if names := sorted(str(one["name"]) for one in sole if one["set_id"] not in warned):
+def _hand_over_backups(cli: Cli, *, deadline_s: float) -> None:
+    """Refuse to interrupt a handover. Backups that no node takes must not keep an operator from leaving."""
+    sole = hand_over_backups(cli, deadline_s=deadline_s)
+    if names := sorted(str(one["name"]) for one in sole if one["handover"] == "running"):
         raise ConflictError(
-            f"no other node holds the backups of {format_names(names, count_max=_NAMED_COUNT_MAX)} yet",
-            hint="run the command again when formation backup list shows another holder, which needs space for them; "
-            "--force leaves now, without telling the cluster",
+            f"the backups of {format_names(names, count_max=_NAMED_COUNT_MAX)} have not reached another node yet",
+            hint="run the command again, with a longer --timeout; --force leaves now, without telling the cluster",
         )
+    warn_of_sole_backups(cli, sole)
 
 
 def _begin_departure(data_dir: Path, node: dict[str, Any]) -> Departure:

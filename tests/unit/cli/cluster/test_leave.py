@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from formation.cli.cluster.join import _token_text
-from formation.cli.cluster.leave import _forget_cluster
+from formation.cli.cluster.leave import _forget_cluster, _hand_over_backups
+from formation.cli.node import cordon
+from formation.core.errors import ConflictError
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_node import FakeNode
 from tests.unit.cli.state_answers import voters
@@ -46,3 +48,24 @@ def test_dismissing_a_voter_says_that_it_keeps_its_vote(run: Run, node: FakeNode
     node.answers["voters"] = voters()
     assert "n1 still votes" in run("voter", "dismiss", "n1").err
     assert "still votes" not in run("voter", "dismiss", "attic").err
+
+
+def test_leaving_waits_for_a_handover_of_backups_and_names_those_that_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    def leave(*polls: str, deadline_s: float) -> list[str]:
+        rows = ([{"set_id": "vm-a", "name": "db", "handover": handover}] if handover else [] for handover in polls)
+        warnings: list[str] = []
+        cli: Any = SimpleNamespace(
+            client=SimpleNamespace(get=lambda _: {"sole_backups": next(rows)}),
+            out=SimpleNamespace(warn=warnings.append, remark=lambda _: None),
+        )
+        _hand_over_backups(cli, deadline_s=deadline_s)
+        assert next(rows, None) is None
+        return warnings
+
+    monkeypatch.setattr(cordon, "_POLL_S", 0)
+    monkeypatch.setattr(cordon, "_CHOICE_WAIT_S", float("inf"))
+    assert leave("possible", "running", "", deadline_s=float("inf")) == []
+    assert "only this node holds backups of db" in leave("none", deadline_s=float("inf"))[0]
+    assert "only this node holds backups of db" in leave("possible", deadline_s=0)[0]
+    with pytest.raises(ConflictError, match="backups of db have not reached"):
+        leave("running", deadline_s=0)
