@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import tarfile
 import time
@@ -10,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from formation.cli.demo.local_network import LocalNode
-from formation.vmm.hypervisor.process.layout import DISK_FILE
+from formation.core.units import MIB
+from formation.vmm.hypervisor.process.layout import DISK_FILE, disk_file
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 
@@ -73,6 +75,34 @@ def move(formation: Commands, verb: str) -> str:
     return f"{verb}: {took_s:.1f} s; {vm['reason']}"
 
 
+def move_onto_a_copy(formation: Commands) -> str:
+    """A move to the holder of a copy sends little more than the later changes, and gives an identical volume."""
+
+    def run(script: str) -> str:
+        return formation("vm", "exec", "db", "--", "sh", "-c", script).stdout
+
+    formation("vm", "create", "counter", "db", "--volume", "data=1GiB:/data", "--copy-every", "1h")
+    run("dd if=/dev/urandom of=/data/kept bs=1M count=48; dd if=/dev/urandom of=/data/gone bs=1M count=8; sync")
+    formation("backup", "create", "db")
+    vm = formation.json("vm", "show", "db")
+    source = next(node for node in formation.network.nodes if node.name == vm["node"])
+    holders = (node for node in formation.network.nodes if (node.folder / "vms" / "copies" / vm["vm_id"]).exists())
+    target = next(node for node in holders if node is not source)
+    run("rm /data/gone; dd if=/dev/urandom of=/data/new bs=1M count=2; sync; fstrim /data; mount -o remount,ro /data")
+    # The source deletes its files after the move.
+    with (source.folder / "vms" / vm["vm_id"] / disk_file("data")).open("rb") as original:
+        formation("vm", "migrate", "db", "--to", target.name)
+        with (target.folder / "vms" / vm["vm_id"] / disk_file("data")).open("rb") as moved:
+            assert hashlib.file_digest(original, "sha256").digest() == hashlib.file_digest(moved, "sha256").digest()
+    sent = re.search(r'"size_bytes": (\d+), "event": "vm.disk_changes_sent"', (source.folder / "node.log").read_text())
+    assert sent is not None, formation.logs()
+    assert 2 * MIB <= int(sent[1]) < 24 * MIB
+    assert run("ls /data").split() == ["kept", "lost+found", "new"]
+    formation("backup", "create", "db")
+    formation("vm", "delete", "db", "--yes")
+    return f"onto a copy: {int(sent[1]) / MIB:.1f} MiB of disk data"
+
+
 def evict_without_a_target(formation: Commands, tmp_path: Path) -> None:
     """The VM stops only after a confirmation, keeps its disks, and stays down until it is permitted again."""
     vm = formation.json("vm", "show", "web")
@@ -97,11 +127,15 @@ def evict_without_a_target(formation: Commands, tmp_path: Path) -> None:
     assert formation.json("vm", "start", "web", node=holder)["reason"] == ""
 
 
-def start_counter(formation: Commands, tmp_path: Path) -> None:
+def build_counter(formation: Commands, tmp_path: Path) -> None:
     (tmp_path / "www").mkdir()
     (tmp_path / "Formfile").write_text(COUNTER)
     (tmp_path / "www" / "count.sh").write_text(SCRIPT)
     formation("image", "build", str(tmp_path))
+
+
+def start_counter(formation: Commands, tmp_path: Path) -> None:
+    build_counter(formation, tmp_path)
     formation("vm", "create", "counter", "web")
     wait_for(lambda: len(counts(formation, formation.network.nodes[0])) > 3, what="it counts")
 
@@ -114,6 +148,11 @@ def test_a_guest_keeps_running_through_migrate_and_drain(formation: Commands, tm
         print(move(formation, verb))
     evict_without_a_target(formation, tmp_path)
     formation("vm", "delete", "web", "--yes")
+
+
+def test_a_guest_moves_onto_its_copy(formation: Commands, tmp_path: Path) -> None:
+    build_counter(formation, tmp_path)
+    print(move_onto_a_copy(formation))
 
 
 @pytest.mark.parametrize("victim", ["the holder", "the other node"])

@@ -229,7 +229,8 @@ class Migration:
                 if vm is None:
                     await self._send_stopped(record, to)
                 else:
-                    with trio.fail_after(MOVE_S_MAX):
+                    # A later point could need a key that the target has not been given.
+                    with trio.fail_after(MOVE_S_MAX), self._copies.copier.suspended(vm_id):
                         await self._send_to(record, vm, to, began_s)
         except trio.TooSlowError as exc:
             failure = ConflictError(
