@@ -150,7 +150,11 @@ def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
     row = find_disks(cli, wanted)
     if row["vm_id"] != vm["vm_id"] and not row["owner"] == vm["owner"] == cli.signer().account_id:
         raise DeniedError(f"{row['id']} is from another VM, and you must own both", hint="formation disk list -o wide")
-    if "root" not in row["disks"]:
+    if not row["vm_id"] and "root" not in row["disks"]:
+        # An earlier file of a named volume. The VM's other disks start empty.
+        if row["name"] not in {volume["name"] for volume in vm["spec"]["volumes"]}:
+            raise ConflictError(f"the VM has no volume {row['name']}", hint=f"formation volume attach {row['name']} VM")
+    elif "root" not in row["disks"]:
         hint = f"formation vm volume add {row['name']} {row['disks'][0]} SIZE attaches it again" if row["disks"] else ""
         raise ConflictError(
             f"{row['id']} has no root disk to start from", hint=hint or f"formation vm restore {row['name']} NAME"

@@ -182,7 +182,7 @@ class NamedVolumes:
         vm_id, volume = record.vm_id, self._attached(record, name)
         if not volume.taken_ms:
             if name in self._hypervisor.volumes(vm_id):
-                await self._set_aside(vm_id, name, vm)
+                await self._set_aside(record, name, vm)
             taken_ms = max(1, self._clock.now_ns() // NS_PER_MS)
             await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
             volume = self._attached(record, name)
@@ -208,12 +208,12 @@ class NamedVolumes:
             raise _ChangedError(f"volume {name} has been detached")
         return volume
 
-    async def _set_aside(self, vm_id: str, name: str, vm: BootedVm | None) -> None:
+    async def _set_aside(self, record: VmRecord, name: str, vm: BootedVm | None) -> None:
         if vm is not None:
             await unmount_volume(vm, name)
             await vm.remove_disk(name)
-        disk_id = disk_id_of(vm_id, name, self._clock.now_ns())
-        await self._move_out(vm_id, name, disk_id, self._retention.origin_of(vm_id, IN_THE_WAY))
+        origin = Origin(name=name, owner=record.owner, only_on=record.spec.only_on, reason=IN_THE_WAY)
+        await self._move_out(record.vm_id, name, disk_id_of(record.vm_id, name, self._clock.now_ns()), origin)
         await self._on_changed()
 
     async def _take_from_point(self, record: VmRecord, name: str, point: PointRef) -> None:
