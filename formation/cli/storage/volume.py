@@ -282,8 +282,10 @@ def remove_volumes(
             )
             raise ConflictError(f"volume {volume.name} is attached to {vm}; nothing was deleted", hint=fix)
     what = ", ".join(volume.name for volume in found)
-    refusal = UsageError(f"this would delete all data on {what}; nothing was deleted", hint="confirm it: --yes")
-    if not yes and not is_confirmed(cli, f"Delete {what} with all data?", refusal=refusal, declined="Nothing was deleted."):
+    refusal = UsageError(f"this would delete all data on volume {what}; nothing was deleted", hint="confirm it: --yes")
+    if not yes and not is_confirmed(
+        cli, f"Delete volume {what} with all data?", refusal=refusal, declined="Nothing was deleted."
+    ):
         return 1
     for volume in found:
         volumes.remove(volume.id)

@@ -37,7 +37,7 @@ def _contents(row: Row) -> str:
 
 DISK_COLUMNS = (
     Column("ID", lambda row: str(row.get("id", ""))),
-    Column("VM", lambda row: str(row.get("name") or row.get("vm_id", ""))),
+    Column("VM", lambda row: str(row.get("name") or row["vm_id"]) if row.get("vm_id") else "-"),
     Column("NODE", lambda row: str(row.get("node", ""))),
     Column("DISKS", _contents),
     Column("SIZE", lambda row: format_size(int(row.get("size_bytes", 0)))),
@@ -59,8 +59,10 @@ def list_disks(cli: Cli) -> None:
     cli.out.rows(rows, DISK_COLUMNS, name="id", empty="No retained disks.")
     if unreachable:
         cli.out.remark(f"No response from: {', '.join(unreachable)}. Their disks are not listed.")
-    if rows and cli.out.is_for_people:
-        cli.out.hint(f"Start a VM from them: formation vm recover {rows[0]['name'] or 'NAME'} --disk {rows[0]['id']}")
+    # The file of a named volume has a name, but no VM.
+    of_vms = [row for row in rows if row["vm_id"] or not row["name"]]
+    if of_vms and cli.out.is_for_people:
+        cli.out.hint(f"Start a VM from them: formation vm recover {of_vms[0]['name'] or 'NAME'} --disk {of_vms[0]['id']}")
 
 
 @command(

@@ -35,7 +35,7 @@ from formation.vmm.allocator.scoring import (
     shared_port,
     verdicts,
 )
-from formation.vmm.allocator.volumes import volume_rejections, without_stored
+from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, without_stored
 from formation.vmm.dependencies import State
 from formation.vmm.disks.retention import FAILED_OVER
 from formation.vmm.eviction import may_begin_elsewhere, outlives_holder, shall_run
@@ -150,6 +150,8 @@ class Placer:
         if why := self._data_blocker(record):
             return Decision(node_id=None, why=why)
         nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, record.spec.resources)
+        if why := volume_blocker(self._state.view, record.owner, record.spec, nodes):
+            return Decision(node_id=None, why=why)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
         return place(record.vm_id, needs, nodes=nodes, promises=self._reservations.promises(but=record.vm_id), wants=wants)
 
@@ -164,6 +166,8 @@ class Placer:
         needs = without_stored(self._state.view, owner, spec, spec.resources)
         wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
         decision = place(vm_id, needs, nodes=nodes, promises=promises, wants=wants)
+        if why := volume_blocker(self._state.view, owner, spec, nodes):
+            decision = Decision(node_id=None, why=why)
         if (record := self._state.view.vm(vm_id)) is not None and (why := self._data_blocker(record)):
             decision = Decision(node_id=None, why=why)
         return decision, verdicts(needs, nodes=nodes, promises=promises, wants=wants)

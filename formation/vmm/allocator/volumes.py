@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from formation.core.model.volume import VolumeRecord
-from formation.core.spec import NodeRecord, Resources, VmSpec
+from formation.core.spec import Cordon, NodeRecord, Resources, VmSpec
 from formation.core.units import GIB, MIB
 from formation.vmm.dependencies import StateView
 
@@ -18,18 +18,28 @@ def _stored(view: StateView, owner: str, spec: VmSpec) -> Iterator[VolumeRecord]
     return (volume for volume in volumes if volume is not None and volume.node_id and not volume.taken_ms)
 
 
-def volume_rejections(view: StateView, owner: str, spec: VmSpec, nodes: Sequence[NodeRecord]) -> dict[str, str]:
-    """Return why the VM's named volumes keep it from each of these nodes, by node id."""
-    rejections = {}
+def volume_blocker(view: StateView, owner: str, spec: VmSpec, live_nodes: Sequence[NodeRecord]) -> str:
+    """Return why the VM must wait for one of its named volumes, whatever the capacity; empty if it need not."""
     for volume in _stored(view, owner, spec):
-        home = view.node(volume.node_id)
-        why = f"volume {volume.name} is on {volume.node_id if home is None else home.name}"
-        if all(node.node_id != volume.node_id for node in nodes):
-            why += f"; if that node is lost: formation volume recover {volume.name}"
-        rejections |= {node.node_id: why for node in nodes if node.node_id != volume.node_id}
+        home = next((node for node in live_nodes if node.node_id == volume.node_id), None)
+        if home is None:
+            return f"{_where(view, volume)}, which is unreachable; if it is lost: formation volume recover {volume.name}"
         if volume.release is not None:
-            rejections[volume.node_id] = f"the previous VM has not released volume {volume.name} yet"
-    return rejections
+            return f"waiting for the previous VM to release volume {volume.name}"
+        if home.cordon is not Cordon.OPEN:
+            return f"{_where(view, volume)}, which is {home.cordon}"
+    return ""
+
+
+def volume_rejections(view: StateView, owner: str, spec: VmSpec, nodes: Sequence[NodeRecord]) -> dict[str, str]:
+    """Return the nodes that lack the data of one of the VM's named volumes, each with the reason."""
+    stored = _stored(view, owner, spec)
+    return {node.node_id: _where(view, volume) for volume in stored for node in nodes if node.node_id != volume.node_id}
+
+
+def _where(view: StateView, volume: VolumeRecord) -> str:
+    node = view.node(volume.node_id)
+    return f"volume {volume.name} is on {volume.node_id if node is None else node.name}"
 
 
 def without_stored(view: StateView, owner: str, spec: VmSpec, needs: Resources) -> Resources:

@@ -18,6 +18,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.event import Event
 from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
+from formation.core.failover import EMPTY_DISKS
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
@@ -196,7 +197,7 @@ class NamedVolumes:
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._state.view.volume_point(volume) is not None:
             await self._take_from_point(record, name, volume.point)
-        elif volume.disk_id and not self._retention.notice(record):
+        elif volume.disk_id and not self._retention.notice(record).startswith(EMPTY_DISKS):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
@@ -228,7 +229,10 @@ class NamedVolumes:
         log.info("volume.restored", vm_id=record.vm_id, volume=name, set_id=point.set_id, number=point.number)
 
     async def _report(self, event: Event, object_id: str) -> None:
+        # Without a quorum, each attempt would only queue another operation.
         with trio.move_on_after(REPORT_TIMEOUT_S):
+            while not self._state.status().has_quorum:  # noqa: ASYNC110 - no event announces a quorum
+                await trio.sleep(SWEEP_S)
             try:
                 await self._state.append_event(event, object_id, level=Level.FINAL)
             except ConflictError as exc:
