@@ -222,6 +222,9 @@ def recover_volume(
         raise UsageError("--empty and --to exclude each other", hint="an empty volume goes wherever its next VM runs")
     volumes = volumes_of(cli)
     volume = volumes.get(name)
+    if volume.state == "attached" and not empty and not volume.record["is_node_up"]:
+        vm = volume.record["vm"]
+        raise ConflictError(f"volume {volume.name} is one of the disks of {vm}", hint=f"formation vm recover {vm}")
     copy, node_id = volume.record["copy"], "" if empty or volume.record["copy"] is None else _target(cli, volume, to)
     if not yes and (empty or (copy is not None and not copy["is_current"] and volume.state != "attached")):
         what = "no data" if empty else f"its copy: {_copy(volume.record)}"
@@ -244,8 +247,9 @@ def _target(cli: Cli, volume: Volume, wanted: str) -> str:
 
     if wanted:
         return resolve_only_on(cli.client, (wanted,))[0]
-    if volume.vm_id and (placement := find_vm(cli, volume.vm_id).get("placement")):
-        return str(placement["node_id"])
+    vm = find_vm(cli, volume.vm_id) if volume.vm_id else {}
+    if vm.get("placement") and vm["phase"] != "unknown":
+        return str(vm["placement"]["node_id"])
     row = volume.record
     nodes = [
         node

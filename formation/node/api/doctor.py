@@ -75,7 +75,23 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
         "VM data": _empty_starts(reads.state.view.vms()),
         "failover": _failover(reads.state.view.vms()),
         "copies": copies_finding([(vm.spec.name, reads.copies(vm)) for vm in reads.state.view.vms()]),
-    }
+    } | _detached_volumes(reads)
+
+
+def _detached_volumes(reads: NodeQueries) -> dict[str, Finding]:
+    """Assess the copies of detached volumes. A cluster that has none gets no finding."""
+    view = reads.state.view
+    volumes = [one for one in view.volumes() if one.disk_id and not (one.taken_ms or one.is_removed)]
+    points = ((one, view.volume_point(one)) for one in volumes)
+    names = [
+        one.name
+        for one, point in points
+        if point is None or point.taken_ms < one.written_ms or (one.written_ms and not set(point.holders) - {one.node_id})
+    ]
+    if not names:
+        return {"volumes": ok("every detached volume has a current copy")} if volumes else {}
+    text = f"these detached volumes have no current copy on another node: {_some(names)}"
+    return {"volumes": Finding(mark=Mark.WARN, text=text, fix="attach each to a VM that has copies; see formation volume show")}
 
 
 def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:

@@ -299,8 +299,6 @@ class VolumeRules:
                 f"volume {volume.name} is restricted to other nodes than {self._node_name(node_id)}",
                 hint=f"formation volume show {volume.name}",
             )
-        if (found := self._vm(volume.vm_id)) is not None and (vm_node := _node_of(*found)):
-            self._check_same_node(replace(volume, node_id=node_id), found[1], vm_node)
 
     def _check_detached(self, volume: VolumeRecord) -> None:
         if volume.vm_id:

@@ -96,7 +96,7 @@ def test_health_and_volume_flags_become_the_request(run: _Run, node: FakeNode) -
         ("--health none --health-retries 2", "--health none disables the health check"),
         ("--health-timeout 2", "--health-timeout: '2' is not a duration with a unit"),
         ("--health-retries 2", "the image defines no health check"),
-        ("--volume data", "--volume: 'data' is not a volume"),
+        ("--volume :/data", "--volume: ':/data' is not a volume"),
         ("--volume data=1GiB:/x:rw", "--volume: 'data=1GiB:/x:rw' is not a volume"),
         ("--volume data=1GiB:/proc", "volume data: /proc is reserved for the guest's system"),
         ("--volume a=1GiB:/x --volume b=1GiB:/x", "volumes: duplicate path"),

@@ -95,6 +95,9 @@ class Succession:
             return "is unreachable"
         if node.cordon is Cordon.DRAINING:
             return "is draining"
+        detached = (one for one in self._context.state.view.volumes() if one.written_ms and not one.taken_ms)
+        if any(one.node_id == node_id and one.point and one.point.set_id == backup_set.set_id for one in detached):
+            return "has the volume of which this is the copy"
         if has_data:
             return ""
         if now_s >= self._unfilled_since_s.get((backup_set.set_id, node_id), now_s) + _fill_limit_s(backup_set):

@@ -23,6 +23,7 @@ from formation.core.event.volumes import (
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VolumeSpec
 from formation.node.api.disks import DiskPermit
+from formation.node.api.doctor import node_checks
 from formation.pack.guest import AGENT_PROGRAM
 from tests.sim.machines import cluster, run_inline
 from tests.unit.node.nodes import NO_IMAGE, USER, advertised, eventually
@@ -106,6 +107,9 @@ async def test_a_detached_volume_is_charged_and_only_volume_remove_deletes_it(tm
         await released(nodes)
         disk_id = (await shown(nodes))["disk_id"]
         assert nodes[3].vmm.capacity.disk_gib == 99
+        checks = node_checks(nodes[3].reads)
+        assert (checks["volumes"].mark, checks["volumes"].text.endswith(": data")) == ("warn", True)
+        assert "named volumes: data" in (await nodes.client(3).post("/v1/leave", b'{"dry_run": true}')).body.decode()
         assert nodes[3].vmm.sharing.current.unused_disks[disk_id].account == USER.account_id
 
         body = encode(DiskPermit(node=nodes.keys[3].node_id))
@@ -252,6 +256,11 @@ async def test_the_next_vm_starts_from_the_copy_when_the_node_is_lost(tmp_path, 
         await nodes.boot_machines(3)
         await eventually(lambda: not volume(nodes).releases)
         assert late_row in nodes.retained_rows()
+
+        (stale,) = (await nodes.client(0).get("/v1/disks")).json()["disks"]
+        await nodes.submit(VmRecovered(node_id=stale["node_id"], disk_id=stale["id"]), second)
+        await eventually(lambda: nodes.runs_on(second) == [3])
+        assert nodes.rows(second) == [row, late_row]
 
 
 async def test_detaching_takes_a_last_point(tmp_path, autojump_clock):
