@@ -87,7 +87,9 @@ VOLUME_FIELDS = (
     Column("Id", lambda row: str(row["volume_id"])),
     Column("Size", lambda row: f"{row['size_gib']}GiB"),
     Column("Used", lambda row: format_size(row["used_mib"] * MIB) if row["used_mib"] else ""),
-    Column("State", lambda row: _STATE_TEXTS.get(row["state"], row["state"]) if row["is_named"] else "deleted with its VM"),
+    Column(
+        "State", lambda row: _STATE_TEXTS.get(row["state"], str(row["state"])) if row["is_named"] else "deleted with its VM"
+    ),
     Column("VM", _mount),
     Column("Node", _node),
     Column("Copy", _copy),

@@ -124,9 +124,9 @@ def add_volume(
     if size is None:
         found, volumes = find_vm(cli, vm), volumes_of(cli)
         named = volumes.get(name)
-        if found.get("placement") and not named.vm_id and not no_wait:
-            named = volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
         event = VolumeAttached(volume=named.mounted_at(path, is_read_only=read_only))
+        if found.get("placement") and not named.vm_id and not no_wait:
+            volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
         return _change(cli, found, event, no_wait=no_wait, timeout=timeout)
     volume = VolumeSpec(name=name, size_gib=volume_size_gib(size), path=path or f"/mnt/{name}", is_read_only=read_only)
     check_volumes((volume,))

@@ -106,9 +106,9 @@ class VolumeReleased(VolumeEvent, frozen=True, kw_only=True):
 
     volume_id: VolumeId
     disk_id: DiskId
-    used_mib: Annotated[int, msgspec.Meta(ge=0, le=DISK_GIB_MAX * 1024)] | None
-    """None: the VM had no such file."""
+    used_mib: Annotated[int, msgspec.Meta(ge=0, le=DISK_GIB_MAX * 1024)]
     written_ms: TimeMs
+    """The last write to the file; 0: the VM had no such file."""
 
 
 class VolumePurged(VolumeEvent, frozen=True, kw_only=True):

@@ -406,7 +406,7 @@ class VolumeRules:
             if release is None:
                 return "this node owes no such release"
             volume = replace(volume, releases=tuple(one for one in volume.releases if one is not release))
-            if release.disk_id == volume.disk_id and event.used_mib is not None:
+            if release.disk_id == volume.disk_id and event.written_ms:
                 volume = replace(volume, used_mib=event.used_mib, written_ms=event.written_ms)
             elif release.disk_id == volume.disk_id:
                 is_blank = not release.previous_disk_id and volume.point is None

@@ -21,6 +21,7 @@ from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTak
 from formation.core.failover import EMPTY_DISKS
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
+from formation.core.intent import TIME_MS_MAX
 from formation.core.model.copies import PointRef
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import DISK_GIB_MAX, VmRecord
@@ -166,11 +167,12 @@ class NamedVolumes:
     def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
         report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
         if not self._has_file(release.disk_id, volume.name):
-            return report(used_mib=None, written_ms=0)
+            return report(used_mib=0, written_ms=0)
         path = self._path(release.disk_id, volume.name)
         with disk_errors(path):
             found = describe(release.disk_id, Origin(), (path,))
-        return report(used_mib=min(-(-found.size_bytes // MIB), DISK_GIB_MAX * 1024), written_ms=found.written_ms)
+        used_mib = min(-(-found.size_bytes // MIB), DISK_GIB_MAX * 1024)
+        return report(used_mib=used_mib, written_ms=min(max(1, found.written_ms), TIME_MS_MAX))
 
     # --- taking ---
 

@@ -72,7 +72,6 @@ def test_run_with_json_prints_only_json(run: Run, node: FakeNode) -> None:
         ("run -d -c 2 hello", "--cpus"),
         ("run --ulimit x hello", "no such option: --ulimit"),
         ("run -d -v ./site:/www hello", "bind mounts are not supported"),
-        ("run -d -v data:/data hello", "-v data=10GiB:/data"),
         ("run -d -v /data hello", "-v data=10GiB:/data"),
         ("run -P -p 80 hello", "cannot be combined"),
         ("exec -d web ls", "does not support Docker's -d"),

@@ -59,8 +59,8 @@ class Vms(CopiedVm):
         event, self.vm_id = VmSubmitted(**fields | changes), ""
         return self.submit(event, user=user)
 
-    def release(self, *, author=RUNNER, used_mib=5):
-        event = VolumeReleased(volume_id=self.volume_id, disk_id=self.volume.disk_id, used_mib=used_mib, written_ms=1)
+    def release(self, *, author=RUNNER, written_ms=1):
+        event = VolumeReleased(volume_id=self.volume_id, disk_id=self.volume.disk_id, used_mib=5, written_ms=written_ms)
         return self.write(event, author=author, object_id=OWNER)
 
     def take(self, *, author=RUNNER):
@@ -173,7 +173,7 @@ def test_a_volume_that_leaves_its_vm_during_a_recovery_is_not_silently_empty():
 def test_a_volume_that_was_never_written_is_bound_to_no_node():
     vms = Vms()
     assert not vms.submit(VmDeleted())
-    assert not vms.release(used_mib=None)
+    assert not vms.release(written_ms=0)
     assert not vms.request()
     assert not vms.write(CLAIM, author=HOLDER)
 
