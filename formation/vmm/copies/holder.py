@@ -173,7 +173,7 @@ class Holder:
         cordon, node_id = self._context.cordon(), self._context.node_id
         backup_set = self._context.state.view.backup_set(set_id)
         if cordon is not Cordon.OPEN and not is_holder(backup_set, node_id):
-            raise ConflictError(f"it is {cordon}, and takes no new copies", hint="formation node uncordon")
+            raise ConflictError(f"it is {cordon}, and takes no new copies", hint="formation uncordon")
 
     async def _make_room(self, request: HoldRequest, owner: str, *, is_own: bool) -> None:
         """Refuse a point that cannot fit, even after a collection."""
