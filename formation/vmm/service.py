@@ -273,7 +273,7 @@ class VmmService:
             retention=self._observer.retention,
             data_dir=data_dir,
             clock=clock,
-            uses_disks=lambda vm_id: self.uses_disks(vm_id) or (vm_id in self._runtimes and self._runtimes[vm_id].must_adopt),
+            uses_disks=self._may_have_guest,
             restore=lambda record, point, folder, name: self.copies.restorer.restore(record, point, folder, only=name),
             copy_now=self._copy_last,
             on_changed=self._count_unused_disks,
@@ -662,6 +662,12 @@ class VmmService:
         runtime = self._runtimes.get(vm_id)
         is_changing = runtime is not None and runtime.doing is not None and runtime.doing[0] in (Step.BOOT, Step.FIT)
         return is_changing or self._running_vm(vm_id) is not None or self._arrivals.is_receiving(vm_id)
+
+    def _may_have_guest(self, vm_id: str) -> bool:
+        """Like `uses_disks`, but including a process that is not adopted yet, or has just migrated here."""
+        runtime = self._runtimes.get(vm_id)
+        is_busy = runtime is not None and (runtime.must_adopt or runtime.doing is not None)
+        return is_busy or self.uses_disks(vm_id) or self._arrivals.has_come(vm_id)
 
     async def _copy_last(self, vm_id: str) -> None:
         """Take a point of a VM that has copies, before one of its volumes leaves it."""
