@@ -21,7 +21,7 @@ from formation.core.failover import is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.restriction import permits
-from formation.core.spec import Cordon, NodeRecord, Resources, VmRecord, VmSpec
+from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -190,12 +190,13 @@ class Placer:
         # A guest cannot migrate between different hypervisors or accelerators.
         runtime = self._runtimes.get(record.vm_id)
         used = (self._hypervisor if runtime is None or runtime.vm is None else runtime.vm).capabilities.name
-        able = (n for n in others.values() if used in (n.hypervisor, n.labels.get(OTHER_HYPERVISOR_LABEL)))
+        is_stopped = record.spec.desired is Desired.STOPPED
+        able = (n for n in others.values() if is_stopped or used in (n.hypervisor, n.labels.get(OTHER_HYPERVISOR_LABEL)))
         alike = [n for n in able if to in ("", n.node_id)]
-        if not alike:
+        if not alike and not is_stopped:
             raise ConflictError(
                 f"no {'such' if to else 'other live'} node uses the same hypervisor ({used})",
-                hint="stop the VM and start it on the other node",
+                hint=f"stop it first: formation vm stop {name}",
             )
         needs, promises = migrating_size(record), self._reservations.promises(but=record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=alike, needs=needs)
