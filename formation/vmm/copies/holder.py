@@ -11,10 +11,19 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from formation.backup.cipher import MissingKeyError
 from formation.backup.keyring import Keyring
 from formation.backup.reader import verify_point
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, NotFoundError, UnavailableError
+from formation.core.errors import (
+    ConflictError,
+    DecodeError,
+    DeniedError,
+    FormationError,
+    HostError,
+    NotFoundError,
+    UnavailableError,
+)
 from formation.core.event.copies import Receipt, sign_receipt
 from formation.core.ids import NodeId
 from formation.core.spec import Cordon, VmRecord
@@ -25,7 +34,7 @@ from formation.p2p.router.handlers import run_while
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.copies.context import CopyContext
-from formation.vmm.copies.keeping import is_holder, without_arrival
+from formation.vmm.copies.keeping import is_holder, without_arrival, without_other_attempts
 from formation.vmm.copies.objects.client import deadline
 from formation.vmm.copies.objects.pacing import PATIENCE_S
 from formation.vmm.copies.objects.server import CATCH_UP_POLL_S, CATCH_UP_S
@@ -192,6 +201,7 @@ class Holder:
             except FormationError:
                 if is_last:
                     raise
+                await self._give_up_attempts(request)
             else:
                 return
 
@@ -211,10 +221,22 @@ class Holder:
         fetch = self._transfer.prepare(holding, Open(request.set_id, request.is_urgent, b""), request.root, check_growth)
         fetch.hints = request.hints
         fetch.progress = lambda done_bytes: progress(done_bytes, max(done_bytes, request.size_bytes - start_bytes))
-        await self._transfer.run_as_arrival(fetch, sources, is_offered=True)
+        try:
+            await self._transfer.run_as_arrival(fetch, sources, is_offered=True)
+        except (ConflictError, DeniedError, HostError):
+            await self._give_up_attempts(request)
+            raise
+
+    async def _give_up_attempts(self, request: HoldRequest) -> None:
+        """Free the space of earlier points that did not fit, unless they are the start of a first copy."""
+        if (
+            self._stores.has(request.set_id)
+            and (holding := self._stores.holding(request.set_id)).size_bytes >= request.size_bytes
+        ):
+            holding.catalog, holding.collect_at_s = without_other_attempts(holding.catalog, request.root), 0.0
 
     async def _verify(self, holding: Holding, request: HoldRequest) -> bool:
-        """Decrypt what is new in a point if this node has the keys, and return whether it has."""
+        """Decrypt what is new in a point if this node has its keys, and return whether it has."""
         keyring, root = await self._local_keys(request.set_id), request.root
         if keyring is None:
             return False
@@ -224,6 +246,9 @@ class Holder:
         except NotFoundError as exc:
             holding.doubt()
             raise UnavailableError("it found a damaged object on its disk", hint="try again") from exc
+        except MissingKeyError:
+            # A former runner or standby has only the keys from before a rotation.
+            return False
         except DecodeError as exc:
             log.warning("copy.invalid_point", set_id=request.set_id, error=exc.message)
             await self._stores.change(request.set_id, lambda catalog: without_arrival(catalog, root))

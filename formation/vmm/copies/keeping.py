@@ -106,6 +106,12 @@ def without_arrival(catalog: Catalog, root: bytes) -> Catalog:
     return replace(catalog, arrivals=tuple(one for one in catalog.arrivals if one.root != root or one.is_whole))
 
 
+def without_other_attempts(catalog: Catalog, root: bytes) -> Catalog:
+    """Forget the unfinished offers of other trees, to make room for this one."""
+    kept = (one for one in catalog.arrivals if one.root == root or one.is_whole or not one.is_offered)
+    return replace(catalog, arrivals=tuple(kept))
+
+
 def updated(
     catalog: Catalog, final: BackupSet, node_id: str, *, now_ms: int, final_ms: int, released: Collection[int] = ()
 ) -> Catalog:

@@ -1,4 +1,7 @@
-"""Replaces the lost holders of sets that have no runner: those of deleted or unplaced VMs, of imports, and of lost nodes."""
+"""Replaces the lost holders of sets that no copier looks after.
+
+These are the sets of deleted or unplaced VMs, of imports, of VMs on lost nodes, and of VMs that take points only on request.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.event.copies import HoldersChosen
+from formation.core.event.copies import CopiesPlanned, HoldersChosen
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet
 from formation.core.model.restriction import permits
@@ -51,7 +54,7 @@ class Succession:
         while True:
             await trio.sleep(POLL_S)
             view, now_s = self._context.state.view, trio.current_time()
-            sets = [one for one in view.backup_sets() if not self._runner_of(one) and self.is_in_charge(one)]
+            sets = [one for one in view.backup_sets() if one.points and self.is_in_charge(one) and not self._has_copier(one)]
             if not sets or not self._context.state.status().has_quorum:
                 self._away_since_s.clear()
                 continue
@@ -63,14 +66,22 @@ class Succession:
 
     async def _choose(self, backup_set: BackupSet) -> None:
         view = self._context.state.view
+        runner, record = self._runner_of(backup_set), view.vm(backup_set.set_id)
         candidates = [self._candidate(backup_set, node) for node in view.nodes() if view.may_write(node.node_id)]
+        if runner:
+            # The copier chooses holders for each request. Its choice stands until one of them fails.
+            if {one.node_id for one in candidates if not one.problem} >= set(backup_set.holders):
+                return
+            candidates = [one for one in candidates if one.node_id != runner]
         count = max(1, backup_set.policy.count)
-        holders = choose_holders(backup_set.set_id, candidates, count=count, current=backup_set.holders)
+        holders = choose_holders(backup_set.set_id, candidates, count=count, current=backup_set.holders, runner=runner)
         if not holders or set(holders) == set(backup_set.holders) or view.backup_set(backup_set.set_id) != backup_set:
             return
+        placement = record.placement if runner and record is not None else None
+        event = HoldersChosen(holders=holders) if placement is None else CopiesPlanned(fence=placement.fence, holders=holders)
         try:
             with trio.move_on_after(CHOICE_TIMEOUT_S):
-                await self._context.state.append_event(HoldersChosen(holders=holders), backup_set.set_id, level=Level.FINAL)
+                await self._context.state.append_event(event, backup_set.set_id, level=Level.FINAL)
         except FormationError as exc:
             log.info("copy.holders_not_chosen", set_id=backup_set.set_id, error=exc.message)
 
@@ -117,6 +128,9 @@ class Succession:
             if not any(node_id in point.holders for point in one.points)
             and now_s < known.get((one.set_id, node_id), now_s) + _fill_limit_s(one) + PASSED_OVER_S
         }
+
+    def _has_copier(self, backup_set: BackupSet) -> bool:
+        return bool(self._runner_of(backup_set)) and backup_set.policy.count > 0
 
     def _runner_of(self, backup_set: BackupSet) -> str:
         record = self._context.state.view.vm(backup_set.set_id)

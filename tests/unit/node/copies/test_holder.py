@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.codec import encode
 from formation.core.errors import (
@@ -185,6 +184,10 @@ async def test_full_holder_refuses_whatever_size_is_announced_and_keeps_its_poin
         assert disk_usage("").free >= GIB
         await trio.sleep(15)
         assert (vm.held_by(holder), vm.content_at(holder, root)) == ([1], content)
+        content = noise(range(5), seed=2)
+        with pytest.raises(HostError, match="no space"):
+            await vm.take(content, holder)
+        assert vm.content_at(holder, await vm.take(content, holder)) == content, "the unfinished point made room"
 
 
 async def test_sharing_policy_capacity_and_cordon_limit_a_holder(tmp_path, autojump_clock):
@@ -223,7 +226,11 @@ async def test_standby_refuses_rubbish_and_an_incomplete_point_gets_no_receipt(t
         async with vm.written(blocks_at([1])) as point:
             assert (await vm.send(point, standby)).is_verified
             assert not (await vm.send(point, other)).is_verified
-        async with vm.written(blocks_at([2]), keyring=Keyring.generate()) as rubbish:
+        async with vm.written(blocks_at([2]), keyring=KEYRING.rotated()) as newer:
+            assert not (await vm.send(newer, standby)).is_verified, "an unknown key is no sign of rubbish"
+        async with vm.written(blocks_at([2])) as point:
+            store = vm.store(vm.runner)
+            rubbish = point._replace(root=store.put(store.get(point.root)[:-4] + b"junk"))
             with pytest.raises(DeniedError, match="cannot decrypt"):
                 await vm.send(rubbish, standby)
         await eventually(lambda: not vm.store(standby).has(rubbish.root))

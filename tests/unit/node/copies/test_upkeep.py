@@ -10,11 +10,12 @@ from formation.core.event import BackupSetRemoved, PointNamed, PointRemoved
 from formation.core.spec import Cordon
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
-from tests.sim.machines import run_inline
-from tests.unit.backup.points import blocks_at, file_of
-from tests.unit.node.copies.holding import hand_runner, noise
+from tests.sim.machines import cluster, run_inline
+from tests.unit.backup.points import blocks_at, file_of, restored
+from tests.unit.node.copies.holding import HandRunner, hand_runner, noise
 from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
 from tests.unit.node.nodes import eventually
+from tests.unit.node.vms.test_copier import Copied, Disk
 
 pytestmark = pytest.mark.slow
 
@@ -147,3 +148,38 @@ async def test_holders_of_a_deleted_vm_replace_one_that_drains(tmp_path, autojum
         await eventually(lambda: not vm.held_by(holder), 120)
         (successor,) = (index for index in vm.nodes.running if vm.held_by(index))
         assert (vm.held_by(successor), vm.content_at(successor, first)) == ([1, 2], FIRST)
+
+
+@pytest.mark.parametrize("fault", [corrupt, withhold])
+async def test_runner_replaces_a_faulty_holder_and_the_other_supplies_the_history(tmp_path, autojump_clock, monkeypatch, fault):
+    monkeypatch.setattr(sampler, "SAMPLE_EVERY_S", 10)
+    monkeypatch.setattr(sampler, "RESAMPLE_S", 10)
+    async with cluster(tmp_path, voters=4) as nodes:
+        copied = await Copied(nodes, Disk(3)).start(count=2)
+        await eventually(lambda: copied.head and len(copied.head.holders) == 2)
+        await nodes.submit(PointNamed(number=copied.head.number, name="first"), copied.vm_id)
+        first, content = copied.head, bytes(copied.disk.content)
+        copied.disk.write(1)
+        await eventually(lambda: copied.head.root != first.root and len(copied.head.holders) == 2)
+        vm, (bad, good) = HandRunner(nodes, copied.vm_id), copied.indices(copied.head.holders)
+        (new,) = set(vm.others) - {bad, good}
+        tamper(vm, bad, fault)
+        await eventually(lambda: vm.held_by(new) == [point.number for point in vm.set.points], 600)
+        assert copied.indices(vm.set.holders) == sorted([good, new])
+        assert await copied.content(new) == copied.disk.content
+        keyring = await vm.copies(vm.runner).keys.local(vm.vm_id)
+        assert b"".join(restored(vm.store(new), first.root, "data", keyring)[1].values()) == content
+
+
+@pytest.mark.parametrize("count", [0, 1])
+async def test_draining_node_hands_over_the_backups_that_only_it_has(tmp_path, autojump_clock, count):
+    async with cluster(tmp_path, voters=2 + count) as nodes:
+        copied = await Copied(nodes).start(count=count)
+        await copied.copier.copy_now(copied.vm_id)
+        await eventually(lambda: copied.head)
+        await nodes.submit(PointNamed(number=copied.head.number, name="first"), copied.vm_id)
+        (index,) = copied.indices(copied.head.holders)
+        assert nodes[index].reads.sole_backups()
+        await nodes[index].vmm.set_cordon(Cordon.DRAINING)
+        await nodes[index].state.append_event(nodes.advertisement(index, nodes[index]), nodes.keys[index].node_id)
+        await eventually(lambda: not nodes[index].reads.sole_backups(), 120)
