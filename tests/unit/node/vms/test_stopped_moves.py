@@ -9,9 +9,10 @@ from formation.core.event import (
 )
 from formation.core.failover import RESTORED
 from formation.core.spec import Cordon, Desired
+from formation.vmm.copies.keys import SWEEP_S
 from tests.sim.machines import cluster, run_inline
 from tests.unit.node.nodes import eventually
-from tests.unit.node.vms.test_restore import DATA, copied_vm, desire, reason, standby
+from tests.unit.node.vms.test_restore import DATA, commit, copied_vm, desire, reason, standby
 
 pytestmark = pytest.mark.slow
 
@@ -63,3 +64,20 @@ async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(
         await trio.sleep(10)
         assert nodes.holder(vm_id) == heir
         assert "snapshots" in nodes[heir].vmm.stay_reason(vm_id)
+
+
+@pytest.mark.parametrize("failover_s", [0, 20])
+async def test_each_new_runner_keeps_all_earlier_keys(tmp_path, autojump_clock, failover_s):
+    """Otherwise its first point would share nothing with the earlier ones."""
+    async with cluster(tmp_path) as nodes:
+        vm_id = await copied_vm(nodes, failover_s=failover_s)
+        known = set()
+        for _ in range(4):
+            await commit(nodes, vm_id)
+            home, target = nodes.holder(vm_id), standby(nodes, vm_id)
+            keys = set((await nodes[home].vmm.copies.keys.for_runner(nodes.record(vm_id))).keys)
+            assert known < keys
+            known = keys
+            await trio.sleep(2 * SWEEP_S)
+            await nodes[home].vmm.move_vm(vm_id, nodes.keys[target].node_id)
+            await eventually(lambda target=target: nodes.runs_on(vm_id) == [target] and "migrated" in reason(nodes, vm_id))
