@@ -22,7 +22,7 @@ def whole_duration(seconds: int) -> str:
 
 def wants_copies(vm: Record) -> bool:
     """Whether the VM has data that is copied, or should be."""
-    return _summary(vm).get("state", "off") != "off"
+    return str(_summary(vm).get("state", "off")) != "off"
 
 
 def copy_style(vm: Record) -> str:

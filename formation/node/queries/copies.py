@@ -42,7 +42,11 @@ def summarise_copies(
 
     name, policy, behind_since_ms = vm.spec.name, vm.spec.copies, 0
     cause = status.problem or (f"{', '.join(away)} cannot be reached" if away else "")
-    fix = f"bring {away[0]} back, or add a node" if away else "free disk space or bandwidth on the nodes, or add a node"
+    fix = (
+        f"bring {away[0]} back, or add a node"
+        if away
+        else f"add a node, make space on one, or formation vm update {name} --copies COUNT"
+    )
     if is_runner_away:
         cause = f"its node {name_of(runner)} cannot be reached"
         fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if good else "")

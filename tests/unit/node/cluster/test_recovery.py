@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from formation.core.codec import verify_ed25519
 from formation.core.errors import DeniedError, HostError, UsageError
-from formation.core.event import GrantGiven, NodeAdmitted, ValuePut, VmRecovered
+from formation.core.event import GrantGiven, NodeAdmitted, ValuePut, VmCopiesSet, VmRecovered
 from formation.core.failover import EMPTY_DISKS
 from formation.core.grants import Role
 from formation.core.manifest import read_manifest
+from formation.core.model.copies import CopyPolicy
 from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.core.spec import VolumeSpec
 from formation.node.http.caller import Caller, with_caller
@@ -181,6 +182,22 @@ async def test_the_last_voter_keeps_the_state_and_its_guests(tmp_path, autojump_
         assert (await nodes.plan(0))["action"] == "none"
         export = (await nodes.client(0).get("/v1/state/export")).body
         assert verify_state(export, verify=verify_ed25519).manifest.ancestors == (nodes.first.network_id,)
+
+
+async def test_backups_survive_and_points_continue_in_the_successor(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        db = await nodes.run_on(0, "db")
+        await nodes.submit(VmCopiesSet(policy=CopyPolicy(every_s=5)), db)
+        await eventually(lambda: (backups := nodes[0].state.view.backup_set(db)) and backups.points)
+        await nodes.lose(1, 2)
+        before = nodes[0].state.view.backup_set(db)
+        await nodes.recover(0)
+        after = nodes[0].state.view.backup_set(db)
+        assert (after.points[0], after.sealed_keys[0]) == (before.points[0], before.sealed_keys[0])
+        nodes.write(db)
+        await trio.sleep(30)
+        with trio.fail_after(120):
+            assert (await nodes[0].vmm.copies.copier.copy_now(db)).number > before.head.number
 
 
 async def test_an_old_quorum_that_returns_stays_apart_until_it_follows(tmp_path, autojump_clock):
