@@ -148,10 +148,10 @@ def test_power_cut_loses_nothing_synced_and_leaves_nothing_torn(
         stored.add(store.put(data))
         if number in (140, 160):
             store = ObjectStore(folder)
-        if number in (5, 140, 170):
+        if number in (5, 140, 170, 230):
             store.sync()
             synced = set(stored)
-        if number in (5, 100, 135, 140, 170, 300):
+        if number in (5, 100, 135, 140, 170, 230, 300):
             flushes.cut(folder, tmp_path / str(number), rng)
             survivor = ObjectStore(tmp_path / str(number))
             found = {each for each in objects if survivor.has(each)}
