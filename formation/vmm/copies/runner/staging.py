@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 import msgspec
 import structlog
@@ -197,15 +198,17 @@ class _Budget:
         self._spare_bytes = spare_bytes
         self._floor_bytes: int | None = None
         self.block_count = 0
+        self._lock = threading.Lock()
 
     def allows_block(self) -> bool:
-        if not self.is_spent and self.block_count % SPACE_CHECK_BLOCK_COUNT == 0:
-            spare_bytes = self._spare_bytes()
-            if self._floor_bytes is None:
-                self._floor_bytes = spare_bytes // 2
-            self.is_spent = spare_bytes < max(self._floor_bytes, SPACE_CHECK_BLOCK_COUNT * BLOCK_SIZE_BYTES)
-        self.block_count += not self.is_spent
-        return not self.is_spent
+        with self._lock:
+            if not self.is_spent and self.block_count % SPACE_CHECK_BLOCK_COUNT == 0:
+                spare_bytes = self._spare_bytes()
+                if self._floor_bytes is None:
+                    self._floor_bytes = spare_bytes // 2
+                self.is_spent = spare_bytes < max(self._floor_bytes, SPACE_CHECK_BLOCK_COUNT * BLOCK_SIZE_BYTES)
+            self.block_count += not self.is_spent
+            return not self.is_spent
 
 
 class _LimitedDisk:
@@ -213,14 +216,16 @@ class _LimitedDisk:
 
     def __init__(self, disk: DiskSource, budget: _Budget) -> None:
         self.name, self.size_bytes, self.is_incremental = disk.name, disk.size_bytes, disk.is_incremental
-        self.read = disk.read
         self._disk, self._budget = disk, budget
 
     def blocks(self) -> Iterator[int]:
-        for block in self._disk.blocks():
-            if not self._budget.allows_block():
-                return
-            yield block
+        return takewhile(lambda _: not self._budget.is_spent, self._disk.blocks())
+
+    def read(self, block: int) -> bytes:
+        if self._budget.allows_block():
+            return self._disk.read(block)
+        # The writer lists blocks long before it reads them. Zeros take no space, and the next pass replaces them.
+        return bytes(min(BLOCK_SIZE_BYTES, self.size_bytes - block * BLOCK_SIZE_BYTES))
 
 
 def _at_rest(spec: VmSpec) -> VmSpec:

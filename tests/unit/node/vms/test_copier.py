@@ -389,7 +389,7 @@ async def test_a_failing_holder_is_replaced_or_refilled(tmp_path, autojump_clock
 
 async def test_a_disk_larger_than_the_free_space_is_copied_in_passes(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=2) as nodes:
-        disk = Disk(128)
+        disk = Disk(64)
         disk.hang = trio.Event()
         vm = await Copied(nodes, disk).start()
         runner, used = vm.runner, []
@@ -402,10 +402,10 @@ async def test_a_disk_larger_than_the_free_space_is_copied_in_passes(tmp_path, a
         vm.copier._parts.stager._spare_bytes = spare_bytes
         disk.hang.set()
         await eventually(lambda: "no space to prepare a point" in vm.status.problem)
-        space_bytes = len(disk.content) // 2
+        space_bytes = len(disk.content) * 3 // 4
         await vm.first_point(120)
-        assert max(used) < space_bytes
-        assert vm.set.last_number == 1
+        assert space_bytes / 2 < max(used) < space_bytes
+        assert (vm.set.last_number, vm.copier.statistics.staged_bytes < 1.05 * len(disk.content)) == (1, True)
         assert await vm.content() == disk.content
 
 
