@@ -1,6 +1,6 @@
 """The exported file: one point with its sealed keys and its image, written and read as a stream.
 
-The file is the line `formation backup 1`, followed by records of one type byte, a four-byte big-endian length and the content:
+The file is the line `formation-backup 1`, followed by records of one type byte, a four-byte big-endian length and the content:
 one header, the objects, the image's OCI archive in pieces, and the SHA-256 of everything before that last record.
 
 The objects are in depth-first order from the root, and an object is repeated wherever the tree repeats it. A reader therefore
@@ -28,8 +28,8 @@ IMAGE_PIECE_SIZE_MAX_BYTES = 1024 * 1024
 # The sealed keys of a set take at most 192 KiB.
 HEADER_SIZE_MAX_BYTES = 256 * 1024
 
-_FIRST_LINE = re.compile(rb"formation backup ([0-9]{1,4})\n")
-_FIRST_LINE_START = b"formation backup "
+_FIRST_LINE = re.compile(rb"formation-backup ([0-9]{1,4})\n")
+_FIRST_LINE_START = b"formation-backup "
 _FIRST_LINE_SIZE_MAX_BYTES = len(_FIRST_LINE_START) + 5
 _PREFIX = struct.Struct(">BI")
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]

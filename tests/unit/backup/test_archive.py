@@ -14,7 +14,7 @@ from tests.unit.backup.points import BLOCK_SIZE_BYTES, GIB
 def test_the_records_do_not_depend_on_how_the_file_is_split(tmp_path):
     data = archive_of(tmp_path)
     records = read_archive(data)
-    assert data.startswith(b"formation backup 1\n")
+    assert data.startswith(b"formation-backup 1\n")
     assert [record.kind for record in records[:2] + records[-2:]] == [Kind.HEADER, Kind.OBJECT, Kind.IMAGE, Kind.END]
     assert read_archive(data, step=1) == records
 
@@ -23,7 +23,7 @@ def test_every_truncation_and_every_changed_byte_is_rejected(tmp_path):
     data = archive_of(tmp_path)
     for at in range(len(data)):
         with pytest.raises(
-            UsageError, match="is truncated" if at >= len(b"formation backup 1\n") else "not a Formation backup"
+            UsageError, match="is truncated" if at >= len(b"formation-backup 1\n") else "not a Formation backup"
         ):
             read_archive(data[:at])
         with pytest.raises(UsageError):

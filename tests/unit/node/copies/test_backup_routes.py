@@ -33,8 +33,8 @@ async def take_point(nodes, vm_id, index, key=USER):
 async def export(nodes, set_id, index):
     permit = nodes.permit(set_id, verb="backup.read")
     answer = await nodes.client(index).get(f"/v1/backups/{set_id}/points/1/export", formation_permit=permit)
-    assert b"formation backup 1\n" in answer.body, answer.body
-    return answer.body[answer.body.index(b"formation backup 1\n") :]
+    assert b"formation-backup 1\n" in answer.body, answer.body
+    return answer.body[answer.body.index(b"formation-backup 1\n") :]
 
 
 async def upload(nodes, data, root, key=USER):
