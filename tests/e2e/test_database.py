@@ -131,7 +131,7 @@ def export_and_recover(formation, db, tmp_path):
     """Restart the VM with empty disks, export the retained disks through another node, and recover from them."""
     formation("vm", "update", "db", "--entrypoint", "sleep", "--stop-timeout", "0", "--", "infinity")
     assert "--yes" in formation("vm", "recover", "db", "--to", db.others[0].name, status=2).stderr
-    formation("vm", "recover", "db", "--to", db.others[0].name, "--yes", timeout_s=PATIENCE_S)
+    formation("vm", "recover", "db", "--to", db.others[0].name, "--empty", "--yes", timeout_s=PATIENCE_S)
     assert "started with empty disks" in formation("ps", "--no-trunc").stdout
     wait_for(lambda: formation.json("disk", "list"), what="the disks are retained")
     (disks,) = formation.json("disk", "list")
