@@ -10,6 +10,7 @@ import pytest
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError
 from formation.core.event import InvitationRedeemed
+from formation.core.event.copies import Receipt
 from formation.core.manifest import TrustedCommittee
 from formation.core.model.join_token import JoinToken, Member
 from formation.core.model.secret import Secret, Secrets, encode_secrets
@@ -35,6 +36,7 @@ from formation.node.submit import Accepted
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.state.lineage import Question, Report
 from formation.vmm.copies.keys import KeyRequest
+from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 
@@ -124,6 +126,15 @@ GOLDEN = {
     ),
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),
     "rotation_drained": (encode(Drained(7)), "81" + "07"),
+    "objects_open": (encode(Open("vm-" + "a" * 16, True, b"p")), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "f5" + "4170"),
+    "hold_request": (
+        encode(HoldRequest("vm-" + "a" * 16, b"r" * 32, 7, False, (b"h" * 32,))),
+        "85" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "5820" + "72" * 32 + "07" + "f4" + "81" + "5820" + "68" * 32,
+    ),
+    "hold_update": (
+        encode(HoldUpdate(1, 2, Receipt("n", True, b"s" * 64))),
+        "83" + "0102" + "83" + "616e" + "f5" + "5840" + "73" * 64,
+    ),
     "migrate_whole": (encode(TransferDone(600, 64)), "82" + "190258" + "1840"),
     "migrate_seed": (encode(Seed(7)), "8107"),
     "migrate_channel": (encode(Channel(b"t" * 16, "memory")), "82" + "50" + (b"t" * 16).hex() + "66" + b"memory".hex()),
