@@ -97,7 +97,7 @@ def move_onto_a_copy(formation: Commands) -> str:
     sent = re.search(r'"size_bytes": (\d+), "event": "vm.disk_changes_sent"', (source.folder / "node.log").read_text())
     assert sent is not None, formation.logs()
     assert 2 * MIB <= int(sent[1]) < 24 * MIB
-    assert run("ls /data").split() == ["kept", "lost+found", "new"]
+    assert run("ls /data").split() == ["kept", "new"]
     formation("backup", "create", "db")
     formation("vm", "delete", "db", "--yes")
     return f"onto a copy: {int(sent[1]) / MIB:.1f} MiB of disk data"
