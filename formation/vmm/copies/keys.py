@@ -25,7 +25,7 @@ import structlog
 import trio
 
 from formation.backup.key_bundle import BUNDLE_SIZE_MAX_BYTES, KEYRING_COUNT_MAX, open_bundle, seal_bundle, without_subsumed
-from formation.backup.keyring import Keyring, seal_keyring
+from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event import KeysSealed
@@ -120,7 +120,7 @@ class Keys:
                 keyring, held = held.keyrings[-1], HeldKeys(keyrings=held.keyrings, known_to=held.known_to | recipients)
             else:
                 previous = held.keyrings[-1] if held.keyrings else None
-                keyring = Keyring.generate() if previous is None else previous.rotated()
+                keyring = Keyring.generate() if previous is None else _rotated(held.keyrings)
                 if previous is not None and not self._has_room(backup_set, keyring) and self._is_trusted(set_id, previous):
                     # Copies under an old key are better than none.
                     if self._is_due(set_id, "warn"):
@@ -377,7 +377,9 @@ class Keys:
                 await self._files.put(set_id, HeldKeys(keyrings=own_last, known_to=held.known_to))
                 return
             # The runner sends its current keyring last. The generation tells which of those from others is the newest.
-            ordered = (*held.keyrings, *new) if is_runner else sorted((*held.keyrings, *new), key=lambda one: one.generation)
+            ordered = [*(one for one in held.keyrings if one not in keyrings), *keyrings]
+            if not is_runner:
+                ordered.sort(key=lambda one: one.generation)
             await self._files.put(set_id, HeldKeys(keyrings=self._needed(set_id, ordered)))
         log.info("copies.keys_received", set_id=set_id, sender=sender or "the owner")
 
@@ -403,6 +405,12 @@ def is_volume_source(view: StateView, backup_set: BackupSet, vm_id: str) -> bool
         and (volume.vm_id, volume.owner, volume.point.set_id) == (vm_id, backup_set.owner, backup_set.set_id)
         for volume in view.volumes_of(vm_id)
     )
+
+
+def _rotated(keyrings: Sequence[Keyring]) -> Keyring:
+    """Add a key to the union of the keyrings, so that any point can be the next base; or to the last, if that is too large."""
+    union = reduce(Keyring.merged, keyrings)
+    return (union if len(union.keys) < SEALED_KEY_COUNT_MAX else keyrings[-1]).rotated()
 
 
 def _holders_of(backup_set: BackupSet) -> tuple[str, ...]:
