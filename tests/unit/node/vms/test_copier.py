@@ -319,7 +319,7 @@ def count_puts(node, set_id):
     def open_counted(opened_id):
         store = open_store(opened_id)
         put = type(store).put
-        store.put = lambda data: (sizes.append(len(data)), put(store, data))[1]
+        store.put = lambda data, **options: (sizes.append(len(data)), put(store, data, **options))[1]
         return store
 
     stores.open = open_counted
