@@ -48,11 +48,13 @@ def reseal(
     boxes = [seal_keyring(keyring, key) for keyring in without_subsumed(list(opened.values())) for key in recipients]
     missing = [box for box in boxes if box not in backup_set.sealed_keys]
     redundant = tuple(box_id(box) for box in opened if box not in boxes)
-    batches = [tuple(missing[at : at + SEALED_COUNT_MAX]) for at in range(0, len(missing), SEALED_COUNT_MAX)]
-    for batch in batches[:-1]:
-        submit(KeysSealed(sealed_keys=batch))
-    if batches or redundant:
-        submit(KeysSealed(sealed_keys=batches[-1] if batches else tuple(boxes[-len(recipients) :]), replaces=redundant))
+    # An event that removes boxes must have one for the signing key, even if the state has it already.
+    last = tuple(boxes[-len(recipients) :]) if redundant else ()
+    missing = [box for box in missing if box not in last]
+    for at in range(0, len(missing), SEALED_COUNT_MAX):
+        submit(KeysSealed(sealed_keys=tuple(missing[at : at + SEALED_COUNT_MAX])))
+    if redundant:
+        submit(KeysSealed(sealed_keys=last, replaces=redundant))
     return bool(opened) or not backup_set.sealed_keys
 
 

@@ -351,10 +351,18 @@ async def test_a_former_account_key_opens_no_new_point_and_failover_still_works(
 
 async def test_the_owner_reseals_the_backups_of_a_deleted_vm_with_the_recovery_key(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
-        await nodes.submit(AccountRecoverySet(recovery_key=PAPER_KEY.public_key), USER.account_id)
         vm_id = await copied_vm(nodes)
+        # The rotation leaves a redundant box.
+        await nodes.submit(VmRestricted(only_on=(nodes.keys[nodes.holder(vm_id)].node_id,)), vm_id)
+        await commit(nodes, vm_id)
         await nodes.delete(vm_id)
         await eventually(lambda: not key_holders(nodes, vm_id))
+        await nodes.submit(AccountRecoverySet(recovery_key=PAPER_KEY.public_key), USER.account_id)
+        events = []
+        assert reseal(backups(nodes, vm_id), [USER], (USER.public_key, PAPER_KEY.public_key), events.append)
+        for event in events:
+            await nodes.submit(event, vm_id)
+        assert len(backups(nodes, vm_id).sealed_keys) == 2
         await submit_with(nodes, PAPER_KEY, AccountKeyRotated(new_key=NEW_KEY.public_key), USER.account_id)
         recipients, events = (NEW_KEY.public_key, PAPER_KEY.public_key), []
         assert not reseal(backups(nodes, vm_id), [NEW_KEY], recipients, events.append)
