@@ -13,7 +13,7 @@ from pathlib import Path
 
 from formation.core.errors import UsageError
 from formation.core.files.user_file import read_user_text
-from formation.core.model.env_name import ENV_NAME, ENV_NAME_RULE
+from formation.core.model.process import ENV_NAME, ENV_NAME_RULE
 
 # A VM's limit (`ENV_SIZE_MAX_BYTES`), plus an allowance for comments.
 _ENV_FILE_SIZE_MAX_BYTES = 256 * 1024

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 import msgspec
@@ -15,6 +16,12 @@ PROCESS_SIZE_MAX_BYTES = 16 * 1024
 STOP_TIMEOUT_S_DEFAULT = 10
 # An hour is enough for the final checkpoint of a large database.
 STOP_TIMEOUT_S_MAX = 3600
+
+# Elasticsearch and Spring read names such as `discovery.type` and `server.max-threads`.
+ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
+ENV_NAME_RULE = "a name has letters, digits, _, . and -, and starts with a letter or _"
+SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+"""The names that a POSIX shell can export and expand."""
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from formation.core.model.env_name import SHELL_NAME
+from formation.core.model.process import SHELL_NAME
 from formation.pack.formfile.lexer import Place, quoted_words
 
 _REFERENCE = rf"\${SHELL_NAME.pattern}|\$\{{{SHELL_NAME.pattern}\}}"

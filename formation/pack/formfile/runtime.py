@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from formation.core.model.env_name import ENV_NAME, ENV_NAME_RULE
+from formation.core.model.process import ENV_NAME, ENV_NAME_RULE
 from formation.pack.formfile.checks import USERNAME, json_words
 from formation.pack.formfile.directives import example, suggest
 from formation.pack.formfile.env_value import escaped_value, value_parts
