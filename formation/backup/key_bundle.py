@@ -31,7 +31,7 @@ def seal_bundle(keyrings: Sequence[Keyring], node_id: str) -> bytes:
 
 def open_bundle(bundle: bytes, key: KeyPair) -> tuple[Keyring, ...]:
     """Decrypt keyrings. Raises `DecodeError` if they are invalid, or are for another node."""
-    encoded: tuple[bytes, ...] = decode(unseal(bundle, key), _Encoded)  # type: ignore[arg-type]
+    encoded: tuple[bytes, ...] = decode(unseal(bundle, key), _Encoded)
     return tuple(map(Keyring.decode, encoded))
 
 

@@ -93,8 +93,9 @@ class Load:
     """Runs pgbench in the guest, and notes here how many transactions were committed by when."""
 
     def __init__(self, formation, node):
-        script = f"pgbench -U postgres -n -c 2 -T 3600 postgres >/dev/null & while :; do echo '{COMMITTED}; SELECT pg_sleep(0.2);'; done"
-        self._process = formation.start("vm", "exec", "db", "--", "sh", "-c", f"{script} | psql -U postgres -qAt", node=node)
+        count = f"while :; do echo '{COMMITTED}; SELECT pg_sleep(0.2);'; done | psql -U postgres -qAt"
+        script = f"pgbench -U postgres -n -c 2 -T 3600 postgres >/dev/null & {count}"
+        self._process = formation.start("vm", "exec", "db", "--", "sh", "-c", script, node=node)
         self.samples = []
         self._reader = threading.Thread(target=self._read)
         self._reader.start()

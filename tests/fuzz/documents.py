@@ -16,6 +16,7 @@ import zstandard
 
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
+from formation.core.event.copies import Receipt
 from formation.core.ids import digest_of
 from formation.core.model.image_builds import with_build
 from formation.core.model.image_tag import read_tag
@@ -44,11 +45,10 @@ from formation.pack.oci.schema import (
 from formation.pack.oci.tar import TarReader
 from formation.pack.pull.protocol import BlobPart, BlobRequest, BlobResponse
 from formation.pack.store.chunks import ChunkList, chunk_list_bytes, parse_chunk_list
+from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open, split_ids
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
-from formation.core.event.copies import Receipt
-from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open, split_ids
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D

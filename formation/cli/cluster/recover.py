@@ -135,7 +135,8 @@ def _kept(plan: Row) -> str:
 def _lost_vm(vm: Row) -> str:
     if not vm["failover_s"]:
         return f"{vm['name']} on {vm['node']}: waits for that node, or for formation vm recover"
-    return f"{vm['name']} on {vm['node']}: starts elsewhere with EMPTY disks after {format_duration(vm['failover_s'])}"
+    disks = "from its newest copy" if vm.get("has_points") else "with EMPTY disks"
+    return f"{vm['name']} on {vm['node']}: starts elsewhere {disks} after {format_duration(vm['failover_s'])}"
 
 
 PLAN_FIELDS = (

@@ -24,8 +24,14 @@ def summarise(old: Replica, new: Replica, *, own_id: str) -> dict[str, Any]:
         return sorted(({"node_id": each, "name": names.get(each, each)} for each in node_ids), key=lambda node: node["name"])
 
     def shown(vm: VmRecord) -> dict[str, Any]:
-        holder = _holder(vm)
-        return {"vm_id": vm.vm_id, "name": vm.spec.name, "node": names.get(holder, holder), "failover_s": vm.spec.failover_s}
+        holder, backups = _holder(vm), new.view.backup_set(vm.vm_id)
+        return {
+            "vm_id": vm.vm_id,
+            "name": vm.spec.name,
+            "node": names.get(holder, holder),
+            "failover_s": vm.spec.failover_s,
+            "has_points": backups is not None and backups.head is not None,
+        }
 
     own = [vm for vm in old.view.vms() if _holder(vm) == own_id]
     changes = ((vm, _change(vm, new)) for vm in own)
