@@ -83,7 +83,10 @@ class _Job:
     fence: tuple[int, int]
     volume: str = ""
     """The named volume that is restored on its own, if any."""
-    stalled_since_s: float = math.inf
+    stalled_since_s: dict[float, float] = field(default_factory=dict)
+    """Limit -> the time of the first failure to which it applies. Points share it, so that many take no longer than one."""
+    progress_s: dict[bytes, float] = field(default_factory=dict)
+    """Root -> when blocks of that point last arrived."""
     damaged: dict[bytes, str] = field(default_factory=dict)
     """Root -> why that point can never be restored."""
     done_bytes: int = 0
@@ -204,11 +207,15 @@ class Restorer:
         if others == [point.runner] and not self._context.is_live(others[0]):
             # The point was never copied, and the VM has come here because that node is lost.
             others = []
-        # Without a quorum, it is probably this node that is cut off.
-        job.stalled_since_s = min(job.stalled_since_s, now_s) if self._context.state.status().has_quorum else math.inf
-        if isinstance(cause, _KeysMissingError | ConflictError) or not all(map(self._context.is_live, others)):
-            return now_s - job.stalled_since_s >= UNREACHABLE_S_MAX
-        return not others or now_s - job.stalled_since_s >= WITHHELD_S_MAX
+        is_unreachable = isinstance(cause, _KeysMissingError | ConflictError) or not all(map(self._context.is_live, others))
+        if not (is_unreachable or others):
+            return True
+        if not self._context.state.status().has_quorum:
+            # It is probably this node that is cut off.
+            job.stalled_since_s.clear()
+            return False
+        limit_s = UNREACHABLE_S_MAX if is_unreachable else WITHHELD_S_MAX
+        return now_s - max(job.stalled_since_s.setdefault(limit_s, now_s), job.progress_s.get(point.root, -math.inf)) >= limit_s
 
     async def _restore(
         self,
@@ -253,8 +260,8 @@ class Restorer:
 
         def note(received_bytes: int) -> None:
             # An index is not kept between attempts, so fetching it again is no progress.
-            if received_bytes and not index_only and point == source.points[-1]:
-                job.stalled_since_s = math.inf
+            if received_bytes and not index_only:
+                job.progress_s[point.root] = trio.current_time()
             job.done_bytes = began_at_bytes + received_bytes
 
         # The holders of other points have the objects that those share with this one.

@@ -229,7 +229,10 @@ class _LimitedDisk:
 
 
 def _at_rest(spec: VmSpec) -> VmSpec:
-    """Return a spec without its requests to start, stop or restore, so that those alone make no new point."""
+    """Return a spec without its requests to start, stop or restore, so that those alone make no new point.
+
+    The revision stays: a restore compares it with the one that added each volume.
+    """
     return msgspec.structs.replace(
-        spec, desired=Desired.RUNNING, generation=0, boot_generation=0, restore="", revision=0, recovery=None, snapshots=()
+        spec, desired=Desired.RUNNING, generation=0, boot_generation=0, restore="", recovery=None, snapshots=()
     )

@@ -14,7 +14,7 @@ from formation.backup.writer import write_point
 from formation.client.backup_keys import reseal
 from formation.core.codec import encode
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, DeniedError
+from formation.core.errors import DecodeError, DeniedError, UnavailableError
 from formation.core.event import (
     AccountKeyRotated,
     AccountRecoverySet,
@@ -38,7 +38,7 @@ from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.spec import FailoverPolicy, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.vmm.copies.keys import KEEP_UNUSED_S, PROTOCOL, KeyRequest
-from formation.vmm.copies.restorer import UNREACHABLE_S_MAX
+from formation.vmm.copies.restorer import UNREACHABLE_S_MAX, WITHHELD_S_MAX
 from tests.sim.machines import cluster, run_inline
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually, now_ms
 
@@ -288,6 +288,43 @@ async def test_volumes_follow_the_spec_and_a_reused_name_starts_empty(tmp_path, 
         assert nodes.rows(vm_id) == [row]
         # A restored volume would have kept its size.
         assert nodes.worlds[nodes.holder(vm_id)].disks[vm_id] == {"root": 1, "data": 1, "reused": 1, "new": 2}
+
+
+async def test_a_volume_that_was_added_after_the_first_point_is_restored(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await copied_vm(nodes)
+        await nodes.submit(VolumeAdded(volume=VolumeSpec(name="later", size_gib=1, path="/later")), vm_id)
+        await eventually(lambda: nodes.record(vm_id).status.revision == nodes.record(vm_id).spec.revision == 1)
+        await commit(nodes, vm_id)
+        head, copies = backups(nodes, vm_id).head, nodes[standby(nodes, vm_id)].vmm.copies
+        await copies.restorer.restore(nodes.record(vm_id), head, tmp_path / "disks")
+        assert {path.name for path in (tmp_path / "disks").iterdir()} == {"disk.raw", "volume-data.raw", "volume-later.raw"}
+
+
+async def test_a_holder_that_has_just_returned_gets_time_to_deliver_the_head(tmp_path, autojump_clock, monkeypatch):
+    async with cluster(tmp_path, voters=7) as nodes:
+        vm_id = await copied_vm(nodes)
+        old, home, first = await commit(nodes, vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
+        await nodes.kill(first)
+        await eventually(lambda: not nodes[home].vmm.copies.context.is_live(nodes.keys[first].node_id))
+        second = min(set(range(7)) - {home, first})
+        new = await commit(nodes, vm_id, also_to=nodes.keys[second].node_id)
+        await nodes.cut_power(home, second)
+        await nodes.boot_machines(first)
+        await eventually(lambda: f"unreachable (n{second})" in reason(nodes, vm_id), 120)
+        await trio.sleep(WITHHELD_S_MAX + 10)
+        transfer, failures = nodes[first].vmm.copies.transfer, [UnavailableError("the link failed")]
+        fetch = transfer.fetch
+
+        async def fail_once(set_id, root, sources, **options):
+            if failures and nodes.keys[second].node_id in sources:
+                raise failures.pop()
+            await fetch(set_id, root, sources, **options)
+
+        monkeypatch.setattr(transfer, "fetch", fail_once)
+        await nodes.boot_machines(second)
+        await nodes.settle(vm_id, UNREACHABLE_S_MAX)
+        assert (failures, nodes.rows(vm_id)) == ([], [old, new])
 
 
 async def test_without_failover_the_owner_supplies_the_keys_and_the_point_the_secrets(tmp_path, autojump_clock):
