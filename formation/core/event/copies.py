@@ -158,7 +158,10 @@ class PointNamed(BackupEvent, frozen=True, kw_only=True):
 
     number: _Number
     name: _Name
-    """A DNS label, unique within the set. Empty: the retention rule applies to the point again."""
+    """A DNS label, unique within the set. Empty: the retention rule applies to the point again.
+
+    If the newest point has another name already, a point with the same content is added. Any other named point is not renamed.
+    """
 
 
 class PointRemoved(BackupEvent, frozen=True, kw_only=True):

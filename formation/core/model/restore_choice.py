@@ -17,3 +17,13 @@ def start_points(head: PointRef, source: BackupSet | None, *, vm_id: str) -> tup
     if source is None or point is None:
         return ()
     return source.points[::-1] if source.set_id == vm_id and point == source.points[-1] else (point,)
+
+
+def is_lost_with(backups: BackupSet | None, node_id: str) -> bool:
+    """Whether a VM has no automatic copies, and only this node holds its points, as after the move of a stopped VM.
+
+    Such a VM fails over from that node with empty disks, like one that has no points.
+    """
+    if backups is None or backups.policy.count or backups.head is None or backups.head.set_id != backups.set_id:
+        return False
+    return all(set(point.holders) <= {node_id} for point in start_points(backups.head, backups, vm_id=backups.set_id))

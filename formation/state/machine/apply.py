@@ -210,6 +210,7 @@ class State:
             find_set=self.backups.get,
             change_vm=self._vms.change,
         )
+        self._copies.on_repeat = self.volume_rules.follow_repeat
         self.backups.pins.append(self.volume_rules.pinned)
         self._copies.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         # Queries that callers make directly on the state.

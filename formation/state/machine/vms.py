@@ -21,6 +21,7 @@ from formation.core.event import (
 from formation.core.event.state import ClaimEvent
 from formation.core.failover import HANDED_OVER, lease_ttl_ms
 from formation.core.model.copies import PointRef
+from formation.core.model.restore_choice import is_lost_with
 from formation.core.spec import PLACEMENT_TTL_MS
 from formation.state.crdt import Fields
 from formation.state.log.block import ValidatedOp
@@ -96,6 +97,9 @@ class VmRules:
         lease = self.placement(op.object_id)
         assert lease is not None
         self._addresses.assign(op.object_id, node_id=op.node_id, is_configured=cell.placed is None)
+        previous = op.node_id if cell.placed is None else cell.placed[0]
+        if previous != op.node_id and is_lost_with(self._copies.sets.get(op.object_id), previous):
+            self._copies.set_head(op.object_id, None)
         if cell.placed is None or cell.placed[3:] != lease.fence:
             # A new grant gets a new fence even for the previous holder, so that fenced resources can tell the two apart.
             cell.placed = (op.node_id, why, op.hlc, *lease.fence)

@@ -455,6 +455,11 @@ class VolumeRules:
             if volume.name in point.disks and (is_in_use or is_leaving):
                 self._volumes.put(replace(volume, point=ref))
 
+    def follow_repeat(self, before: PointRef, after: PointRef) -> None:
+        """Refer to a new point from the volumes that refer to an earlier one with the same content."""
+        for volume in [volume for volume in self._volumes.of_set(before.set_id) if volume.point == before]:
+            self._volumes.put(replace(volume, point=after))
+
     def _detach(self, op: ValidatedOp, volume: VolumeRecord, cell: ObjectState, spec: VmSpec) -> None:
         detached = replace(volume, vm_id="", taken_ms=0)
         if not volume.taken_ms or (cell.placed is None and spec.recovery is None):

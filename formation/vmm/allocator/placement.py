@@ -20,6 +20,7 @@ from formation.core.errors import ConflictError
 from formation.core.failover import is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
+from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
@@ -217,6 +218,8 @@ class Placer:
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
         points = start_points_of(self._state.view, record.vm_id)
         if points is None or (holder and self.is_up(holder)):
+            return ""
+        if holder and is_lost_with(self._state.view.backup_set(record.vm_id), holder):
             return ""
         # Without a placement, the owner has just chosen the point, and sends the keys.
         return data_blocker(points, record.spec, is_up=self.is_up, needs_standby=bool(holder))

@@ -70,6 +70,8 @@ class CopyRules:
         self._time_ms, self._verify = time_ms, verify
         self.on_point: Callable[[PointRef, PointRecorded], None] = lambda _point, _event: None
         """Called with each recorded point."""
+        self.on_repeat: Callable[[PointRef, PointRef], None] = lambda _before, _after: None
+        """Called when a point is added with the content of another."""
 
     def apply(self, op: ValidatedOp, event: BackupEvent) -> str:
         """Apply an event of a backup set."""
@@ -269,15 +271,29 @@ class CopyRules:
     # ── the owner ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def _name(self, backups: BackupSet, event: PointNamed) -> str:
-        if backups.point(event.number) is None:
+        if (named := backups.point(event.number)) is None:
             return f"no backup point {event.number}"
-        others = [point.name for point in backups.points if point.name and point.number != event.number]
+        is_second = bool(named.name and event.name) and named.name != event.name
+        others = [point.name for point in backups.points if point.name and (is_second or point is not named)]
         if event.name in others:
             return f"another point is already named {event.name}"
         if event.name and len(others) >= NAMED_COUNT_MAX:
             return f"a backup set has at most {NAMED_COUNT_MAX} named points; remove one first"
+        if is_second:
+            return self._repeat(backups, named, event.name)
         points = tuple(replace(point, name=event.name) if point.number == event.number else point for point in backups.points)
         return self.sets.put(replace(backups, points=points))
+
+    def _repeat(self, backups: BackupSet, point: Point, name: str) -> str:
+        """Add the newest point again under another name, so that each backup of an unchanged VM can be removed on its own."""
+        before, after = PointRef(backups.set_id, point.number), PointRef(backups.set_id, point.number + 1)
+        if (backups.head, backups.last_number) != (before, point.number):
+            return f"point {point.number} is already named {point.name}"
+        points = (*backups.points, replace(point, number=after.number, recorded_ms=self._time_ms(), name=name))
+        void = self.sets.put(replace(backups, points=points, head=after, last_number=after.number))
+        if not void:
+            self.on_repeat(before, after)
+        return void
 
     def _remove_point(self, backups: BackupSet, number: int) -> str:
         if backups.point(number) is None:

@@ -7,7 +7,7 @@ from formation.core.errors import ConflictError
 from formation.core.event import (
     SnapshotWished,
 )
-from formation.core.failover import RESTORED
+from formation.core.failover import EMPTY_DISKS, RESTORED
 from formation.core.spec import Cordon, Desired
 from formation.vmm.copies.keys import SWEEP_S
 from tests.sim.machines import cluster, run_inline
@@ -46,6 +46,20 @@ async def test_a_stopped_vm_moves_there_and_back_and_its_original_outlives_a_sta
         await desire(nodes, vm_id, Desired.RUNNING)
         assert (nodes.holder(vm_id), nodes.rows(vm_id)) == (home, rows)
         await eventually(lambda: not nodes.retained_rows())
+
+
+async def test_a_vm_without_copies_still_fails_over_after_it_was_moved(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=20)
+        home = nodes.holder(vm_id)
+        target = next(index for index in range(4) if index not in (home, nodes.seen_by))
+        await desire(nodes, vm_id, Desired.STOPPED)
+        await nodes[home].vmm.move_vm(vm_id, nodes.keys[target].node_id)
+        await desire(nodes, vm_id, Desired.RUNNING)
+        await nodes.cut_power(target)
+        await eventually(lambda: nodes.holder(vm_id) != target, 120)
+        await nodes.settle(vm_id)
+        assert EMPTY_DISKS in reason(nodes, vm_id)
 
 
 async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(tmp_path, autojump_clock):

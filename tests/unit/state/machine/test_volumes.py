@@ -1,5 +1,7 @@
 """The rules of named volumes in the final order."""
 
+from unittest.mock import ANY
+
 import msgspec
 import pytest
 
@@ -8,6 +10,8 @@ from formation.core.event import (
     ClaimTransferred,
     GrantGiven,
     OwnershipTransferred,
+    PointNamed,
+    PointRemoved,
     VmClaimed,
     VmDeleted,
     VmRecovered,
@@ -29,7 +33,7 @@ from formation.core.event.volumes import (
 )
 from formation.core.grants import Role
 from formation.core.ids import account_id_of
-from formation.core.model.copies import CopyPolicy
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.scaling import Scaling
 from formation.core.spec import VolumeSpec
 from formation.state.machine.volumes import Volumes
@@ -192,6 +196,17 @@ def test_the_last_point_with_a_volume_lasts_as_long_as_the_volume():
     assert not vms.submit(VolumeDeleted(volume_id=vms.volume_id), object_id=OWNER)
     vms.wait(1)
     assert vms.state.backups.get(vms.vm_id) is None
+
+
+def test_a_second_name_for_the_newest_point_is_a_point_of_its_own():
+    vms = Vms()
+    assert not vms.record(disks=("root", "data"))
+    for name in ("monday", "tuesday"):
+        assert not vms.submit(PointNamed(number=1, name=name))
+    first, second = vms.backups.points
+    assert (first.name, second) == ("monday", msgspec.structs.replace(first, number=2, name="tuesday", recorded_ms=ANY))
+    assert not vms.submit(PointRemoved(number=1))
+    assert vms.volume.point == vms.backups.head == PointRef(vms.vm_id, 2)
 
 
 def test_a_kept_volume_refers_to_the_point_that_already_has_it():
