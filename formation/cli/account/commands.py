@@ -138,7 +138,7 @@ def reseal_keys(
     cli.out.remark(f"Backup sets that are sealed to the account's current keys: {opened_count}")
     if unopened:
         raise DeniedError(
-            f"no given key opens the backups of {', '.join(sorted(unopened))}",
+            f"the backups of {', '.join(sorted(unopened))} were not resealed",
             hint="give a former key of the account, or its recovery key: --with FILE",
         )
 

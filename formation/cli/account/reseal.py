@@ -12,7 +12,7 @@ from formation.client.intents import build_signed_intent, network_id_of, submit_
 from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import NotFoundError
+from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import Event, event_body
 
 
@@ -33,7 +33,14 @@ def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> 
     recipients = [bytes.fromhex(key) for key in (account["key"], account["recovery_key"]) if key]
     opened_count, unopened = 0, []
     for backup_set in sets:
-        if reseal(backup_set, (signer.key, *others), recipients, partial(_submit, client, signer, backup_set.set_id)):
+        submit = partial(_submit, client, signer, backup_set.set_id)
+        try:
+            is_sealed = reseal(backup_set, (signer.key, *others), recipients, submit)
+        except ConflictError as exc:
+            # A rotation must finish even so: until it has, the key file is not valid, and the owner cannot remove the cause.
+            cli.out.warn(f"cannot reseal the backups of {backup_set.name}: {exc.message}")
+            is_sealed = False
+        if is_sealed:
             opened_count += 1
         else:
             unopened.append(backup_set.name)
@@ -43,9 +50,7 @@ def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> 
 def warn_unopened(cli: Cli, names: Sequence[str]) -> None:
     """Name the sets that could not be resealed, if there are any."""
     if names:
-        cli.out.remark(
-            f"No given key opens the backups of {', '.join(sorted(names))}; only a node with their keys can reseal them."
-        )
+        cli.out.remark(f"The backups of {', '.join(sorted(names))} were not resealed, and may need a former key.")
         cli.out.hint("If you have a former key of the account: formation account reseal --with FILE")
 
 

@@ -107,7 +107,9 @@ def _restore_in_place(
     disks = {disk.name for disk in client.contents(backups, point, key=key)[0].disks}
     for volume in vm["spec"]["volumes"]:
         if volume["name"] not in disks:
-            cli.out.warn(f"volume {volume['name']} is not in the point, so it will be empty")
+            is_named = volume["name"] in vm["spec"]["named_volumes"]
+            effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
+            cli.out.warn(f"volume {volume['name']} is not in the point, so it {effect}")
     if vm["spec"]["image"] != point["image"]:
         cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
     effect = f"{name} would restart from {point_text(backups, point)}"

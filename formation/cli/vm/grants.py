@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -14,6 +14,7 @@ from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group as vm_group
+from formation.core.errors import NotFoundError
 
 grant_group = root_group("grant")
 Vm = Annotated[str, typer.Argument(metavar="VM", help="VM name, id, or unique id prefix.", autocompletion=complete_vms)]
@@ -78,6 +79,8 @@ def transfer(
     from formation.core.event import OwnershipTransferred
 
     found, account_id = find_vm(cli, vm_), find_account(cli, account)
+    if account_id != own_id(cli):
+        _warn_of_backups(cli, found)
     if not yes and cli.is_interactive() and not typer.confirm(f"Offer {vm_} to {account_id}?", err=True):
         cli.out.remark("Nothing was changed.")
         return 1
@@ -86,6 +89,17 @@ def transfer(
     if account_id != own_id(cli):
         cli.out.hint(f"The VM remains yours until the recipient runs: formation vm accept {found['vm_id']}")
     return 0
+
+
+def _warn_of_backups(cli: Cli, vm: dict[str, Any]) -> None:
+    try:
+        points = cli.client.get(f"/v1/backups/{vm['vm_id']}")["points"]
+    except NotFoundError:
+        points = []
+    if points or (vm["spec"].get("copies") or {}).get("count"):
+        name = vm["spec"]["name"]
+        cli.out.warn(f"the backups of {name} go with it, and the new owner can read the data and the secrets that they contain")
+        cli.out.hint(f"To prevent that, first run: formation vm update {name} --copies 0; formation backup remove {name}")
 
 
 @command(vm_group, "accept", examples=("formation vm accept vm-3q7kx2maybqhw5ud",))

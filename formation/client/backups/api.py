@@ -6,7 +6,6 @@ The modules that decrypt are imported when they are used, so that listing stays 
 from __future__ import annotations
 
 import json
-import re
 import secrets
 import time
 from base64 import b64decode
@@ -41,7 +40,9 @@ if TYPE_CHECKING:
 
 # The node may first fetch the point's index from a holder, or fetch a damaged object again.
 STALL_S_MAX = 600.0
-_DEFAULT_NAME = re.compile(r"at-[0-9]{8}-[0-9]{6}(-[0-9]+)?")
+# An export whose fetch has failed resumes with a new permit if the last one may have expired: this is half of its lifetime.
+RENEW_AFTER_S = 300.0
+RENEWAL_COUNT_MAX = 100
 _EMPTY_MAP = b"\xa0"
 
 
@@ -88,7 +89,8 @@ class Backups:
     def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> dict[str, Any]:
         """Take a point of the VM with this id, and keep it until it is removed. The name defaults to the time in UTC.
 
-        If nothing has changed since the newest point, that point is the result.
+        If nothing has changed since the newest point, that point gets the name. If it has one, a point that shares all of
+        its data is added.
 
         Raises:
           ConflictError: the name is taken, or the VM has no disks.
@@ -106,17 +108,12 @@ class Backups:
                     hint=f"choose another name, or run formation backup remove {backups['name']} {name}",
                 )
         backups, point = self.point(vm_id, self.take_point(vm_id, on_progress=on_progress))
-        if name is not None and point["name"] and not _DEFAULT_NAME.fullmatch(point["name"]):
-            raise ConflictError(
-                f"{backups['name']} has not changed since point {point['number']}, which is already named {point['name']}",
-                hint=f"use that point: formation backup list {backups['name']}",
-            )
-        if name is not None or not point["name"]:
-            default = time.strftime("at-%Y%m%d-%H%M%S", time.gmtime())
-            if any(each["name"] == default for each in backups["points"]):
-                default += f"-{point['number']}"
-            self._change(PointNamed(number=point["number"], name=name or default), vm_id)
-        return {"set_id": vm_id, **self.point(vm_id, point["number"])[1]}
+        if name is None:
+            name = time.strftime("at-%Y%m%d-%H%M%S", time.gmtime())
+            if any(each["name"] == name for each in backups["points"]):
+                name += f"-{point['number']}"
+        self._change(PointNamed(number=point["number"], name=name), vm_id)
+        return {"set_id": vm_id, **self.point(vm_id, name)[1]}
 
     def remove(self, vm: str, point: str | int | None = None) -> bool:
         """Remove one point, by number or name, or all points of a set.
@@ -257,10 +254,8 @@ class Backups:
 
         backups, found = self.point(vm, point)
         what = f"point {found['number']} of {backups['name']}"
-        chunks = self._read(backups, found, "export", {} if has_image else {"no_image": "1"})
-        rest = bytearray()
-        _await_line(_leading_lines(chunks, rest), "result", on_progress)
-        file = VerifiedFile(chain([bytes(rest)], chunks), key or self._find_signer().key, what=what)
+        chunks = self._begin_export(backups, found, {} if has_image else {"no_image": "1"}, on_progress)
+        file = VerifiedFile(chunks, key or self._find_signer().key, what=what)
         if file.header.root != b64decode(found["root"]):
             raise UnavailableError(f"the node sent another point than {what}", hint="export it through another node")
         pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
@@ -286,7 +281,6 @@ class Backups:
           UsageError: the file is not a backup, or is damaged or truncated.
           DeniedError: the key does not open it, or the account may not store data on the node.
         """
-        from formation.backup.keyring import seal_keyring
         from formation.client.backups.files import VerifiedFile, no_progress, read_chunks
         from formation.core.codec import decode
         from formation.core.event.copies import BackupImported, Receipt, import_set_id
@@ -296,7 +290,7 @@ class Backups:
         file = VerifiedFile(read_chunks(source, what), key or signer.key, what=what)
         header, name = file.header, check_label(file.header.name if name is None else name, what="--name")
         recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
-        sealed_keys = tuple(seal_keyring(file.keyring, each) for each in (signer.key.public_key, recovery_key) if each)
+        sealed_keys = file.sealed_to([each for each in (signer.key.public_key, recovery_key) if each])
         set_id = import_set_id(signer.account_id, header.root)
         body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
         lines = self._api.post_stream(f"/v1/backups/{set_id}/import", {}, body, permit=self._permit("backup.import", set_id))
@@ -329,6 +323,22 @@ class Backups:
         # Encoded again, because they name their account, which an import can change.
         data = encode_secrets(Secrets(account=account, salt=secrets.token_bytes(SALT_SIZE_BYTES), secrets=plan.secrets))
         return msgspec.structs.replace(plan.request, secrets=send_secrets(self._api, data, plan.request.spec.only_on))
+
+    def _begin_export(
+        self, backups: Record, point: Record, query: Mapping[str, str], on_progress: OnProgress | None
+    ) -> Iterator[bytes]:
+        """Wait until the node has fetched a point, and return the file's content. Holders check the permit on each stream."""
+        renewal_count = 0
+        while True:
+            began_s, chunks, rest = time.monotonic(), self._read(backups, point, "export", query), bytearray()
+            try:
+                _await_line(_leading_lines(chunks, rest), "result", on_progress)
+            except (DeniedError, NotFoundError, UnavailableError):
+                renewal_count += 1
+                if time.monotonic() - began_s < RENEW_AFTER_S or renewal_count > RENEWAL_COUNT_MAX:
+                    raise
+            else:
+                return chain([bytes(rest)], chunks)
 
     def _read(self, backups: Record, point: Record, part: str, query: Mapping[str, str] | None = None) -> Iterator[bytes]:
         path = f"/v1/backups/{segment(backups['set_id'])}/points/{int(point['number'])}/{part}"

@@ -13,11 +13,12 @@ from typing import IO
 
 from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.attachment import Attachment, decode_attachment
-from formation.backup.keyring import Keyring, open_keyring
+from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, open_keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, DeniedError, UsageError
+from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.files.atomic_write import disk_errors, publish_directory
 from formation.core.ids import account_id_of
 from formation.core.model.copies import SealedKeys
@@ -92,6 +93,15 @@ class VerifiedFile:
             # The header is not authenticated, and another image would get the VM's disks and secrets.
             if self.attachment.spec.image != self.header.image:
                 raise DecodeError("its image is not the one that the VM ran")
+
+    def sealed_to(self, public_keys: Sequence[bytes]) -> tuple[SealedKeys, ...]:
+        """Seal the file's keys to other keys. A VM with a long history has more of them than fit into one box."""
+        keys = self.keyring.keys
+        parts = [Keyring(keys[at : at + SEALED_KEY_COUNT_MAX]) for at in range(0, len(keys), SEALED_KEY_COUNT_MAX)]
+        # The newest generations come last.
+        return tuple(
+            seal_keyring(part, key) for part in parts[-(SEALED_COUNT_MAX // len(public_keys)) :] for key in public_keys
+        )
 
     def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""

@@ -93,6 +93,10 @@ def plan_new_vm(
         changes.append("its secrets are not in the point, so it starts without them")
     if stored.scaling is not None:
         changes.append(f"it is a single VM, not a replica of {stored.scaling.service}")
+    changes += [
+        f"volume {each} is a new volume with the point's data, not the named volume, which may have newer data"
+        for each in stored.named_volumes
+    ]
     shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
     changes += [f"share {share.name} is not mounted: {nowhere}" for share in stored.shares if share not in shares]
     require = {key: value for key, value in stored.require.items() if any(_has_label(node, key, value) for node in nodes)}

@@ -341,11 +341,18 @@ def test_json_output_covers_results_and_errors(run: Run, node: FakeNode) -> None
     assert json.loads(run("op", "show", "zz", "-o", "json").err)["error"]["code"] == "not_found"
 
 
+def test_the_offer_of_a_vm_warns_that_its_backups_go_with_it(run: Run, node: FakeNode) -> None:
+    node.add_vm("web", owner=FIRST.account_id)
+    node.answers[f"backups/{json.loads(run('vm', 'show', 'web', '-o', 'json').out)['vm_id']}"] = {"points": [{}]}
+    assert "the secrets that they contain" in run("vm", "transfer", "web", KeyPair(b"\x02" * 32).account_id, "--yes").err
+
+
 def test_a_vm_is_offered_and_accepted(run: Run, node: FakeNode) -> None:
     """Both accounts sign a transfer to the new owner. The offer's hint gives the command that accepts it."""
     other = KeyPair(b"\x02" * 32).account_id
     node.add_vm("web", owner=FIRST.account_id)
     offered = run("vm", "transfer", "web", other, "--yes")
+    assert "backups" not in offered.err
     assert f"{other}" in offered.out
     assert "offered" in offered.out
     assert "formation vm accept vm-" in offered.err

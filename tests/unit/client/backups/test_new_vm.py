@@ -8,8 +8,9 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, UsageError
 from formation.core.model.copies import PointRef
 from formation.core.model.secret import Secret, Secrets, encode_secrets
+from formation.core.scaling import Scaling
 from formation.core.share import SHARE_LABEL_PREFIX, ShareSpec, access_label
-from formation.core.spec import PortMap
+from formation.core.spec import PortMap, VolumeSpec
 from tests.unit.backup.archives import SPEC
 
 SET_ID = "vm-" + "a" * 16
@@ -72,3 +73,14 @@ def test_an_invalid_configuration_or_a_taken_name_is_rejected():
             plan(**invalid)
     with pytest.raises(ConflictError, match="already exists"):
         plan(name="db", vms=[ORIGINAL])
+
+
+def test_a_named_volume_becomes_an_ordinary_one_with_a_warning():
+    planned = plan(volumes=(VolumeSpec(name="data", size_gib=1, path="/data"),), named_volumes=("data",))
+    assert (planned.request.spec.named_volumes, len(planned.request.spec.volumes)) == ((), 1)
+    assert "not the named volume" in planned.changes[0]
+
+
+def test_a_replica_becomes_a_single_vm():
+    spec = plan(scaling=Scaling(service="db", replicas_min=2, replicas_max=2), name="db-copy", replica=1).request.spec
+    assert (spec.scaling, spec.replica) == (None, 0)
