@@ -32,7 +32,7 @@ from formation.node.liveness import Liveness
 from formation.node.queries.copies import summarise_copies
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
-from formation.node.queries.sole_backups import sole_backups
+from formation.node.queries.sole_backups import sole_backups, unknown_sets_warning
 from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
@@ -174,6 +174,8 @@ class NodeQueries:
                     "hint": "check this host's network; formation peer list shows the connected peers",
                 }
             )
+        if unknown := self.vmm.copies.stores.unknown():
+            warnings.append(unknown_sets_warning(unknown, self.vmm.copies.context.folder))
         reached = self.p2p.reachability()
         if reached.verdict is Reach.PRIVATE and not reached.relays:
             warnings.append({"text": "peers cannot connect to this node, and it found no relay", "hint": "formation net check"})

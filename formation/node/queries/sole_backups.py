@@ -1,13 +1,20 @@
-"""Finds the backups that only this node holds, which `drain` and `cluster leave` wait for or warn about."""
+"""Finds the backups that only this node holds, which `drain` and `cluster leave` wait for or warn about.
+
+It also describes those that the cluster has forgotten.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from formation.core.ids import NodeId
 from formation.core.spec import Cordon
+from formation.core.units import format_size
 from formation.vmm.dependencies import StateView
+
+LISTED_COUNT_MAX = 5
 
 
 def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], bool]) -> list[dict[str, Any]]:
@@ -25,3 +32,14 @@ def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], b
             handover = "running" if live.keys() & backup_set.holders else "possible" if open_ids else "none"
             rows.append({"set_id": backup_set.set_id, "name": backup_set.name, "point_count": count, "handover": handover})
     return rows
+
+
+def unknown_sets_warning(sizes_bytes: Mapping[str, int], folder: Path) -> dict[str, str]:
+    """Describe the stores, given by set id, whose sets the replicated state lacks."""
+    listed = sorted(sizes_bytes, key=lambda set_id: -sizes_bytes[set_id])[:LISTED_COUNT_MAX]
+    more = f" and {len(sizes_bytes) - len(listed)} more" if len(sizes_bytes) > len(listed) else ""
+    names = ", ".join(f"{set_id} ({format_size(sizes_bytes[set_id])})" for set_id in listed)
+    return {
+        "text": f"this node keeps backups that the cluster has no record of: {names}{more}",
+        "hint": f"if you will not return to a state that has them, remove their directories from {folder}",
+    }

@@ -24,6 +24,8 @@ DOMAIN_LABELS = ("region", "zone", "site", "rack", "host")
 AWAY_BYTES_PER_S = 2_500_000
 AWAY_S_MIN = 60.0
 AWAY_S_MAX = 600.0
+# While no holder is reachable every write is at risk, which is worth a copy that turns out to be needless.
+UNCOPIED_BYTES_PER_S = 12_500_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +52,11 @@ class Candidate:
 def away_limit_s(size_bytes: int) -> float:
     """Return how long a holder of this much data may be unreachable or failing before it is replaced."""
     return min(max(size_bytes / AWAY_BYTES_PER_S, AWAY_S_MIN), AWAY_S_MAX)
+
+
+def uncopied_limit_s(size_bytes: int, every_s: float) -> float:
+    """Like `away_limit_s`, for a VM none of whose holders is reachable. A small one waits for one interval."""
+    return min(max(size_bytes / UNCOPIED_BYTES_PER_S, min(every_s, AWAY_S_MIN)), AWAY_S_MAX)
 
 
 def domains_of(labels: Mapping[str, str], public_address: str) -> dict[str, str]:

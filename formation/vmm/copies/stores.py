@@ -43,6 +43,8 @@ RESERVE_MAX_BYTES = 8 * GIB
 COLLECT_DUTY = 0.02
 # Each change of a charge is published, so charges are rounded up to this many significant bits (3 %).
 CHARGE_BIT_COUNT = 6
+# All stores are scanned at start and every hour. That must not take the threads with which the node writes its state.
+SCAN_COUNT_MAX = 4
 
 
 @dataclass(slots=True, kw_only=True)
@@ -81,9 +83,9 @@ class Holding:
         """The size that counts against the owner's limit and this node's capacity."""
         return max(self.size_bytes if self.catalog.is_charged else 0, self.reserved_bytes)
 
-    async def measure(self) -> None:
+    async def measure(self, limiter: trio.CapacityLimiter | None = None) -> None:
         """Update `size_bytes`."""
-        self.size_bytes = await trio.to_thread.run_sync(self.store.allocated_bytes)
+        self.size_bytes = await trio.to_thread.run_sync(self.store.allocated_bytes, limiter=limiter)
 
 
 class Stores:
@@ -92,6 +94,7 @@ class Stores:
     def __init__(self, context: CopyContext) -> None:
         self._context = context
         self._holdings: dict[str, Holding] = {}
+        self._scans = trio.CapacityLimiter(SCAN_COUNT_MAX)
 
     def set_ids(self) -> list[str]:
         """Return the sets that have a store. Raises `HostError`."""
@@ -142,7 +145,8 @@ class Stores:
         if root in holding.whole:
             return True
         doubt_count = holding.doubt_count
-        is_whole = await trio.to_thread.run_sync(_is_whole, holding.store, root, list(holding.whole)[-1:], False)
+        check = partial(_is_whole, holding.store, root, list(holding.whole)[-1:], False)
+        is_whole = await trio.to_thread.run_sync(check, limiter=self._scans)
         if is_whole and doubt_count == holding.doubt_count:
             holding.whole[root] = None
         return is_whole
@@ -170,7 +174,8 @@ class Stores:
             view, status = self._context.state.view, self._context.state.status()
             final = view.backup_set(set_id, Level.FINAL)
             if final is None:
-                is_over = view.backup_set_is_removed(set_id, Level.FINAL)
+                # The operator may have removed the directory of an unknown set.
+                is_over = view.backup_set_is_removed(set_id, Level.FINAL) or not os.path.exists(self._folder(set_id))
                 if not holding.pins and (is_over or is_abandoned(holding.catalog, final_ms=status.spine_time_ms)):
                     await self._destroy(set_id, holding)
                     return
@@ -184,7 +189,7 @@ class Stores:
                 if is_due and None not in holding.pins and not holding.catalog.is_rebuilt:
                     await self._delete_garbage(final, holding)
             if not holding.size_bytes:
-                await holding.measure()
+                await holding.measure(self._scans)
             # After the deletion, which a full disk needs first. An outdated catalog only keeps more.
             await self._save(set_id, holding)
 
@@ -227,6 +232,18 @@ class Stores:
             if holding.charged_bytes
         }
 
+    def unknown(self) -> dict[str, int]:
+        """Return the sizes of the stores that are kept although the state lacks their sets, as after `state import`."""
+        state = self._context.state
+        return {
+            set_id: holding.size_bytes
+            for set_id, holding in sorted(self._holdings.items())
+            if holding.catalog.was_recorded
+            and state.is_settled
+            and state.view.backup_set(set_id) is None
+            and not state.view.backup_set_is_removed(set_id, Level.FINAL)
+        }
+
     def runner_of(self, set_id: str) -> str:
         """Return the node that has the placement of a set's VM; empty if none has."""
         record = self._context.state.view.vm(set_id)
@@ -240,11 +257,11 @@ class Stores:
             return
         started_s = trio.current_time()
         held = [point.root for point in final.points if self._context.node_id in point.holders]
-        if not await trio.to_thread.run_sync(_has_indexes, holding.store, held):
+        if not await trio.to_thread.run_sync(_has_indexes, holding.store, held, limiter=self._scans):
             holding.doubt()
             return
         holding.whole = {root: None for root in holding.whole if root in roots}
-        await trio.to_thread.run_sync(partial(holding.store.collect, roots, index_only_roots=index_roots))
+        await trio.to_thread.run_sync(partial(holding.store.collect, roots, index_only_roots=index_roots), limiter=self._scans)
         await holding.measure()
         holding.collected = (roots, index_roots)
         holding.collect_at_s = started_s + (trio.current_time() - started_s) / COLLECT_DUTY

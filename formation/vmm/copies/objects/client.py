@@ -14,7 +14,14 @@ from formation.core.ids import NodeId
 from formation.p2p.router.framing import receive_exactly, receive_frame, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES, STATUS_OK, decode_error
-from formation.vmm.copies.objects.pacing import OBJECT_COST_MIN_BYTES, PATIENCE_S, Patience, RateLimit, Window
+from formation.vmm.copies.objects.pacing import (
+    OBJECT_COST_MIN_BYTES,
+    PATIENCE_S,
+    WINDOW_COUNT_FIRST,
+    Patience,
+    RateLimit,
+    Window,
+)
 from formation.vmm.copies.objects.wire import OBJECTS_PROTOCOL, Open
 from formation.vmm.dependencies import Streams
 
@@ -34,22 +41,28 @@ class ObjectClient:
     def __init__(self, stream: ByteStream, *, round_trip_s: float, rate_min_bytes_per_s: float, limit: RateLimit) -> None:
         self._stream, self._limit = stream, limit
         self._is_admitted = False
-        self._window = Window(round_trip_s=round_trip_s, now_s=trio.current_time())
+        self._round_trip_s = round_trip_s
         self._patience = Patience(now_s=trio.current_time(), rate_bytes_per_s=rate_min_bytes_per_s)
         self._paused_s = trio.current_time()
 
-    async def read(self, ids: Sequence[bytes], receive: Callable[[bytes, bytes], Awaitable[None]]) -> None:
+    async def read(
+        self, ids: Sequence[bytes], receive: Callable[[bytes, bytes], Awaitable[None]], *, page_count: int = 0
+    ) -> None:
         """Pass each id and its unverified data to `receive`, in order. The data is empty if the source lacks the object.
+
+        Args:
+          page_count: how many of the first ids are known to be index pages, which are requested at once.
 
         Raises:
           FormationError: the source refused, broke the protocol or was too slow. The client cannot be used again.
         """
-        requested_count = 0
+        requested_count, first_count = 0, max(page_count, WINDOW_COUNT_FIRST)
+        pace = Window(round_trip_s=self._round_trip_s, now_s=trio.current_time(), first_count=first_count)
         for index, object_id in enumerate(ids):
             # Only time spent waiting for the source counts against it.
             self._patience.deadline_s += trio.current_time() - self._paused_s
             with deadline(self._patience.deadline_s):
-                window = self._window.size(trio.current_time())
+                window = pace.size(trio.current_time())
                 end = min(len(ids), index + window)
                 # Requests are sent in groups, so that a fast source can read them in batches.
                 if end - requested_count >= max(1, window // 4) or requested_count < end == len(ids):
@@ -60,7 +73,7 @@ class ObjectClient:
                     self._is_admitted = True
                 data = await receive_frame(self._stream, size_max_bytes=OBJECT_SIZE_MAX_BYTES)
             self._paused_s = trio.current_time()
-            self._window.note_arrival(self._paused_s)
+            pace.note_arrival(self._paused_s)
             self._patience.note_progress(max(len(data), OBJECT_COST_MIN_BYTES), self._paused_s)
             await self._limit.wait(len(data))
             await receive(object_id, data)

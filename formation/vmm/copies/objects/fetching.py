@@ -67,6 +67,7 @@ class Fetch:
     """Ids that are said to be in the tree. Requesting them at once saves a round trip for each of its upper levels."""
     received_bytes: int = 0
     _missing: list[bytes] = field(default_factory=list)
+    _hinted_count: int = 0
     _doubt_count: int = 0
 
     async def run(self, sources: Sequence[NodeId]) -> None:
@@ -82,6 +83,7 @@ class Fetch:
             if self._missing and self.hints:
                 hinted = await trio.to_thread.run_sync(lambda: [one for one in self.hints if not self.holding.store.has(one)])
                 self._missing = list(dict.fromkeys([*self._missing, *hinted]))
+                self._hinted_count = len(hinted)
             await self._pull_from_all([one for one in dict.fromkeys(sources) if one != self.context.node_id])
         except _LocalError as exc:
             raise exc.error from None
@@ -144,7 +146,7 @@ class Fetch:
         async def download() -> None:
             async with send:
                 try:
-                    await client.read(self._missing, add)
+                    await client.read(self._missing, add, page_count=self._hinted_count)
                 except FormationError as exc:
                     failures.append(exc)
                 if batch:
@@ -177,7 +179,7 @@ class Fetch:
 
     async def _search(self) -> None:
         holding = self.holding
-        self._doubt_count = holding.doubt_count
+        self._doubt_count, self._hinted_count = holding.doubt_count, 0
         complete = [] if self.is_thorough else list(holding.whole)[-COMPLETE_COUNT_MAX:]
         search = partial(
             holding.store.missing, self.root, complete=complete, limit=MISSING_COUNT_MAX, index_only=self.index_only

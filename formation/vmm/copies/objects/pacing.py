@@ -8,8 +8,8 @@ import trio
 
 from formation.vmm.copies.objects.wire import ID_COUNT_MAX
 
-# A small point needs one round trip for each level of its tree.
-WINDOW_COUNT_FIRST = 32
+# Sizes are unknown until objects arrive. Two blocks take 0.2 s at 20 Mbit/s.
+WINDOW_COUNT_FIRST = 2
 # The delay that a transfer may add to a link's queue, besides one round trip. LEDBAT (RFC 6817) has the same target.
 QUEUE_DELAY_S = 0.1
 # 100 kbit/s, as for images.
@@ -25,9 +25,12 @@ class Window:
 
     The window at least doubles in each round trip until the link is full. From then on it keeps the link's queue short, so
     that votes and lease renewals on other connections are not delayed, whatever the link's speed.
+
+    Each level of a tree needs a new window, because the rate of small index pages says nothing about that of blocks.
     """
 
-    def __init__(self, *, round_trip_s: float, now_s: float) -> None:
+    def __init__(self, *, round_trip_s: float, now_s: float, first_count: int) -> None:
+        self._first_count = first_count
         self._horizon_s = 2 * round_trip_s + QUEUE_DELAY_S
         self._started_s = now_s
         self._arrivals: deque[float] = deque(maxlen=ID_COUNT_MAX)
@@ -41,7 +44,7 @@ class Window:
         while self._arrivals and self._arrivals[0] < now_s - self._horizon_s:
             self._arrivals.popleft()
         is_new = now_s < self._started_s + 2 * self._horizon_s
-        return max(len(self._arrivals), WINDOW_COUNT_FIRST if is_new else 1)
+        return min(len(self._arrivals) + self._first_count, ID_COUNT_MAX) if is_new else max(len(self._arrivals), 1)
 
 
 class Patience:

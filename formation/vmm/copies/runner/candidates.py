@@ -16,7 +16,7 @@ from formation.core.share import lacking_share
 from formation.core.spec import Cordon, NodeRecord, VmRecord
 from formation.core.units import GIB
 from formation.state.machine.versions import release_of
-from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of
+from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.guest.exit_reason import printable
 
@@ -130,6 +130,8 @@ class Candidates:
         view, own_id = self._context.state.view, self._context.node_id
         with_data = {one for point in points for one in point.holders}
         patience_s = away_limit_s(size_bytes)
+        if record.spec.copies is not None and not any(self.is_live(one) for one in current if one != own_id):
+            patience_s = uncopied_limit_s(size_bytes, record.spec.copies.every_s)
         candidates = [
             self._candidate(
                 record,

@@ -14,8 +14,9 @@ from functools import partial
 import structlog
 import trio
 
+from formation.backup.store import storage_errors
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
@@ -78,6 +79,8 @@ class Copier:
         )
         self._entries: dict[str, _Entry] = {}
         self._suspensions = Counter[str]()
+        self._inventory: frozenset[str] = frozenset()
+        """The VMs that were seen to have disks since the last sweep."""
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -88,6 +91,7 @@ class Copier:
                 while True:
                     if held != (held := self._context.ledger.vm_ids()):
                         await self._parts.bases.keep_only(held)
+                    self._inventory = frozenset()
                     for vm_id in sorted({*held, *self._entries}):
                         self._sweep(vm_id)
                     await trio.sleep(SWEEP_S)
@@ -135,6 +139,9 @@ class Copier:
             if entry is not None:
                 self._entries.pop(vm_id).job.scope.cancel()
             return
+        except HostError:
+            # The job meets the same error, and it is reported as its problem.
+            assert record is not None
         entry = self._entry(record)
         runtime = self._context.runtimes.get(vm_id)
         before, entry.stopped_at = entry.stopped_at, record.spec.generation if runtime is None or runtime.vm is None else None
@@ -207,6 +214,13 @@ class Copier:
         if spec.restore and held.restored < spec.boot_generation:
             raise ConflictError(f"a snapshot is about to replace the disks of {spec.name}", hint="try again once it runs")
         runtime = context.runtimes.get(vm_id)
-        if (runtime is None or runtime.vm is None) and vm_id not in context.hypervisor.inventory():
+        if (runtime is None or runtime.vm is None) and not self._has_disks(vm_id):
             raise ConflictError(f"{spec.name} has no disks yet", hint="start it with: formation vm start")
         return record
+
+    def _has_disks(self, vm_id: str) -> bool:
+        """List the directory of all VMs once for each sweep, instead of once for each stopped VM. Raises `HostError`."""
+        if vm_id not in self._inventory:
+            with storage_errors("list", self._context.ledger.folder):
+                self._inventory = frozenset(self._context.hypervisor.inventory())
+        return vm_id in self._inventory

@@ -94,7 +94,7 @@ class Delivery:
         """Start a request to each of these nodes that is idle and lacks the point. Its objects are kept until that ends.
 
         Args:
-          is_whole: the runner has all of the point's objects, so a holder that does not get them is at fault.
+          is_whole: the runner stored all of the point's objects. While it has them, a holder that lacks them is at fault.
         """
         for node_id in () if root == self.unserved else node_ids:
             if node_id not in self.sending and node_id not in self.receipts(root) and self._candidates.is_ready(node_id):
@@ -115,7 +115,7 @@ class Delivery:
                     self._candidates.note_success(node_id)
             except FormationError as exc:
                 log.info("copy.not_sent", vm_id=self._set_id, to=node_id, error=exc.message)
-                if isinstance(exc, NotFoundError) and not is_whole:
+                if isinstance(exc, NotFoundError) and not (is_whole and await self._is_still_whole(root)):
                     self.unserved = root
                 else:
                     self.errors[node_id] = exc
@@ -123,6 +123,12 @@ class Delivery:
             finally:
                 del self.sending[node_id]
                 self._on_change()
+
+    async def _is_still_whole(self, root: bytes) -> bool:
+        try:
+            return await self._stores.is_whole(self._set_id, root)
+        except FormationError:
+            return False
 
     async def _request(self, node_id: NodeId, sending: Sending, size_bytes: int) -> Receipt:
         def progress(done_bytes: int, total_bytes: int) -> None:

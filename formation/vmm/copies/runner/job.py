@@ -285,7 +285,7 @@ class CopyJob:
             await self._stage(keyring, delivery, nursery)
         if self._pending is not None:
             await self._deliver(self._pending, targets, delivery)
-        elif (head := self._head()) is not None and any(map(self.candidates.is_source, head.holders)):
+        elif (head := self._head()) is not None and any(map(self._is_source, head.holders)):
             lacking = [one for one in targets if one not in head.holders and one != self._context.node_id]
             await delivery.offer(head.root, head.size_bytes, lacking, is_whole=False)
 
@@ -357,7 +357,13 @@ class CopyJob:
         sources = self._partial_holders or (() if head is None else head.holders)
         newest = self._base or head
         is_served = newest is not None and newest.root != delivery.unserved
-        return self._is_whole or (is_served and any(map(self.candidates.is_source, sources)))
+        return is_served and (self._is_whole or any(map(self._is_source, sources)))
+
+    def _is_source(self, node_id: str) -> bool:
+        """Whether to count on a node's points. A suspect without a replacement counts, or each round would read all disks."""
+        backup_set = self._set()
+        is_planned = backup_set is not None and node_id in backup_set.holders
+        return self.candidates.is_live(node_id) if is_planned else self.candidates.is_source(node_id)
 
     async def _stage(self, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
         requests = list(self.requests)
@@ -408,7 +414,7 @@ class CopyJob:
         head = self._head()
         if self._base is not None or head is None:
             return self._base
-        sources = [NodeId(one) for one in head.holders if self.candidates.is_source(one)]
+        sources = [NodeId(one) for one in head.holders if self._is_source(one)]
         try:
             await self._parts.transfer.fetch(self.vm_id, head.root, sources, index_only=True)
         except FormationError as exc:
@@ -463,7 +469,7 @@ class CopyJob:
         """Return the usable holders of the head, if the disks have not changed since."""
         head = self._head()
         is_same = head is not None and head.root == staged.root
-        return set(filter(self.candidates.is_source, head.holders)) if head is not None and is_same else set()
+        return set(filter(self._is_source, head.holders)) if head is not None and is_same else set()
 
     async def _record(self, staged: Staged, delivery: Delivery) -> None:
         receipts: tuple[Receipt, ...] = tuple(delivery.receipts(staged.root).values())

@@ -38,6 +38,9 @@ from formation.vmm.hypervisor.process.disk_files import (
 from formation.vmm.hypervisor.process.seed import Digests
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 
+# In place of the digest of a block that every later capture must yield.
+_UNKNOWN = b""
+
 
 class StagedDisk:
     """A `DiskSource` of the blocks of a disk that differ from `base`, or of all its data if that is None."""
@@ -125,9 +128,15 @@ class Capturer:
         mark = f"digests-{secrets.token_hex(12)}"
         digests = {file.name: base[file.name] for file in files if file.name in base and file not in changed}
         digests |= {name: source.digests for name, source in sources.items() if isinstance(source, StagedDisk)}
+        # A partial point has some of these changes and keeps the earlier token, so a block that changes back differs from it.
+        base = {name: _without_changes(old, sources.get(name)) for name, old in base.items()}
         self._digests = {**({earlier: base} if earlier else {}), mark: digests}
         disks = [sources.get(file.name) or file.changes(since) for file in files]
         return Capture(disks=disks, taken_ms=taken_ms, pause_ms=pause_ms, token=make_token([mark, *(f.mark for f in quiet)]))
+
+
+def _without_changes(digests: Digests, source: DiskSource | None) -> Digests:
+    return digests | dict.fromkeys(source.blocks(), _UNKNOWN) if isinstance(source, StagedDisk) else digests
 
 
 class _Clone(DiskFile):

@@ -28,6 +28,7 @@ from formation.core.units import GIB, MIB
 from formation.p2p.wire.frames import encode_frame
 from formation.p2p.wire.rpc import encode_response
 from formation.vmm.copies import stores
+from formation.vmm.copies.objects import server
 from formation.vmm.copies.objects.wire import HOLD_PROTOCOL, OBJECTS_PROTOCOL, HoldRequest, HoldUpdate, Open
 from tests.sim.machines import run_inline
 from tests.unit.backup.points import KEYRING, blocks_at
@@ -98,6 +99,22 @@ async def test_small_point_takes_few_round_trips_and_a_large_one_is_pipelined(tm
                 started_s = trio.current_time()
                 await vm.send(point, vm.others[0])
                 assert (trio.current_time() - started_s) / 0.05 <= round_trips_max, "in virtual time"
+
+
+async def test_slow_link_is_never_asked_for_many_blocks_at_once(tmp_path, autojump_clock, monkeypatch):
+    async with hand_runner(tmp_path) as vm:
+        counts, split_ids = [], server.split_ids
+
+        async def send_at_20_mbit(stream, data):
+            await trio.sleep(len(data) / 2_500_000)
+            await stream.send_all(data)
+
+        monkeypatch.setattr(server, "split_ids", lambda frame: (counts.append(len(split_ids(frame))), split_ids(frame))[1])
+        tamper(vm, vm.runner, send_at_20_mbit)
+        async with vm.written(noise(range(24))) as point:
+            await vm.send(point, vm.others[0])
+        assert (counts[0], sum(counts[1:])) == (6, 24), "the pages, then the blocks"
+        assert max(counts[1:]) <= 4
 
 
 @pytest.mark.parametrize("fault", [corrupt, trickle, withhold])

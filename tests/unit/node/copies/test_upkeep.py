@@ -6,16 +6,18 @@ import pytest
 import trio
 
 from formation.backup.objects import object_id
-from formation.core.event import BackupSetRemoved, PointNamed, PointRemoved
-from formation.core.spec import Cordon
+from formation.core.errors import UnavailableError
+from formation.core.event import BackupSetRemoved, ImageBuilt, ImageHeld, PointNamed, PointRemoved
+from formation.core.spec import Cordon, Resources
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
 from tests.sim.machines import cluster, run_inline
 from tests.unit.backup.points import blocks_at, file_of, restored
 from tests.unit.node.copies.holding import HandRunner, hand_runner, noise
 from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
-from tests.unit.node.nodes import eventually
+from tests.unit.node.nodes import NO_IMAGE, eventually
 from tests.unit.node.vms.test_copier import Copied, Disk
+from tests.unit.vmm.fakes import FakePack
 
 pytestmark = pytest.mark.slow
 
@@ -122,6 +124,35 @@ async def test_only_what_the_final_state_removed_is_deleted(tmp_path, autojump_c
         await vm.nodes.submit(BackupSetRemoved(), vm.vm_id)
         await eventually(lambda: not vm.folder(holder).exists() and not vm.folder(vm.runner).exists())
         assert all(list(folder.rglob(block.hex())) for folder in (unknown, uncatalogued))
+
+        def warnings():
+            return [one for one in vm.nodes[holder].reads.status()["warnings"] if "no record" in one["text"]]
+
+        (warning,) = warnings()
+        assert (unknown.name in warning["text"], uncatalogued.name in warning["text"]) == (True, True)
+        assert vm.vm_id not in warning["text"]
+        assert str(unknown.parent) in warning["hint"]
+        for folder in (unknown, uncatalogued):
+            shutil.rmtree(folder)
+        await trio.sleep(15)
+        assert (warnings(), list(unknown.parent.iterdir())) == ([], [])
+
+
+async def test_holder_fetches_the_image_of_its_points_and_retries(tmp_path, autojump_clock):
+    async with hand_runner(tmp_path) as vm:
+        holder, other = vm.others
+        await two_points(vm, holder)
+        # Nodes also prefetch the images of VMs that exist.
+        await vm.nodes.delete(vm.vm_id)
+        packs = {index: FakePack(faults=[UnavailableError("no provider")]) for index in vm.others}
+        for index, pack in packs.items():
+            vm.nodes[index].pack.resolve_image = pack.resolve_image
+        resources = Resources(vcpus=1, memory_mib=256, disk_gib=1)
+        built = ImageBuilt(name="hello", size_bytes=1, built_by=vm.id(vm.runner), resources=resources, expose=())
+        for event in (built, ImageHeld()):
+            await vm.nodes[vm.runner].state.append_event(event, NO_IMAGE)
+        await eventually(lambda: len(packs[holder].asked) == 2, 120)
+        assert (packs[holder].asked, packs[other].asked) == ([(NO_IMAGE, (vm.id(vm.runner),))] * 2, [])
 
 
 @pytest.mark.parametrize("fault", [corrupt, withhold])

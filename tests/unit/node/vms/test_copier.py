@@ -1,11 +1,14 @@
 """The runner's side of copies, on complete nodes in virtual time."""
 
+import dataclasses
+import errno
 import random
 import shutil
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -22,6 +25,7 @@ from formation.state.change_feed import Level
 from formation.vmm.copies.runner.progress import NO_OTHER_NODE, STRETCHED
 from formation.vmm.hypervisor.capture import Capture
 from tests.sim.machines import cluster, run_inline
+from tests.unit.backup.points import file_of
 from tests.unit.node.nodes import NO_IMAGE, eventually, now_ms
 
 EVERY_S = 5
@@ -347,16 +351,18 @@ async def test_a_slow_holder_does_not_hold_up_the_other(tmp_path, autojump_clock
 async def test_a_holder_keeps_its_place_through_a_reboot_but_not_for_ever(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=4) as nodes:
         disk = Disk(4)
-        vm = await Copied(nodes, disk).start()
+        vm = await Copied(nodes, disk).start(copies=CopyPolicy(every_s=60))
         (holder,) = vm.indices((await vm.first_point()).holders)
         await nodes.cut_power(holder)
         disk.write(0)
-        await eventually(lambda: vm.status.behind_since_ms and vm.status.problem == f"n{holder} is unreachable")
+        await eventually(lambda: vm.status.problem == f"n{holder} is unreachable")
         await nodes.boot_machines(holder)
-        assert vm.indices((await vm.next_point()).holders) == await vm.planned() == [holder]
+        assert vm.indices((await vm.next_point(120)).holders) == await vm.planned() == [holder]
 
+        await nodes.submit(VmCopiesSet(policy=CopyPolicy(every_s=EVERY_S)), vm.vm_id)
         await nodes.cut_power(holder)
-        await eventually(lambda: set(vm.indices(vm.head.holders)) - {holder, vm.runner}, 180)
+        await eventually(lambda: not nodes[vm.runner].liveness.is_live(nodes.keys[holder].node_id))
+        await eventually(lambda: set(vm.indices(vm.head.holders)) - {holder, vm.runner}, 3 * EVERY_S)
         (successor,) = await vm.planned()
         assert await vm.content(successor) == disk.content
         await eventually(lambda: vm.status == CopyStatus())
@@ -385,6 +391,56 @@ async def test_a_failing_holder_is_replaced_or_refilled(tmp_path, autojump_clock
         assert now != holder or fault == "wiped"
         await eventually(lambda: now in vm.indices(vm.head.holders))
         assert await vm.content(now) == disk.content
+
+
+async def test_a_staged_block_that_is_damaged_before_it_is_sent_is_read_again(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=2) as nodes:
+        disk = Disk(2)
+        disk.hang = trio.Event()
+        vm = await Copied(nodes, disk).start()
+        copies = nodes[vm.runner].vmm.copies
+        request_copy = copies.transfer.request_copy
+
+        async def damage_once(node_id, set_id, root, *args):
+            copies.transfer.request_copy, store = request_copy, copies.stores.open(set_id)
+            file_of(store, list(store.walk(root))[-1]).write_bytes(b"damaged")
+            return await request_copy(node_id, set_id, root, *args)
+
+        copies.transfer.request_copy = damage_once
+        disk.hang.set()
+        assert vm.indices((await vm.first_point()).holders) == [1 - vm.runner]
+        assert await vm.content() == disk.content
+
+
+async def test_a_suspect_without_a_replacement_gets_only_the_changes(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=2) as nodes:
+        disk = Disk(2)
+        vm = await Copied(nodes, disk).start()
+        (holder,) = (await vm.first_point()).holders
+        nodes[vm.runner].vmm.copies.upkeep._sampler.suspects = lambda _: {holder: "does not serve its copy"}
+        del disk.captures[:]
+        disk.write(0)
+        await trio.sleep(4 * EVERY_S)
+        assert {is_incremental for _, is_incremental in disk.captures} == {True}
+        assert (vm.copier.statistics.point_count, await vm.content()) == (2, disk.content)
+        assert vm.status.problem == f"n{1 - vm.runner} does not serve its copy"
+
+
+async def test_an_unreadable_directory_of_vms_is_reported_and_does_not_end_the_node(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=2) as nodes:
+        vm = await Copied(nodes).start()
+        await vm.first_point()
+        await nodes.submit(VmDesired(desired=Desired.STOPPED, generation=1), vm.vm_id)
+        await trio.sleep(2 * EVERY_S)
+        copier, context = vm.copier, vm.copier._context
+
+        def inventory():
+            raise OSError(errno.EIO, "Input/output error")
+
+        copier._context = dataclasses.replace(context, hypervisor=SimpleNamespace(inventory=inventory))
+        await eventually(lambda: "Input/output error" in vm.status.problem)
+        copier._context = context
+        await eventually(lambda: vm.status == CopyStatus(), 120)
 
 
 async def test_a_disk_larger_than_the_free_space_is_copied_in_passes(tmp_path, autojump_clock):
@@ -531,7 +587,7 @@ async def test_a_deletion_does_not_wait_for_a_copy(tmp_path, autojump_clock):
 async def test_a_request_falls_back_on_the_runner_but_not_for_a_named_node(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=3) as nodes:
         disk = Disk(2)
-        vm = await Copied(nodes, disk).start()
+        vm = await Copied(nodes, disk).start(copies=CopyPolicy(every_s=60))
         (holder,) = vm.indices((await vm.first_point()).holders)
         await nodes.cut_power(holder)
         await eventually(lambda: vm.status.problem)
@@ -543,7 +599,7 @@ async def test_a_request_falls_back_on_the_runner_but_not_for_a_named_node(tmp_p
         await eventually(lambda: vm.set.head == point)
         assert await vm.content(vm.runner) == disk.content
         await nodes.boot_machines(holder)
-        await eventually(lambda: holder in vm.indices(vm.head.holders) and vm.status == CopyStatus())
+        await eventually(lambda: holder in vm.indices(vm.head.holders) and vm.status == CopyStatus(), 180)
         assert await vm.planned() == [holder]
 
 

@@ -3,7 +3,15 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from formation.vmm.copies.choice import AWAY_S_MAX, AWAY_S_MIN, Candidate, away_limit_s, choose_holders, domains_of
+from formation.vmm.copies.choice import (
+    AWAY_S_MAX,
+    AWAY_S_MIN,
+    Candidate,
+    away_limit_s,
+    choose_holders,
+    domains_of,
+    uncopied_limit_s,
+)
 
 
 def choose(*candidates, count=1, current=(), **options):
@@ -63,6 +71,8 @@ def test_without_a_usable_node_the_runner_holds_the_points():
 
 def test_more_data_is_awaited_longer():
     assert AWAY_S_MIN == away_limit_s(0) < away_limit_s(500_000_000) < away_limit_s(1 << 40) == AWAY_S_MAX
+    assert [uncopied_limit_s(size, 5) for size in (0, 500_000_000, 1 << 40)] == [5, 40, AWAY_S_MAX]
+    assert uncopied_limit_s(0, 3600) == AWAY_S_MIN
 
 
 FLAGS = dict.fromkeys(("is_away", "is_leaving", "is_named", "can_run", "has_capacity", "has_data"), st.booleans())

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -19,16 +19,19 @@ import trio
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import HostError, NotFoundError
 from formation.core.units import GIB, MIB
-from formation.vmm.hypervisor.capture import CaptureInterruptedError
+from formation.vmm.hypervisor.capture import CaptureInterruptedError, marks_of
 from formation.vmm.hypervisor.cloud_hypervisor.api import VmmApi
+from formation.vmm.hypervisor.cloud_hypervisor.capture import Capturer
 from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET
 from formation.vmm.hypervisor.cloud_hypervisor.resize import read_info
 from formation.vmm.hypervisor.hardware import Quota, Volume
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import DISK_SLOT_COUNT
 from formation.vmm.hypervisor.qemu.disks import list_disks
 from formation.vmm.hypervisor.qemu.vm import QemuVm
+from tests.unit.node.nodes import TrioClock
 from tests.unit.vmm.captures import Content, Copy, read_disks
 from tests.unit.vmm.machines import (
     BENCHES,
@@ -161,6 +164,25 @@ async def test_abandoned_and_cancelled_captures_lose_no_changes(bench: Bench) ->
         await copy.update(guest.hypervisor)
         assert "root" in copy.incremental
         assert not copy.differences(guest.disks())
+
+
+async def test_block_that_changes_back_after_a_partial_point_is_yielded_again(tmp_path: Path) -> None:
+    """A partial point has some changes of a capture, and the next pass uses the token from before them."""
+    folder, copy = VmDirectory(tmp_path, VM), Copy()
+    folder.path.mkdir()
+    capturer = Capturer(folder, TrioClock(), nullcontext)
+
+    async def write_and_copy(values: bytes) -> None:
+        (folder.path / disk_file("root")).write_bytes(b"".join(bytes([value]) * BLOCK for value in values))
+        with ExitStack() as stack:
+            await copy.apply(await capturer.begin(marks_of(copy.token), stack))
+
+    await write_and_copy(b"\1\0\1")
+    token = copy.token
+    await write_and_copy(b"\2\2\1")
+    copy.token = token
+    await write_and_copy(b"\1\0\1")
+    assert not copy.differences(read_disks(folder.path))
 
 
 @pytest.mark.parametrize("bench", BENCHES[1:3], indirect=True)
