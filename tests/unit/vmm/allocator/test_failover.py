@@ -316,7 +316,7 @@ async def test_drained_node_keeps_a_vm_that_cannot_move(tmp_path: Path, autojump
         view = nodes.rigs[first].view
         for changes, why in (
             ({"shares": (ShareSpec(name="media", path="/m"),)}, "shared directory"),
-            ({"desired": Desired.STOPPED}, "is not running"),
+            ({"desired": Desired.PAUSED}, "is not running"),
         ):
             vm = view.vm_records[VM]
             view.vm_records[VM] = msgspec.structs.replace(vm, spec=msgspec.structs.replace(vm.spec, **changes))
