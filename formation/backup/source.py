@@ -7,6 +7,8 @@ from typing import Protocol
 
 # Disks do not shift, so fixed blocks find every unchanged range. Content-defined sizes would also reveal content.
 BLOCK_SIZE_BYTES = 256 * 1024
+ZERO_BLOCK = bytes(BLOCK_SIZE_BYTES)
+"""A source that returns this very object saves the comparison with it."""
 
 
 class DiskSource(Protocol):

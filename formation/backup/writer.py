@@ -16,14 +16,12 @@ from formation.backup.index import Disk, Entry, Root, decrypt_root, encrypt_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, TOP_LEVEL, Position
 from formation.backup.parallel import map_in_threads
-from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.backup.store import ObjectStore
 from formation.core.errors import ConflictError, HostError
 
 Progress = Callable[[int, int], None]
 """Takes (done_bytes, total_bytes), in the caller's thread. It may raise to cancel."""
-
-_ZEROS = bytes(BLOCK_SIZE_BYTES)
 
 
 class WrittenPoint(NamedTuple):
@@ -169,7 +167,7 @@ class _DiskWriter:
             raise HostError(f"cannot read disk {self._source.name}: block {block} has {len(content)} bytes")
         # Padding keeps the last block valid when the disk grows.
         content = content.ljust(BLOCK_SIZE_BYTES, b"\0")
-        if content == _ZEROS:
+        if content == ZERO_BLOCK:
             return None
         key_id = old.key_id if old else self._cipher.newest_key_id
         digest = self._cipher.digest(content, key_id)

@@ -76,6 +76,15 @@ async def begin_capture(
     open_socket: Callable[[str], Awaitable[trio.SocketStream]],
 ) -> Capture:
     """Capture the disks until `stack` closes. Call `end_capture` after that, also if this raises `HostError`."""
+
+    async def connect(file: DiskFile, bitmap: str) -> NbdDisk:
+        with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
+            sock = socket.fromfd(connected.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
+        check = partial(check_scratch_space, folder.path)
+        disk = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check)
+        stack.callback(disk.close)
+        return disk
+
     names = (ROOT_DISK, *folder.volume_names())
     # Read the clock first: if nothing has changed, the query is the moment.
     taken_ms, pause_ms = clock.now_ns() // NS_PER_MS, 0
@@ -95,12 +104,12 @@ async def begin_capture(
         taken_ms, pause_ms = await _attach_filters(qmp, folder, files, marks[0], clock)
         await _export(qmp, files, earlier)
         for index, file in enumerate(files):
-            with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
-                sock = socket.fromfd(connected.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
-            bitmap, check = _CHANGES_BITMAP if earlier[file.name] else "", partial(check_scratch_space, folder.path)
-            sources[file.name] = source = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check)
-            stack.callback(source.close)
-            await trio.to_thread.run_sync(source.prepare, f"{_VIEW}{index}", abandon_on_cancel=True)  # type: ignore[call-arg]
+            export = f"{_VIEW}{index}"
+            sources[file.name] = source = await connect(file, _CHANGES_BITMAP if earlier[file.name] else "")
+            await trio.to_thread.run_sync(source.prepare, export, abandon_on_cancel=True)  # type: ignore[call-arg]
+            if source.may_have_holes:
+                skip_holes = partial(source.skip_holes, await connect(file, ""), export)
+                await trio.to_thread.run_sync(skip_holes, abandon_on_cancel=True)  # type: ignore[call-arg]
     token = make_token([*marks, *(file.mark for file in idle)])
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import socket
 import struct
 import threading
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
 from formation.core.errors import HostError
 from formation.core.units import GIB
 from formation.vmm.guest.exit_reason import printable
@@ -26,6 +27,8 @@ RESPONSE_DEADLINE_S = 60.0
 _WINDOW_SIZE_BYTES = GIB // 4
 # QEMU sends at most 1 MiB of extents.
 _CHUNK_SIZE_MAX_BYTES = 1024 * 1024 + 4
+# Shorter runs of changed blocks are read without looking for holes in them.
+_LONG_RUN_BLOCK_COUNT = 16
 _OPTION_REPLY_COUNT_MAX = 16
 _EXTENT = struct.Struct(">II")
 _DONT_FRAGMENT = 1 << 2
@@ -51,20 +54,39 @@ class NbdDisk:
         self._sock = sock
         self._lock = threading.Lock()
         self._runs: list[range] = []
+        self._data_runs = self._runs
+        """The parts of `_runs` that are not known to be zeros."""
         sock.settimeout(RESPONSE_DEADLINE_S)
 
     def prepare(self, export: str) -> None:
         """Open the export, list the blocks to read, and tell QEMU that it need not preserve the others."""
         with self._talking():
             self._handshake(export)
-            at = 0
-            while at < self.size_bytes:
-                at = self._list_blocks(at)
+            self._list_blocks(0, self.size_bytes)
             at = 0
             for run in self._runs:
                 self._trim(at, run.start * BLOCK_SIZE_BYTES)
                 at = run.stop * BLOCK_SIZE_BYTES
             self._trim(at, self.size_bytes)
+
+    @property
+    def may_have_holes(self) -> bool:
+        """Whether `skip_holes` is worth a second connection."""
+        return self.is_incremental and any(len(run) >= _LONG_RUN_BLOCK_COUNT for run in self._runs)
+
+    def skip_holes(self, probe: NbdDisk, export: str) -> None:
+        """Find the changed blocks that are holes, through a new connection without a bitmap, so that they need no read.
+
+        A guest that trims a file system changes all of its free space.
+        """
+        with probe._talking():
+            probe._handshake(export)
+            for run in self._runs:
+                if len(run) >= _LONG_RUN_BLOCK_COUNT:
+                    probe._list_blocks(run.start * BLOCK_SIZE_BYTES, min(run.stop * BLOCK_SIZE_BYTES, self.size_bytes))
+                else:
+                    probe._runs.append(run)
+        self._data_runs = probe._runs
 
     def blocks(self) -> Iterator[int]:
         """See `DiskSource`."""
@@ -72,9 +94,11 @@ class NbdDisk:
 
     def read(self, block: int) -> bytes:
         """See `DiskSource`."""
-        self._check()
         at = block * BLOCK_SIZE_BYTES
         size_bytes = min(BLOCK_SIZE_BYTES, self.size_bytes - at)
+        if self._is_hole(block):
+            return ZERO_BLOCK[:size_bytes]
+        self._check()
         with self._talking():
             data = self._request(Command.READ, at, size_bytes, ChunkType.OFFSET_DATA, flags=_DONT_FRAGMENT)
             if len(data) != 8 + size_bytes or int.from_bytes(data[:8]) != at:
@@ -87,6 +111,9 @@ class NbdDisk:
             self._sock.shutdown(socket.SHUT_RDWR)
         with self._lock:
             self._sock.close()
+
+    def _is_hole(self, block: int) -> bool:
+        return _is_in(self._runs, block) and not _is_in(self._data_runs, block)
 
     @contextmanager
     def _talking(self) -> Iterator[None]:
@@ -130,9 +157,12 @@ class NbdDisk:
             kinds.append(kind)
         raise self._invalid(f"no acknowledgement of {option.name}")
 
-    def _list_blocks(self, at: int) -> int:
+    def _list_blocks(self, at: int, end: int) -> None:
+        while at < end:
+            at = self._list_window(at, min(at + _WINDOW_SIZE_BYTES, end))
+
+    def _list_window(self, at: int, end: int) -> int:
         """Note the blocks to read from this offset on, and return the offset at which to continue."""
-        end = min(at + _WINDOW_SIZE_BYTES, self.size_bytes)
         extents = self._request(Command.BLOCK_STATUS, at, end - at, ChunkType.BLOCK_STATUS)[4:]
         if not extents or len(extents) % _EXTENT.size:
             raise self._invalid("a malformed list of blocks")
@@ -183,6 +213,11 @@ class NbdDisk:
 
     def _invalid(self, what: str) -> HostError:
         return HostError(f"QEMU sent {what} for disk {self.name}", hint="see the node's log")
+
+
+def _is_in(runs: list[range], block: int) -> bool:
+    index = bisect_right(runs, block, key=lambda run: run.start)
+    return index > 0 and block in runs[index - 1]
 
 
 def _counted(text: str) -> bytes:

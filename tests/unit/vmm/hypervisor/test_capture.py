@@ -30,6 +30,8 @@ from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import DISK_SLOT_COUNT
 from formation.vmm.hypervisor.qemu.disks import list_disks
+from formation.vmm.hypervisor.qemu.nbd import Command
+from formation.vmm.hypervisor.qemu.nbd_client import NbdDisk
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 from tests.unit.node.nodes import TrioClock
 from tests.unit.vmm.captures import Content, Copy, read_disks
@@ -146,6 +148,32 @@ async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(
         assert guest.vm.is_paused
         assert not copy.differences(guest.disks())
         await guest.check_clean()
+
+
+@qemu_only
+@pytest.mark.usefixtures("attachment")
+async def test_trimmed_free_space_is_not_read(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every guest trims its free space a minute after it boots. Reading all of that would hold up the copies."""
+    request, offsets = NbdDisk._request, []
+
+    def note_read(disk, command, at, *rest, **options):
+        offsets.extend([at] if command is Command.READ else [])
+        return request(disk, command, at, *rest, **options)
+
+    async with booted(bench) as guest:
+        copy = Copy()
+        await guest.write("data", B, 1)
+        await copy.update(guest.hypervisor)
+        await guest._qemu_io("data", f"discard {A * BLOCK} {(D - A) * BLOCK}")
+        await guest.write("data", C, 2)
+        before = guest.disks()
+        monkeypatch.setattr(NbdDisk, "_request", note_read)
+        async with guest.hypervisor.capture(VM, since=copy.token) as capture:
+            await guest.write("data", A, 3)
+            await guest.discard("data", C)
+            await copy.apply(capture)
+        assert not copy.differences(before)
+        assert (copy.read["data"], offsets) == (list(range(A, D)), [C * BLOCK])
 
 
 @processes_only
