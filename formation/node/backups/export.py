@@ -39,7 +39,7 @@ class PointExports:
     """Handlers for the routes that read a point."""
 
     def __init__(self, reads: NodeQueries, pack: PackService) -> None:
-        self._reads, self._pack, self._copies = reads, pack, reads.vmm.copies
+        self._reads, self._pack = reads, pack
         self._exports = trio.CapacityLimiter(EXPORT_COUNT_MAX)
 
     async def get_point_root(self, request: RouteRequest) -> RouteResponse:
@@ -51,8 +51,8 @@ class PointExports:
           UnavailableError: no holder of the point is reachable.
         """
         backups, point = readable_point(self._reads, request)
-        async with self._copies.stores.pin(backups.set_id, point.root):
-            read = partial(trio.to_thread.run_sync, self._copies.stores.open(backups.set_id).get, point.root)
+        async with self._reads.vmm.copies.stores.pin(backups.set_id, point.root):
+            read = partial(trio.to_thread.run_sync, self._reads.vmm.copies.stores.open(backups.set_id).get, point.root)
             try:
                 root = await read()
             except NotFoundError:
@@ -93,7 +93,7 @@ class PointExports:
                 prepared.append(bundle)
                 await report({"result": {"set_id": backups.set_id, "number": point.number}})
 
-            async with self._exports, self._copies.stores.pin(backups.set_id, point.root):
+            async with self._exports, self._reads.vmm.copies.stores.pin(backups.set_id, point.root):
                 await stream_job(Job(prepare), send_line)
                 if prepared:
                     await self._send_file(backups, point, prepared[0], send_in_time, refetch=partial(fetch, {}))
@@ -113,7 +113,7 @@ class PointExports:
                 f"cannot get the point's image {digest[:19]}: {exc.message}",
                 hint="start a node that has the image, or export only the disks with --no-image",
             ) from exc
-        return await self._pack.export_image(digest, key=self._copies.context.key, built_by=record.built_by)
+        return await self._pack.export_image(digest, key=self._reads.vmm.copies.context.key, built_by=record.built_by)
 
     async def _fetch(
         self, backups: BackupSet, point: Point, permit: bytes, status: dict[str, Any], *, index_only: bool = False
@@ -127,7 +127,7 @@ class PointExports:
                 hint=f"choose another point: formation backup list {backups.set_id}",
             )
         sources = [NodeId(holder) for holder in point.holders if holder != self._reads.node_id]
-        await self._copies.transfer.fetch(
+        await self._reads.vmm.copies.transfer.fetch(
             backups.set_id, point.root, sources, index_only=index_only, progress=progress, proof=permit
         )
 
@@ -140,7 +140,7 @@ class PointExports:
         *,
         refetch: Callable[[], Awaitable[None]],
     ) -> None:
-        writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._copies.stores.open(backups.set_id)
+        writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._reads.vmm.copies.stores.open(backups.set_id)
         header = Header(
             name=backups.name,
             sealed_keys=backups.sealed_keys,

@@ -46,7 +46,7 @@ class PointImports:
     """The handler for the import route."""
 
     def __init__(self, reads: NodeQueries, pack: PackService, submitter: IntentSubmitter) -> None:
-        self._reads, self._pack, self._submitter, self._copies = reads, pack, submitter, reads.vmm.copies
+        self._reads, self._pack, self._submitter = reads, pack, submitter
         self._running: set[str] = set()
 
     async def post_import(self, request: RouteRequest) -> RouteResponse:
@@ -100,9 +100,9 @@ class PointImports:
             )
         is_signed = False
         try:
-            async with self._copies.holder.importing(set_id, owner, header.size_bytes):
+            async with self._reads.vmm.copies.holder.importing(set_id, owner, header.size_bytes):
                 async with scratch_directory(self._reads.settings.data_dir) as scratch:
-                    store = self._copies.stores.open(set_id)
+                    store = self._reads.vmm.copies.stores.open(set_id)
                     keep = partial(_store_records, store, scratch / _IMAGE_FILE)
                     await trio.to_thread.run_sync(keep, records)
                     while chunk := await _next_chunk(chunks, reader):
@@ -113,14 +113,14 @@ class PointImports:
         finally:
             if not is_signed:
                 with trio.CancelScope(shield=True):
-                    await self._copies.stores.discard(set_id)
+                    await self._reads.vmm.copies.stores.discard(set_id)
 
     async def _await_record(self, set_id: str, header: Header, send: SendLine) -> None:
         def is_recorded() -> bool:
             backups = self._reads.state.view.backup_set(set_id)
             return backups is not None and any(self._reads.node_id in point.holders for point in backups.points)
 
-        receipt = sign_receipt(self._copies.context.key, set_id, header.root, is_verified=False)
+        receipt = sign_receipt(self._reads.vmm.copies.context.key, set_id, header.root, is_verified=False)
         # The client may submit the intent even if it has disconnected.
         with trio.CancelScope(shield=True, deadline=trio.current_time() + RECORD_WAIT_S):
             await send({"receipt": b64encode(encode(receipt)).decode()})

@@ -125,6 +125,7 @@ def test_status_is_decoded() -> None:
             | dict.fromkeys(["since_ms", "generation", "boot_ms", "revision"], 1)
             | {"has": {"vcpus": 1, "memory_mib": 256, "disk_gib": 1, "gpus": {}, "pinned_cpus": 0}}
             | {"cpu_percent": 30, "cpu_peak_percent": None}
+            | {"copy": {"behind_since_ms": 0, "problem": "", "activity": "", "done_bytes": 0, "total_bytes": 0}}
         ),
         VmStatus,
     )

@@ -7,6 +7,7 @@ from formation.core.event import (
     BODY_SIZE_MAX_BYTES,
     EVENT_BY_VERB,
     EVENT_TYPES,
+    CopyReported,
     Effect,
     Event,
     ImageBuilt,
@@ -117,4 +118,4 @@ def test_each_event_class_declares_its_metadata(cls: type[Event]) -> None:
 def test_only_holder_events_have_a_phase(cls: type[Event]) -> None:
     """A phase is part of the status, which only the lease holder reports. Hot-plug and usage events have none."""
     assert issubclass(cls, HolderEvent) == (cls.writer is Writer.HOLDER)
-    assert (cls.phase is not None) == (issubclass(cls, HolderEvent) and cls not in (VmFitted, VmUsed))
+    assert (cls.phase is not None) == (issubclass(cls, HolderEvent) and cls not in (VmFitted, VmUsed, CopyReported))
