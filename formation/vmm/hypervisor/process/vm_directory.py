@@ -24,6 +24,7 @@ The node owns the directory, and `give` grants the hypervisor access to single f
 from __future__ import annotations
 
 import errno
+import glob
 import os
 import shutil
 import socket
@@ -195,7 +196,7 @@ class VmDirectory:
 
     def drop_scratch_files(self) -> None:
         """Remove the files of `make_scratch_file`."""
-        self._drop_entries(path.name for path in self.path.glob(scratch_file("*")))
+        self._drop_entries(self._names_like(scratch_file("*")))
 
     def volume_path(self, name: str) -> Path:
         """Return the path of a volume's file. The name must be a DNS label."""
@@ -355,8 +356,12 @@ class VmDirectory:
 
     def drop_runtime(self) -> None:
         """Remove the files that exist only while the process does."""
-        self._drop_entries((*RUNTIME_FILES, *(path.name for path in self.path.glob(sending_socket("*")))))
+        self._drop_entries((*RUNTIME_FILES, *self._names_like(sending_socket("*"))))
         self.drop_scratch_files()
+
+    def _names_like(self, pattern: str) -> list[str]:
+        # `Path.glob` raises if another task removes the directory meanwhile.
+        return glob.glob(pattern, root_dir=self.path)
 
     def _drop_entries(self, names: Iterable[str]) -> None:
         for name in names:
