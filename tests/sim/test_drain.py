@@ -291,7 +291,7 @@ async def test_a_failed_migration_is_undone(tmp_path: Path, autojump_clock: Cloc
     async with shop(tmp_path) as nodes:
         drained_meanwhile: set[str] = set()
 
-        async def fail(_open_channel: object) -> int:
+        async def fail(_open_channel: object, **_: object) -> int:
             drained_meanwhile.update(nodes.requests.drained)
             raise ConflictError("the copy failed")
 
@@ -306,7 +306,7 @@ async def test_a_failed_migration_is_undone(tmp_path: Path, autojump_clock: Cloc
 async def test_a_migrating_replica_returns_to_the_rotation_if_the_other_fails(
     tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def never_answer(_open_channel) -> None:
+    async def never_answer(_open_channel, **_) -> None:
         await trio.sleep_forever()
 
     async with shop(tmp_path, restart=Restart.NEVER) as nodes:
