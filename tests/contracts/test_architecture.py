@@ -165,3 +165,19 @@ def test_each_import_contract_can_fail(module: str, imported: str, contract: str
     result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == 1, result.stdout + result.stderr
     assert f"{contract} BROKEN" in result.stdout
+
+
+def kept_views(source: str) -> list[int]:
+    """The lines that store the state's view in an attribute. It would go stale when the node installs a snapshot."""
+    return [
+        node.lineno
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Assign) and any(ast.unparse(target).startswith(("self.", "(self.")) for target in node.targets)
+        for value in getattr(node.value, "elts", [node.value])
+        if ast.unparse(value).endswith("state.view")
+    ]
+
+
+def test_no_object_keeps_the_view() -> None:
+    assert kept_views("self._view = reads.state.view\nself._a, self._view = a, state.view\nview = state.view") == [1, 2]
+    assert {name: lines for name, path in MODULES.items() if (lines := kept_views(path.read_text()))} == {}

@@ -57,6 +57,8 @@ def test_two_machines_and_a_witness_survive_the_loss_of_any_one(machines: Machin
     for node in cluster.nodes:
         machines.wait_joined(node, is_voter=True)
     wait_for_voters(cluster.nodes)
+    # The witness has joined from a snapshot.
+    assert "hello" in formation("image", "list", node=cluster.nodes[2]).stdout
     formation("image", "pull", "hello", node=cluster.nodes[1])
     for victim in cluster.nodes:
         cluster.wait_until_meshed()

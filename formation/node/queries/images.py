@@ -27,6 +27,7 @@ from formation.core.model.image_tag import LATEST, ImageTag, TagName, is_tag, pa
 from formation.core.spec import ImageRecord
 from formation.node.queries.node import NodeQueries
 from formation.pack.reference import BaseReference
+from formation.state.view import View
 
 # A shorter prefix of a digest may be a word, such as `cafe`, and anyone can build an image whose digest starts with it.
 _DIGEST_PREFIX = re.compile(r"sha256:.*|[0-9a-f]{12,64}")
@@ -49,7 +50,11 @@ class ImageQueries:
 
     def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
-        self._view = reads.state.view
+
+    @property
+    def _view(self) -> View:
+        # Installing a snapshot replaces the view.
+        return self._reads.state.view
 
     def images(self) -> list[dict[str, Any]]:
         """List the images that are stored on some node or are tagged."""

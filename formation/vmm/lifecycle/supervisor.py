@@ -153,7 +153,10 @@ class ProcessSupervisor:
         runtime, reported = self._observer.runtime(vm_id), self._observer.reported(vm_id, record.spec.generation)
         is_known = reported in (ReportedStatus.READY, ReportedStatus.PAUSED)
         report_late = partial(self._reporter.report_late, record)
-        shown = partial(self._state.view.vm, vm_id, Level.OBSERVED)
+
+        def shown() -> VmRecord | None:
+            return self._state.view.vm(vm_id, Level.OBSERVED)
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(watch_problems, vm, runtime, shown=shown, schedule=schedule))
             nursery.start_soon(partial(watch_ipv4, vm, self._state, is_on_mesh=partial(self._is_on_mesh, vm_id)))
