@@ -150,9 +150,11 @@ class VolumeRules:
         return backup_set.point(volume.point.number)
 
     def pinned(self, set_id: str) -> Iterator[int]:
-        """Yield the numbers of a set's points that volumes need. The set's own VM has its head for that."""
+        """Yield the numbers of a set's points that volumes need, except the head for the volumes of the set's own VM."""
+        backup_set = self._find_set(set_id)
         for volume in self._volumes.of_set(set_id):
-            if volume.vm_id != set_id and (point := self.point_of(volume)) is not None:
+            is_in_head = volume.vm_id == set_id and backup_set is not None and backup_set.head == volume.point
+            if not is_in_head and (point := self.point_of(volume)) is not None:
                 yield point.number
 
     # --- checks ---

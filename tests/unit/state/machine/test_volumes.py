@@ -198,6 +198,22 @@ def test_the_last_point_with_a_volume_lasts_as_long_as_the_volume():
     assert vms.state.backups.get(vms.vm_id) is None
 
 
+def test_a_volume_that_returns_to_its_vm_keeps_its_point_until_a_newer_one_has_it():
+    vms = Vms(copies=CopyPolicy(hourly=0, daily=0))
+    assert not vms.record(disks=("root", "data"))
+    assert not vms.submit(VolumeDetached(name="data"))
+    assert not vms.release()
+    assert not vms.record(disks=("root",), after_ms=600_000)
+    assert not vms.submit(VolumeAttached(volume=DATA))
+    for _ in range(10):
+        assert not vms.record(disks=("root",), after_ms=600_000)
+    assert vms.volume.point.number == vms.numbers[0] == 1
+    assert not vms.take()
+    for _ in range(2):
+        assert not vms.record(disks=("root", "data"), after_ms=600_000)
+    assert 1 not in vms.numbers
+
+
 def test_a_second_name_for_the_newest_point_is_a_point_of_its_own():
     vms = Vms()
     assert not vms.record(disks=("root", "data"))
