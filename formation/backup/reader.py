@@ -52,9 +52,9 @@ def read_manifest(root_data: bytes, keyring: Keyring) -> PointManifest:
     return PointManifest(tuple(PointDisk(disk.name, disk.size_bytes) for disk in root.disks), root.attachment, size_bytes)
 
 
-def verify_object(data: bytes, keyring: Keyring) -> None:
-    """Check that the keyring authenticates and decrypts one object of any kind, or raise `DecodeError`."""
-    Cipher(keyring).decrypt(data, decode_header(data).position)
+def verify_object(data: bytes, cipher: Cipher) -> None:
+    """Check that the cipher authenticates and decrypts one object of any kind, or raise `DecodeError`."""
+    cipher.decrypt(data, decode_header(data).position)
 
 
 def restore_disk(

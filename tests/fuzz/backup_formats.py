@@ -41,9 +41,9 @@ def _take_page(payload: bytes) -> None:
 
 BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "backup header": (children_of, _OBJECTS),
-    "backup object": (lambda data: verify_object(data, KEYRING), _OBJECTS),
+    "backup object": (lambda data: verify_object(data, _CIPHER), _OBJECTS),
     "backup frame": (
-        lambda frame: verify_object(_CIPHER.encrypt_compressed(BLOCK, {}, frame[:_SIZE_MAX_BYTES]), KEYRING),
+        lambda frame: verify_object(_CIPHER.encrypt_compressed(BLOCK, {}, frame[:_SIZE_MAX_BYTES]), _CIPHER),
         (zstandard.compress(b"some text, and some more text" * 9),),
     ),
     "backup page": (_take_page, (bytes(32),)),

@@ -13,6 +13,7 @@ from typing import IO
 
 from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.attachment import Attachment, decode_attachment
+from formation.backup.cipher import Cipher
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, open_keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
@@ -106,11 +107,12 @@ class VerifiedFile:
     def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""
         done_bytes, total_bytes = 0, self.header.size_bytes + self.header.image_size_bytes
+        cipher = Cipher(self.keyring)
         for chunk, records in chain([self._start], self._rest):
             with invalid_content(self._what):
                 for record in records:
                     if record.kind is Kind.OBJECT:
-                        verify_object(record.data, self.keyring)
+                        verify_object(record.data, cipher)
             done_bytes += len(chunk)
             on_progress(activity, done_bytes, max(done_bytes, total_bytes))
             yield chunk, records

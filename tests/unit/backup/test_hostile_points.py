@@ -47,11 +47,11 @@ def test_every_bit_of_an_object_is_authenticated(store: ObjectStore) -> None:
     """That includes its kind, its position and its children."""
     for each in store.walk(write(store, MemoryDisk({70: block_of(1)})).root):
         data = store.get(each)
-        verify_object(data, KEYRING)
+        verify_object(data, CIPHER)
         for at in range(len(data)):
             for mask in (1, 2, 4) if at < 14 else (1,):
                 with pytest.raises(DecodeError):
-                    verify_object(data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :], KEYRING)
+                    verify_object(data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :], CIPHER)
 
 
 def test_other_compression_of_the_same_block_gets_another_iv() -> None:
@@ -82,7 +82,7 @@ def _understated(content: bytes) -> bytes:
 )
 def test_decompression_bomb_is_rejected(frame: bytes) -> None:
     with pytest.raises(DecodeError):
-        verify_object(CIPHER.encrypt_compressed(BLOCK, {}, frame), KEYRING)
+        verify_object(CIPHER.encrypt_compressed(BLOCK, {}, frame), CIPHER)
 
 
 def test_tree_that_repeats_its_pages_is_rejected_at_once(store: ObjectStore) -> None:
