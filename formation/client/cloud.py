@@ -87,13 +87,9 @@ class Cloud:
         Raises:
           FormationError: the intent was rejected, or no quorum was reached in time.
         """
-        from formation.client.intents import build_signed_intent, submit_with_retry
-        from formation.core.event import event_body
+        from formation.client.intents import sign_and_submit
 
-        intent = build_signed_intent(
-            self._find_signer(), self.network_id, verb=event.verb, body=event_body(event), object_id=object_id
-        )
-        return str(submit_with_retry(self.api, intent)["object_id"])
+        return sign_and_submit(self.api, self._find_signer(), self.network_id, event, object_id)
 
     wish = submit
 

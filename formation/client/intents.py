@@ -14,6 +14,7 @@ from formation.core.errors import UnavailableError
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.client.node import Client
+    from formation.core.event import Event
     from formation.core.ids import NetworkId
     from formation.core.intent import SignedIntent
 
@@ -67,6 +68,14 @@ def submit_with_retry(client: Client, intent: SignedIntent) -> dict[str, Any]:
                 raise
             time.sleep(delay_s)
     raise AssertionError("delays never end")
+
+
+def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str = "") -> str:
+    """Sign an event as an intent, submit it as `submit_with_retry` does, and return its object's id."""
+    from formation.core.event import event_body
+
+    intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
+    return str(submit_with_retry(client, intent)["object_id"])
 
 
 def retry_delays() -> Iterator[float]:

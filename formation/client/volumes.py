@@ -202,12 +202,9 @@ class Volumes:
         return self._refresh(volume)
 
     def _submit(self, event: Event, object_id: str) -> None:
-        from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
-        from formation.core.event import event_body
+        from formation.client.intents import network_id_of, sign_and_submit
 
-        signer, network_id = self._find_signer(), network_id_of(self._api)
-        intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
-        submit_with_retry(self._api, intent)
+        sign_and_submit(self._api, self._find_signer(), network_id_of(self._api), event, object_id)
 
 
 def _volume_of(record: Mapping[str, Any]) -> Volume:

@@ -108,6 +108,12 @@ class StateView(Protocol):
         ...
 
 
+def node_name(view: StateView, node_id: str) -> str:
+    """Return a node's name, or its id if it has not advertised itself."""
+    node = view.node(node_id)
+    return node_id if node is None else node.name
+
+
 class State(Protocol):
     """Read and write access to the replicated state."""
 

@@ -22,6 +22,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmFitted
 from formation.core.ids import NodeId
+from formation.core.model.copies import is_automatic
 from formation.core.model.sharing import GROWTH_REJECTED, OPEN_POLICY, Sharing, SharingPolicy
 from formation.core.spec import Cordon, Desired, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, format_duration
@@ -183,7 +184,6 @@ class VmmService:
                 cordon=lambda: self.cordon,
                 disk_violation=self._disk_violation,
                 rate_bytes_per_s=copy_rate_bytes_per_s,
-                schedule=self._workers.schedule,
             )
         )
         """The copies and backups of disks."""
@@ -672,7 +672,7 @@ class VmmService:
     async def _copy_last(self, vm_id: str) -> None:
         """Take a point of a VM that has copies, before one of its volumes leaves it."""
         record = self._state.view.vm(vm_id)
-        if record is not None and record.spec.copies is not None and record.spec.copies.count:
+        if record is not None and is_automatic(record.spec.copies):
             await self.copies.copier.copy_now(vm_id)
 
     def _on_booted(self, vm_id: str, vm: BootedVm) -> None:

@@ -8,12 +8,12 @@ from functools import partial
 from formation.cli.framework.context import Cli
 from formation.client.backup_keys import reseal
 from formation.client.backup_sets import list_sets
-from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
+from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.event import Event, event_body
+from formation.core.event import Event
 
 
 def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> tuple[int, list[str]]:
@@ -55,5 +55,4 @@ def warn_unopened(cli: Cli, names: Sequence[str]) -> None:
 
 
 def _submit(client: Client, signer: Signer, set_id: str, event: Event) -> None:
-    intent = build_signed_intent(signer, network_id_of(client), verb=event.verb, body=event_body(event), object_id=set_id)
-    submit_with_retry(client, intent)
+    sign_and_submit(client, signer, network_id_of(client), event, set_id)

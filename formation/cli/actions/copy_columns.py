@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from formation.core.units import format_size
+from formation.core.units import format_count, format_size
 
 Record = Mapping[str, Any]
 
@@ -67,7 +67,7 @@ def copy_policy_text(vm: Record) -> str:
     if not policy:
         return ""
     count = policy["count"]
-    copies = f"{count} other node{'s' * (count > 1)}, every {whole_duration(policy['every_s'])}" if count else "off"
+    copies = f"{format_count(count, 'other node')}, every {whole_duration(policy['every_s'])}" if count else "off"
     kept = f"{policy['hourly']} hourly and {policy['daily']} daily backups"
     return f"{copies}; keeps {kept}, for {whole_duration(policy['keep_deleted_s'])} after deletion"
 

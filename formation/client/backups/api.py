@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from formation.client.backups.lookup import Record, check_point_name, pick_point, pick_set
-from formation.client.intents import build_signed_intent, network_id_of, submit_with_retry
+from formation.client.intents import build_signed_intent, network_id_of, sign_and_submit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
     ConflictError,
@@ -355,11 +355,7 @@ class Backups:
             raise ConflictError(exc.message, hint=f"formation backup list {set_id} shows why each point is kept") from exc
 
     def _submit(self, event: Event, object_id: str = "") -> str:
-        from formation.core.event import event_body
-
-        signer, network_id = self._find_signer(), network_id_of(self._api)
-        intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
-        return str(submit_with_retry(self._api, intent)["object_id"])
+        return sign_and_submit(self._api, self._find_signer(), network_id_of(self._api), event, object_id)
 
 
 def _write_all(pieces: Iterable[bytes], write: Callable[[bytes], object]) -> int:

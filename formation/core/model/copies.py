@@ -48,6 +48,11 @@ NO_COPIES = CopyPolicy(count=0)
 """The policy of a set whose VM has none."""
 
 
+def is_automatic(policy: CopyPolicy | None) -> bool:
+    """Whether a policy asks for points without a request."""
+    return policy is not None and policy.count > 0
+
+
 class PointRef(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Identifies a point."""
 

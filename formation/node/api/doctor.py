@@ -8,7 +8,7 @@ from formation import __version__
 from formation.core.clock import NS_PER_S
 from formation.core.failover import EMPTY_DISKS, is_disposable
 from formation.core.linux.packages import find_program, install_hint
-from formation.core.model.copies import CopyState, CopySummary
+from formation.core.model.copies import CopyState, CopySummary, is_automatic
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
@@ -124,7 +124,7 @@ def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
 
 def _failover(vms: Sequence[VmRecord]) -> Finding:
     # Version 0.1.0 stored a failover time whether or not the owner chose one.
-    uncopied = [vm for vm in vms if vm.spec.copies is None or not vm.spec.copies.count]
+    uncopied = [vm for vm in vms if not is_automatic(vm.spec.copies)]
     names = [vm.spec.name for vm in uncopied if vm.spec.volumes and vm.spec.failover_s and vm.spec.when_cut_off is None]
     if not names:
         return ok("no VM with volumes fails over without them unless its owner has confirmed that")

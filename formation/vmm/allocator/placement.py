@@ -37,7 +37,7 @@ from formation.vmm.allocator.scoring import (
     verdicts,
 )
 from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, without_stored
-from formation.vmm.dependencies import State
+from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.retention import FAILED_OVER
 from formation.vmm.eviction import may_begin_elsewhere, outlives_holder, shall_run
 from formation.vmm.hypervisor.interface import Hypervisor
@@ -226,8 +226,7 @@ class Placer:
 
     def _named_nodes(self, spec: VmSpec) -> dict[str, NamedNode]:
         view = self._state.view
-        records = ((node_id, view.node(node_id)) for node_id in spec.only_on)
-        return {key: NamedNode(key if node is None else node.name, view.may_write(key)) for key, node in records}
+        return {key: NamedNode(node_name(view, key), view.may_write(key)) for key in spec.only_on}
 
     def rejection_reason(self, record: VmRecord) -> str:
         """Return why this node cannot receive a VM now; empty if it can."""

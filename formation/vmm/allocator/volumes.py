@@ -9,7 +9,7 @@ import msgspec
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import Cordon, NodeRecord, Resources, VmSpec
 from formation.core.units import GIB, MIB
-from formation.vmm.dependencies import StateView
+from formation.vmm.dependencies import StateView, node_name
 
 
 def _stored(view: StateView, owner: str, spec: VmSpec) -> Iterator[VolumeRecord]:
@@ -38,8 +38,7 @@ def volume_rejections(view: StateView, owner: str, spec: VmSpec, nodes: Sequence
 
 
 def _where(view: StateView, volume: VolumeRecord) -> str:
-    node = view.node(volume.node_id)
-    return f"volume {volume.name} is on {volume.node_id if node is None else node.name}"
+    return f"volume {volume.name} is on {node_name(view, volume.node_id)}"
 
 
 def without_stored(view: StateView, owner: str, spec: VmSpec, needs: Resources) -> Resources:

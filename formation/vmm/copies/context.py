@@ -45,8 +45,6 @@ class CopyContext:
     """This node's current sharing policy, which may not be published yet."""
     free: Callable[[NodeId], Resources]
     """A node's capacity less what its VMs have reserved."""
-    schedule: Callable[[str], None]
-    """Request a reconciliation of a VM."""
     cordon: Callable[[], Cordon] = lambda: Cordon.OPEN
     disk_violation: Callable[[str, int], str] = lambda _account, _growth_mib: ""
     """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""

@@ -45,6 +45,7 @@ from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
+from formation.vmm.dependencies import node_name
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 
@@ -303,8 +304,7 @@ class Restorer:
         return [ROOT_DISK, *(volume.name for volume in record.spec.volumes if added.get(volume.name, 0) <= revision)]
 
     def _names(self, node_ids: Sequence[str]) -> str:
-        nodes = ((node_id, self._context.state.view.node(node_id)) for node_id in node_ids)
-        return ", ".join(node_id if node is None else node.name for node_id, node in nodes)
+        return ", ".join(node_name(self._context.state.view, node_id) for node_id in node_ids)
 
     async def _report_progress(self, record: VmRecord, job: _Job) -> None:
         while True:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from formation.core.codec import encode, sha256
+from formation.core.model.copies import is_automatic
 from formation.core.model.secret import Secrets
 from formation.core.spec import VmRecord, VmSpec, VolumeSpec
 from formation.net.service import NicLease
@@ -44,7 +45,7 @@ def boot_request(
         nic=nic,
         runs_until_s=runs_until_s,
         volumes=volumes_of(spec),
-        has_copies=spec.copies is not None and spec.copies.count > 0,
+        has_copies=is_automatic(spec.copies),
         stop_timeout_s=spec.process.stop_timeout_s if spec.process is not None else None,
     )
 

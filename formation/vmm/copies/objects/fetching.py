@@ -21,6 +21,7 @@ from formation.vmm.copies.objects.client import ObjectClient, TooSlowError, open
 from formation.vmm.copies.objects.pacing import OBJECT_COST_MIN_BYTES, RATE_MIN_BYTES_PER_S, RateLimit
 from formation.vmm.copies.objects.wire import Open
 from formation.vmm.copies.stores import Holding
+from formation.vmm.dependencies import node_name
 
 # Ids per search for missing objects: 4 GiB of blocks in about 1 MiB of memory.
 MISSING_COUNT_MAX = 16_384
@@ -190,11 +191,8 @@ class Fetch:
             raise _LocalError(exc) from exc
 
     def _failure(self, sources: Sequence[NodeId], failures: dict[NodeId, FormationError]) -> FormationError:
-        def name_of(node_id: NodeId) -> str:
-            node = self.context.state.view.node(node_id)
-            return node_id if node is None else node.name
-
-        causes = "; ".join(f"from {name_of(source)}: {error.message}" for source, error in failures.items())
+        view = self.context.state.view
+        causes = "; ".join(f"from {node_name(view, source)}: {error.message}" for source, error in failures.items())
         is_absent = not sources or isinstance(failures.get(sources[0]), NotFoundError)
         return (NotFoundError if is_absent else UnavailableError)(
             f"cannot fetch the point {causes or 'because no other node has it'}",

@@ -21,7 +21,7 @@ from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.copies import CopiesPlanned, PointRecorded, Receipt
 from formation.core.ids import NodeId
-from formation.core.model.copies import BackupSet, CopyPolicy, Point, PointRef
+from formation.core.model.copies import BackupSet, CopyPolicy, Point, PointRef, is_automatic
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
@@ -522,11 +522,6 @@ class CopyJob:
 
     def _now_ms(self) -> int:
         return self._context.clock.now_ns() // NS_PER_MS
-
-
-def is_automatic(policy: CopyPolicy | None) -> bool:
-    """Whether a policy asks for points without a request."""
-    return policy is not None and policy.count > 0
 
 
 def own_head(backup_set: BackupSet | None) -> Point | None:

@@ -13,13 +13,14 @@ import trio
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError
 from formation.core.event.copies import CopyReported
-from formation.core.model.copies import BackupSet, CopyPolicy, CopyStatus
+from formation.core.model.copies import BackupSet, CopyPolicy, CopyStatus, is_automatic
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX
 from formation.vmm.copies.runner.candidates import QUIET_S
-from formation.vmm.copies.runner.job import CopyJob, is_automatic, own_head
+from formation.vmm.copies.runner.job import CopyJob, own_head
+from formation.vmm.dependencies import node_name
 
 log = structlog.get_logger(__name__)
 
@@ -122,8 +123,7 @@ class CopyReporter:
         return "is still receiving its copy" if is_late and node_id in self._job.sending else ""
 
     def _name(self, node_id: str) -> str:
-        node = self._context.state.view.node(node_id)
-        return node_id if node is None else node.name
+        return node_name(self._context.state.view, node_id)
 
     def _now_ms(self) -> int:
         return self._context.clock.now_ns() // NS_PER_MS

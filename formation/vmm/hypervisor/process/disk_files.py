@@ -24,7 +24,7 @@ from tempfile import TemporaryFile
 
 import trio
 
-from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
 from formation.core.units import MIB, format_size
@@ -46,7 +46,6 @@ _HASH_THREAD_COUNT_MAX = 4
 _HASH_BATCH_BLOCK_COUNT = 32
 # From linux/fs.h; Python has it since 3.12.
 _FICLONE = 0x40049409
-ZERO_BLOCK = bytes(BLOCK_SIZE_BYTES)
 
 
 @contextmanager
