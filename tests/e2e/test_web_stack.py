@@ -102,7 +102,11 @@ class Stack:
     def visit(self) -> None:
         """Visit through the ingress and the published port. Redis must have counted every visit so far exactly once."""
         for site in (self.ingress, self.published):
-            page = site.get("/")
+            try:
+                page = site.get("/")
+            except (OSError, AssertionError) as exc:
+                exc.add_note(f"at {site}\n{self.formation.logs()}")
+                raise
             self.hit_count += 1
             assert page == f"Hello World! I have been seen {self.hit_count} times.\n"
 

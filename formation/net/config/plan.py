@@ -20,13 +20,14 @@ from formation.core.spec import NodeRecord, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.firewall import Element, Policy, make_ingress_policy, make_policy, tap_of
 from formation.net.config.ipam import node_address, vm_address
-from formation.net.wireguard.device import Address, Endpoint, Peer, PeerChange
+from formation.net.wireguard.device import KEEPALIVE_S, Address, Endpoint, Peer, PeerChange
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
 
 # The IPv6 minimum, which fits even through nested tunnels. Guests use segmentation offload, so a larger MTU would gain little.
 MTU = 1280
-# WireGuard drops a session after this long. An active peer handshakes every two minutes.
-SILENT_MS = 180_000
+# A busy tunnel handshakes every two minutes. An idle one may do so only at the first keepalive after its session has expired
+# at 180 s, and repeats a lost handshake after 5 s.
+SILENT_MS = (180 + KEEPALIVE_S + 5) * 1000
 # Covers both addresses of all VMs of a large cell, because each reconciliation formats them.
 _ADDRESS_CACHE_COUNT_MAX = 32_768
 

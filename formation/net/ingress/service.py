@@ -127,7 +127,10 @@ class IngressService:
         self._config = ProxyConfig(places=(), table=Table())
         """The configuration last given to HAProxy."""
         self._streams = IngressStreams(
-            p2p=p2p, is_published=partial(is_published, names, suffix=suffix), place_of=net.published_address
+            p2p=p2p,
+            is_published=partial(is_published, names, suffix=suffix),
+            place_of=net.published_address,
+            namespace=lambda: mesh.namespace if mesh is not None else None,
         )
 
     def problems(self) -> dict[str, str]:

@@ -6,13 +6,16 @@ published port locally.
 On the wire, the caller sends one `GuestPort` frame and receives a response as in the request protocol. Raw bytes follow.
 
 Rules: (1) a node connects only to ports that the VM's owner has published with a signed claim; (2) the caller need not be an
-ingress node, because published ports are public; (3) streams are limited per peer.
+ingress node, because published ports are public; (3) streams are limited per peer; (4) if the guest's node does not answer,
+the guest is tried over the mesh, because it outlives its node's process.
 """
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from pathlib import Path
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -24,6 +27,7 @@ from formation.core.errors import DecodeError, FormationError, NotFoundError, Un
 from formation.core.ids import NodeId
 from formation.net.ingress.control import Backend, Place
 from formation.net.ingress.routing_table import FindPlace
+from formation.net.linux.namespace import open_socket
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
 from formation.p2p.service import P2pService
@@ -57,9 +61,18 @@ class IngressStreams:
     Args:
       is_published: returns whether a VM's port is public.
       place_of: returns the local address of a port of a VM on this node.
+      namespace: returns the network namespace in which direct addresses are reached; None is the node's own.
     """
 
-    def __init__(self, *, p2p: P2pService, is_published: Callable[[str, int], bool], place_of: FindPlace) -> None:
+    def __init__(
+        self,
+        *,
+        p2p: P2pService,
+        is_published: Callable[[str, int], bool],
+        place_of: FindPlace,
+        namespace: Callable[[], Path | None] = lambda: None,
+    ) -> None:
+        self._namespace = namespace
         self._p2p = p2p
         self._is_published = is_published
         self._place_of = place_of
@@ -69,7 +82,7 @@ class IngressStreams:
 
     @asynccontextmanager
     async def connect(self, backend: Backend) -> AsyncIterator[ByteStream | trio.SocketStream]:
-        """Connect to a guest's published port, on this node or through a stream to its node.
+        """Connect to a guest's published port, on this node, through a stream to its node, or else over the mesh.
 
         Raises:
           FormationError: the guest or its node did not accept the connection.
@@ -78,18 +91,30 @@ class IngressStreams:
             async with await _open(backend.place) as guest:
                 yield guest
             return
-        opened = self._opened.setdefault(backend.node_id, trio.CapacityLimiter(OPENED_PER_PEER_MAX))
         async with AsyncExitStack() as stack:
             try:
-                with trio.fail_after(QUEUE_TIMEOUT_S):
-                    await stack.enter_async_context(opened)
-                with trio.fail_after(ANSWER_TIMEOUT_S):
-                    stream = await self._p2p.open_stream(NodeId(backend.node_id), PROTOCOL)
-            except trio.TooSlowError:
-                raise UnavailableError("timed out opening a stream to the guest's node", hint="formation peer list") from None
-            stack.push_async_callback(stream.aclose)
+                stream = await self._open_stream(NodeId(backend.node_id), stack)
+            except FormationError:
+                if backend.direct is None:
+                    raise
+                await stack.aclose()
+                yield await stack.enter_async_context(await _open_in(self._namespace(), backend.direct))
+                return
             await request_on(stream, encode(GuestPort(backend.vm_id, backend.guest_port)), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
+
+    async def _open_stream(self, node_id: NodeId, stack: AsyncExitStack) -> ByteStream:
+        """Open one of the limited streams to a node, until the stack closes."""
+        opened = self._opened.setdefault(node_id, trio.CapacityLimiter(OPENED_PER_PEER_MAX))
+        try:
+            with trio.fail_after(QUEUE_TIMEOUT_S):
+                await stack.enter_async_context(opened)
+            with trio.fail_after(ANSWER_TIMEOUT_S):
+                stream = await self._p2p.open_stream(node_id, PROTOCOL)
+        except trio.TooSlowError:
+            raise UnavailableError("timed out opening a stream to the guest's node", hint="formation peer list") from None
+        stack.push_async_callback(stream.aclose)
+        return stream
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         try:
@@ -120,6 +145,19 @@ async def _open(place: Place) -> trio.SocketStream:
             return await trio.open_tcp_stream(*place)
     except (OSError, trio.TooSlowError) as exc:
         raise UnavailableError("the guest does not accept connections", hint="check the VM with formation vm show") from exc
+
+
+async def _open_in(namespace: Path | None, place: Place) -> trio.SocketStream:
+    try:
+        with ExitStack() as undo, trio.fail_after(ANSWER_TIMEOUT_S):
+            guest = undo.enter_context(
+                trio.socket.from_stdlib_socket(open_socket(namespace, socket.AF_INET, socket.SOCK_STREAM))
+            )
+            await guest.connect(place)
+            undo.pop_all()
+    except (OSError, trio.TooSlowError) as exc:
+        raise UnavailableError("neither the guest nor its node answers", hint="formation peer list") from exc
+    return trio.SocketStream(guest)
 
 
 async def join(connection: trio.SocketStream, stream: ByteStream | trio.SocketStream) -> None:

@@ -207,7 +207,8 @@ async def test_an_expired_lease_keeps_a_vms_routes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "silent_ms", "is_usable"), [("0.2.0", 0, True), ("0.1.0", 0, False), ("0.2.0", SILENT_MS, False)]
+    ("version", "silent_ms", "is_usable"),
+    [("0.2.0", 0, True), ("0.1.0", 0, False), pytest.param("0.2.0", 190_000, True, id="idle"), ("0.2.0", SILENT_MS, False)],
 )
 async def test_the_ingress_uses_only_live_tunnels_to_upgraded_nodes(
     tmp_path: Path, version: str, silent_ms: int, is_usable: bool

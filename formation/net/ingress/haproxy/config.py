@@ -69,6 +69,7 @@ class Limits:
     stall_s: int = 120
     """For a client that stops sending or reading a body."""
     connect_s: int = 3
+    """Also for the probes of a failed server, whose lost packets the kernel would repeat ever more rarely."""
     response_s: int = 300
     """Reports and long polls take minutes."""
     stream_idle_s: int = 3_600
@@ -143,6 +144,7 @@ def _global(layout: Layout, limits: Limits, capacity: int) -> str:
   srvtcpka-intvl 3s
   srvtcpka-cnt 5
   timeout connect {limits.connect_s}s
+  timeout check {limits.connect_s}s
   timeout tunnel {limits.stream_idle_s}s
 """
     return f"""\

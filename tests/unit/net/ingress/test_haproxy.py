@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from formation.net.ingress import relay
+from formation.net.ingress.control import Backend
 from tests.unit.net.ingress.world import (
     GET,
     HOST,
@@ -258,6 +259,22 @@ async def test_unsent_requests_fail_over(tmp_path: Path, is_direct: bool, monkey
         monkeypatch.setattr(relay, "HOLD_S", 0)
         await it.publish(unreachable(well))
         assert status_of(await it.ask(POST)) == 503
+
+
+async def test_an_unanswered_probe_is_abandoned(tmp_path: Path) -> None:
+    """The kernel would wait for two minutes, and try again ever more rarely."""
+    async with world(tmp_path, connect_s=1) as it:
+        with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(place := full.getsockname()):
+            await it.publish(Backend("vm-a", 80, "", place, True, place))
+            probes: set[str] = set()
+            # The backend is in two pools, for HTTP and gRPC, and each probes it.
+            await until(lambda: probes.update(connecting_to(place[1])) or len(probes) > 2)
+
+
+def connecting_to(port: int) -> set[str]:
+    """Return the source addresses of the unanswered connection attempts to a port."""
+    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
+    return {row[1] for row in rows if row[2].endswith(f":{port:04X}") and row[3] == "02"}
 
 
 async def test_direct_and_relayed_backends_share_the_requests(tmp_path: Path) -> None:

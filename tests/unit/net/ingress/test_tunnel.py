@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError
@@ -82,6 +83,24 @@ async def test_data_and_half_close_pass_between_nodes() -> None:
             places[PUBLISHED] = ("127.0.0.1", 1)
             with pytest.raises(FormationError, match="does not accept connections"):
                 await streams.connect(backend(*PUBLISHED)).__aenter__()
+        guests.cancel_scope.cancel()
+
+
+async def test_a_guest_whose_node_is_down_is_reached_at_its_direct_address() -> None:
+    """The refusal of a node that does answer is final."""
+    async with trio.open_nursery() as guests:
+        listeners = await guests.start(partial(trio.serve_tcp, answer, 0, host="127.0.0.1"))
+        place = listeners[0].socket.getsockname()
+        orphan = backend(*PUBLISHED, node_id=KeyPair(b"c" * 32).node_id)
+        async with two_nodes({}) as streams:
+            async with streams.connect(replace(orphan, direct=place)) as guest:
+                await guest.send_all(b"hello")
+                await guest.send_eof()
+                assert await read_all(guest) == b"HELLO"
+            with pytest.raises(FormationError, match="neither the guest nor its node"):
+                await streams.connect(replace(orphan, direct=("127.0.0.1", 1))).__aenter__()
+            with pytest.raises(FormationError, match="not published"):
+                await streams.connect(replace(backend(*SECRET), direct=place)).__aenter__()
         guests.cancel_scope.cancel()
 
 
