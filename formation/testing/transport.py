@@ -419,11 +419,12 @@ class _Pipe:
         self._arrives_at = 0.0
         self._changed = trio.Event()
         self.is_broken = False
+        self.has_reader = True
         self._ended = False
 
     @property
     def is_done(self) -> bool:
-        return self.is_broken or (self._ended and not self._chunks)
+        return self.is_broken or not self.has_reader
 
     def break_off(self) -> None:
         self.is_broken = True
@@ -521,6 +522,7 @@ class LoopbackStream:
 
     async def aclose(self) -> None:
         """Implements `ByteStream`."""
+        self._inward.has_reader = False
         if not (self._eof_sent and self._eof_received):
             self._outward.break_off()
             self._inward.break_off()

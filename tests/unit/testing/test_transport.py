@@ -40,3 +40,27 @@ def test_chunks_that_are_lost_are_late() -> None:
     assert delays[:4] == [0.01, 0.21, 0.61, 1.41]
     assert network.chunk_sent_count > 300
     assert {LoopbackNetwork(1, delay_s=(0.01, 0.01)).chunk_delay_s() for _ in range(50)} == {0.01}
+
+
+async def test_a_connection_forgets_its_finished_streams(autojump_clock: trio.abc.Clock) -> None:
+    """Otherwise each new stream of a long simulation scans all earlier ones."""
+    network = LoopbackNetwork(1)
+    a, b = (network.transport(node_id) for node_id in IDS[:2])
+
+    async def answer(node_id, stream):
+        await stream.receive_some(1)
+        await stream.send_eof()
+        await stream.aclose()
+
+    b.serve_stream("/test/1", answer)
+    async with trio.open_nursery() as nursery:
+        for transport in (a, b):
+            await nursery.start(transport.run)
+        await a.dial(b.node_id, [address_of(b.node_id)])
+        for _ in range(10):
+            stream = await a.open_stream(b.node_id, "/test/1")
+            await stream.send_eof()
+            assert await stream.receive_some(1) == b""
+            await stream.aclose()
+        assert len(network.connection(a.node_id, b.node_id).pipes) == 2
+        nursery.cancel_scope.cancel()
