@@ -567,32 +567,16 @@ ATTACKS = [
 @asynccontextmanager
 async def stage_set(folder: Path) -> AsyncIterator[Stage]:
     apply_patches()
-    env = os.environ | {"PYTHONPATH": str(PROGRAM.parents[2])}
+    program, env = (sys.executable, str(PROGRAM)), os.environ | {"PYTHONPATH": str(PROGRAM.parents[2])}
+    # With autogroups (sched(7)) the CPU is shared between sessions. In this process's session, the victim and the honest peers
+    # would share one part with the attacker, while each node of another test has a whole one.
+    run = partial(trio.run_process, stdout=subprocess.PIPE, env=env, check=False, start_new_session=True)
     with (folder / "victim.log").open("wb") as victim_log, (folder / "honest.log").open("wb") as honest_log:
         async with trio.open_nursery() as nursery:
-            victim = await nursery.start(
-                partial(
-                    trio.run_process,
-                    [sys.executable, str(PROGRAM), "victim"],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=victim_log,
-                    env=env,
-                    check=False,
-                )
-            )
+            victim = await nursery.start(partial(run, [*program, "victim"], stdin=subprocess.PIPE, stderr=victim_log))
             first = await anext(_lines(victim))
             stage = Stage(victim, first["address"])
-            honest = await nursery.start(
-                partial(
-                    trio.run_process,
-                    [sys.executable, str(PROGRAM), "honest", stage.address],
-                    stdout=subprocess.PIPE,
-                    stderr=honest_log,
-                    env=env,
-                    check=False,
-                )
-            )
+            honest = await nursery.start(partial(run, [*program, "honest", stage.address], stderr=honest_log))
 
             async def listen() -> None:
                 async for line in _lines(honest):
