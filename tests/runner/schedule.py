@@ -65,7 +65,7 @@ ORDER = {
         "tests/unit/node/sharing/",
         "tests/packaging/",
         "tests/interop/",
-        # Each uses less than half a core on average.
+        # These use about half a core or less on average.
         "tests/e2e/test_guest_runtime.py",
         "tests/e2e/test_compose.py",
         "tests/e2e/test_mesh_paths.py",
