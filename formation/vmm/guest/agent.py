@@ -263,6 +263,7 @@ class GuestAgent:
 
         Returns:
           The exit status (126 or 127 if it could not start, 128 + n for signal n), and the last 64 KiB of stdout and stderr.
+          These are two pipes, so their parts may be in any order relative to each other.
 
         Raises:
           trio.TooSlowError: the program exceeded `timeout_s` and was killed.

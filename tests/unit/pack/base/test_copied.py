@@ -163,7 +163,8 @@ async def test_copied_paths_behave_as_bind_mounts_over_two_releases(tmp_path: Pa
                 await guest.until_ready()
 
                 async def run(script: str, guest=guest) -> str:
-                    return (await guest.agent.run(("sh", "-c", f"cd /app; {script}"), timeout_s=60))[1].decode()
+                    # Only one pipe keeps the order of output and errors.
+                    return (await guest.agent.run(("sh", "-c", f"exec 2>&1; cd /app; {script}"), timeout_s=60))[1].decode()
 
                 written = f"{AGENT_PROGRAM} copied {GUEST_HOME} written; echo $?"
                 shown = await run(

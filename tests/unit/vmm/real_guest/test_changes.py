@@ -112,8 +112,8 @@ async def boot(
 
 
 async def ask(vm: BootedVm, script: str) -> str:
-    """Run a script in the guest and return its output."""
-    _, output = await vm.agent.run(("sh", "-c", script), timeout_s=60)
+    """Run a script in the guest and return its output and errors, in the order written."""
+    _, output = await vm.agent.run(("sh", "-c", f"exec 2>&1; {script}"), timeout_s=60)
     return output.decode().strip()
 
 
