@@ -3,6 +3,9 @@
 An object is written to `incoming/`, and moves to `objects/` only once its content is on the disk. A power cut can thus tear
 only files in `incoming/`, which are hashed when the store is next opened. Writeback starts at once and is awaited in batches,
 file by file: `syncfs` would also wait for everything that the guests have written.
+
+An object that the disk cannot read counts as absent, but its file stays until it is replaced or collected. The error may pass,
+as with a loose cable, and this may be the only copy.
 """
 
 from __future__ import annotations
@@ -32,7 +35,9 @@ _CURSOR_COUNT_MAX = 8
 _SHARDS = "0123456789abcdef"
 _FILE_SYSTEM_BLOCK_BYTES = 4096
 # A bad sector, and the failed checksums of ext4 and XFS.
-_DAMAGE = frozenset({errno.EIO, errno.EBADMSG, errno.EUCLEAN})
+_UNREADABLE_ERRORS = frozenset({errno.EIO, errno.EBADMSG, errno.EUCLEAN})
+# With more unreadable objects than this, the disk as a whole has failed.
+UNREADABLE_COUNT_MAX = 4096
 
 
 class WrongObjectError(DecodeError):
@@ -76,6 +81,7 @@ class ObjectStore:
         self._is_open = False
         self._has_directories = False
         self._incoming: dict[bytes, str] = {}
+        self._unreadable: set[bytes] = set()
         # An earlier process may have ended between a rename and the flush of its directory.
         self._unsynced = {
             *map(str, (self.folder, *self.folder.parents[:2])),
@@ -88,15 +94,18 @@ class ObjectStore:
 
     def has(self, object_id: bytes) -> bool:
         """Whether the object is stored. Only `get` notices later damage."""
-        with storage_errors("read", self.folder), self._lock:
+        with storage_errors("read", self.folder):
+            if object_id in self._unreadable:
+                return self._read(object_id) is not None
             try:
-                os.stat(self._locate(object_id))
+                with self._lock:
+                    os.stat(self._locate(object_id))
             except FileNotFoundError:
                 return False
             return True
 
     def get(self, object_id: bytes) -> bytes:
-        """Return a verified object. Raises `NotFoundError` if it is absent or damaged; a damaged one is removed."""
+        """Return a verified object. Raises `NotFoundError` if it is absent, unreadable or damaged; a damaged one is removed."""
         with storage_errors("read", self.folder):
             data = self._read(object_id)
             if data is not None and objects.object_id(data) == object_id:
@@ -107,12 +116,12 @@ class ObjectStore:
                     again = self._read(object_id)
                     if again is not None and objects.object_id(again) == object_id:
                         return again
-                    self._remove(object_id)
-                    # The damage may have changed the file's size.
-                    self._usage = None
-        raise NotFoundError(
-            f"backup object {object_id.hex()[:16]} in {self.folder} is {'missing' if data is None else 'damaged'}"
-        )
+                    if again is not None:
+                        self._remove(object_id)
+                        # The damage may have changed the file's size.
+                        self._usage = None
+        fault = "unreadable" if object_id in self._unreadable else "missing" if data is None else "damaged"
+        raise NotFoundError(f"backup object {object_id.hex()[:16]} in {self.folder} is {fault}")
 
     def get_unverified(self, object_id: bytes) -> bytes:
         """Return what is stored, or nothing, to a caller that has a cheaper check than SHA-256. If that fails, call `get`."""
@@ -140,6 +149,8 @@ class ObjectStore:
                     self.get(object_id)
             path = self._write_incoming(data)
             with self._lock:
+                if object_id in self._unreadable:
+                    self._remove(object_id)
                 if self.has(object_id):
                     os.unlink(path)
                 else:
@@ -271,7 +282,7 @@ class ObjectStore:
             with suppress(FileNotFoundError):
                 for name in os.listdir(self._incoming_path):
                     path = f"{self._incoming_path}/{name}"
-                    object_id = objects.object_id(_read_and_close(os.open(path, os.O_RDONLY)))
+                    object_id = objects.object_id(_read_and_close(os.open(path, os.O_RDONLY)) or b"")
                     if self._incoming.get(object_id, path) != path or os.path.exists(self._final_path(object_id)):
                         os.unlink(path)
                     else:
@@ -279,12 +290,20 @@ class ObjectStore:
             self._is_open = True
 
     def _read(self, object_id: bytes) -> bytes | None:
+        """Return an object's file; None if it is absent or unreadable."""
         try:
             with self._lock:
                 fd = os.open(self._locate(object_id), os.O_RDONLY)
         except FileNotFoundError:
             return None
-        return _read_and_close(fd)
+        data = _read_and_close(fd)
+        if data is not None:
+            self._unreadable.discard(object_id)
+        elif len(self._unreadable) < UNREADABLE_COUNT_MAX:
+            self._unreadable.add(object_id)
+        elif object_id not in self._unreadable:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return data
 
     def _make_directories(self) -> None:
         with self._lock:
@@ -356,6 +375,7 @@ class ObjectStore:
             except FileNotFoundError:
                 size_bytes = 0
             self._incoming.pop(object_id, None)
+            self._unreadable.discard(object_id)
             return size_bytes
 
     def _list(self, shard: str) -> Iterator[bytes]:
@@ -414,13 +434,13 @@ def _flush_file(path: str) -> None:
         os.close(fd)
 
 
-def _read_and_close(fd: int) -> bytes:
-    """Return a file's content; empty if the disk has lost it."""
+def _read_and_close(fd: int) -> bytes | None:
+    """Return a file's content; None if the disk cannot read it."""
     try:
         return os.read(fd, min(os.fstat(fd).st_size, OBJECT_SIZE_MAX_BYTES) + 1)
     except OSError as exc:
-        if exc.errno in _DAMAGE:
-            return b""
+        if exc.errno in _UNREADABLE_ERRORS:
+            return None
         raise
     finally:
         os.close(fd)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 from formation.backup.keyring import Keyring
 from formation.backup.reader import restore_disk
@@ -76,6 +79,22 @@ def restored(store: ObjectStore, root: bytes, name: str = "root", keyring: Keyri
             offset = (number + 1) * BLOCK_SIZE_BYTES
     target.unlink()
     return size_bytes, content
+
+
+@contextmanager
+def unreadable(*paths: Path) -> Iterator[None]:
+    """Fail reads of these files as a disk does. A file that replaces one is readable."""
+    read = os.read
+
+    def failing_read(fd: int, size_bytes: int) -> bytes:
+        if any(os.path.sameopenfile(fd, file.fileno()) for file in files):
+            raise OSError(errno.EIO, "Input/output error")
+        return read(fd, size_bytes)
+
+    with ExitStack() as stack:
+        files = [stack.enter_context(path.open("rb")) for path in paths]
+        stack.enter_context(mock.patch.object(os, "read", failing_read))
+        yield
 
 
 def file_of(store: ObjectStore, object_id: bytes) -> Path:

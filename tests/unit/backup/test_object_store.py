@@ -15,7 +15,7 @@ import pytest
 from formation.backup.objects import BLOCK, encode_header, object_id
 from formation.backup.store import INCOMING_COUNT_MAX, DiskFullError, ObjectStore, WrongObjectError
 from formation.core.errors import DecodeError, HostError, NotFoundError
-from tests.unit.backup.points import MemoryDisk, block_of, blocks_at, file_of, pull, write
+from tests.unit.backup.points import MemoryDisk, block_of, blocks_at, file_of, pull, unreadable, write
 
 
 @pytest.fixture
@@ -49,6 +49,33 @@ def test_damaged_object_is_removed_by_get_and_replaced_by_put(store: ObjectStore
     assert not store.has(first)
     assert store.get(store.put(object_of(2))) == object_of(2)
     assert store.size_bytes() == 114
+
+
+def test_unreadable_object_counts_as_absent_until_it_is_readable_or_replaced(store: ObjectStore) -> None:
+    ids = first, second = store.put(object_of(1)), store.put(object_of(2))
+    store.sync()
+    assert store.size_bytes() == 228
+    with unreadable(*(file_of(store, each) for each in ids)):
+        for each in ids:
+            with pytest.raises(NotFoundError, match="unreadable"):
+                store.get(each)
+            assert not store.has(each)
+        assert store.get(store.put(object_of(2))) == object_of(2)
+        store.sync()
+        assert (store.has(first), store.has(second)) == (False, True)
+    assert (store.has(first), store.get(first)) == (True, object_of(1))
+    assert (list(store.ids()), store.size_bytes()) == (sorted(ids), 228)
+
+
+def test_too_many_unreadable_objects_are_a_failed_disk(store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("formation.backup.store.UNREADABLE_COUNT_MAX", 1)
+    ids = first, second = store.put(object_of(1)), store.put(object_of(2))
+    store.sync()
+    with unreadable(*(file_of(store, each) for each in ids)):
+        for each, error in ((first, NotFoundError), (second, HostError), (first, NotFoundError)):
+            with pytest.raises(error):
+                store.get(each)
+    assert list(map(store.get, ids)) == [object_of(1), object_of(2)]
 
 
 def test_threads_may_put_the_same_objects(store: ObjectStore) -> None:

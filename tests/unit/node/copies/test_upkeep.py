@@ -12,7 +12,7 @@ from formation.core.spec import Cordon, Resources
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
 from tests.sim.machines import cluster, run_inline
-from tests.unit.backup.points import blocks_at, file_of, restored
+from tests.unit.backup.points import blocks_at, file_of, restored, unreadable
 from tests.unit.node.copies.holding import HandRunner, hand_runner, noise
 from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
 from tests.unit.node.nodes import NO_IMAGE, eventually
@@ -88,6 +88,23 @@ async def test_scrub_heals_damage_or_reports_exactly_the_affected_points(tmp_pat
         await vm.nodes.boot_machines(other)
         await eventually(lambda: vm.held_by(holder) == [1, 2], 120)
         assert vm.content_at(holder, first) == FIRST
+
+
+@pytest.mark.parametrize("part", ["block", "root", "everything"])
+async def test_the_only_copy_survives_read_errors_that_pass(tmp_path, autojump_clock, monkeypatch, part):
+    monkeypatch.setattr(scrub, "SCRUB_EVERY_MS", 10_000)
+    monkeypatch.setattr(scrub, "POLL_S", 5)
+    async with hand_runner(tmp_path) as vm:
+        holder = vm.others[0]
+        first, second = await two_points(vm, holder)
+        await vm.nodes.delete(vm.vm_id)
+        store = vm.store(holder)
+        ids = {"block": [block_only_in(vm, holder, first, second)], "root": [first], "everything": list(store.ids())}[part]
+        with unreadable(*(file_of(store, each) for each in ids)):
+            await eventually(lambda: 1 not in vm.held_by(holder), 120)
+            await trio.sleep(60)
+        await eventually(lambda: vm.held_by(holder) == [1, 2], 300)
+        assert (vm.content_at(holder, first), vm.content_at(holder, second)) == (FIRST, SECOND)
 
 
 async def test_holder_reports_a_vanished_directory_and_reading_the_disks_again_heals(tmp_path, autojump_clock):
