@@ -42,6 +42,8 @@ class Ledger:
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.folder = data_dir
         """The directory of all VMs."""
+        self.failure: HostError | None = None
+        """Why the last write failed. An entry may then be older than its placement."""
         self._path = data_dir / _FILE_NAME
         self._held = read_file(self._path, dict[str, LedgerEntry], fix=_FIX) or {}
         self._lock = trio.Lock()
@@ -73,8 +75,9 @@ class Ledger:
         data = encode_file(held)
         try:
             await trio.to_thread.run_sync(write_durably, self._path, data)
-        except HostError:
+        except HostError as exc:
+            self.failure = exc
             # The write may have taken effect despite the error.
             self._held = held if holds(self._path, data) else self._held
             raise
-        self._held = held
+        self._held, self.failure = held, None

@@ -209,6 +209,8 @@ class Copier:
             raise ConflictError(f"{vm_id} is not placed on this node", hint="find its node with: formation vm list --all")
         spec = record.spec
         is_placed = held is not None and held.fence == record.placement.fence and not held.comes_from
+        if held is not None and not is_placed and (failure := context.ledger.failure):
+            raise HostError(failure.message, hint=failure.hint)
         if held is None or not is_placed or (spec.recovery is not None and held.fence < spec.recovery.fence):
             raise ConflictError(f"the disks of {spec.name} have not arrived on its node yet", hint="try again in a moment")
         if spec.restore and held.restored < spec.boot_generation:

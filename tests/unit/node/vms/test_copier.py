@@ -22,11 +22,13 @@ from formation.core.event.copies import sign_receipt
 from formation.core.model.copies import CopyPolicy, CopyStatus
 from formation.core.spec import Desired, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
+from formation.vmm import ledger
 from formation.vmm.copies.runner.progress import NO_OTHER_NODE, STRETCHED
 from formation.vmm.hypervisor.capture import Capture
 from tests.sim.machines import cluster, run_inline
 from tests.unit.backup.points import file_of
 from tests.unit.node.nodes import NO_IMAGE, eventually, now_ms
+from tests.unit.node.vms.test_durability import PAST_LEASE_S
 
 EVERY_S = 5
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
@@ -441,6 +443,27 @@ async def test_an_unreadable_directory_of_vms_is_reported_and_does_not_end_the_n
         await eventually(lambda: "Input/output error" in vm.status.problem)
         copier._context = context
         await eventually(lambda: vm.status == CopyStatus(), 120)
+
+
+async def test_a_new_lease_that_cannot_be_written_down_shows_that_copies_have_stopped(tmp_path, autojump_clock, monkeypatch):
+    async with cluster(tmp_path, voters=4) as nodes:
+        vm = await Copied(nodes).start()
+        fence, runner = (await vm.first_point()).fence, vm.runner
+
+        def write_durably(*_):
+            raise HostError("cannot write held.json: No space left on device")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(ledger, "write_durably", write_durably)
+            nodes.partition(runner)
+            await trio.sleep(PAST_LEASE_S)
+            nodes.partition()
+            await eventually(lambda: nodes.record(vm.vm_id).placement.fence != fence, 120)
+            await eventually(lambda: vm.status.behind_since_ms and "No space" in vm.status.problem, 60)
+            assert nodes.runs_on(vm.vm_id) == [runner]
+        await eventually(lambda: vm.status == CopyStatus(), 120)
+        nodes.write(vm.vm_id)
+        assert (await vm.next_point()).fence != fence
 
 
 async def test_a_disk_larger_than_the_free_space_is_copied_in_passes(tmp_path, autojump_clock):
