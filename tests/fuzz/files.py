@@ -117,7 +117,7 @@ def _take_nbd_replies(data: bytes) -> None:
     with ours, theirs:
         theirs.sendall(data[:_SOCKET_BUFFER_BYTES])
         theirs.shutdown(socket.SHUT_WR)
-        disk = NbdDisk(ours, name="root", size_bytes=8, bitmap="changes", check=lambda: None)
+        disk = NbdDisk(ours, name="root", size_bytes=8, bitmap="changes", check=lambda: None, saved_blocks=tuple)
         disk.prepare("view")
         assert [(block, len(disk.read(block))) for block in disk.blocks()] in ([], [(0, 8)])
 

@@ -152,10 +152,10 @@ class DiskFile:
         """The stamp when the file was opened, as a mark for a capture's token."""
 
     @classmethod
-    def open(cls, folder: Path, name: str) -> DiskFile:
-        """Open a disk in a VM's directory. Raises `HostError`."""
+    def open(cls, folder: Path, name: str, *, file_name: str = "") -> DiskFile:
+        """Open a disk in a VM's directory, or another file with its data. Raises `HostError`."""
         with read_errors(name):
-            fd = os.open(folder / disk_file(name), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            fd = os.open(folder / (file_name or disk_file(name)), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 os.close(fd)
                 raise HostError(f"disk {name} is not a regular file", hint=f"inspect {folder}")

@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, U
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
+    blocks_in_use,
     check_scratch_space,
     flush_disks,
     open_disks,
@@ -77,11 +78,11 @@ async def begin_capture(
 ) -> Capture:
     """Capture the disks until `stack` closes. Call `end_capture` after that, also if this raises `HostError`."""
 
-    async def connect(file: DiskFile, bitmap: str) -> NbdDisk:
+    async def connect(file: DiskFile, index: int, bitmap: str) -> NbdDisk:
         with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
             sock = socket.fromfd(connected.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
-        check = partial(check_scratch_space, folder.path)
-        disk = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check)
+        check, saved = partial(check_scratch_space, folder.path), partial(_saved_blocks, folder, file, index)
+        disk = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check, saved_blocks=saved)
         stack.callback(disk.close)
         return disk
 
@@ -105,10 +106,10 @@ async def begin_capture(
         await _export(qmp, files, earlier)
         for index, file in enumerate(files):
             export = f"{_VIEW}{index}"
-            sources[file.name] = source = await connect(file, _CHANGES_BITMAP if earlier[file.name] else "")
+            sources[file.name] = source = await connect(file, index, _CHANGES_BITMAP if earlier[file.name] else "")
             await trio.to_thread.run_sync(source.prepare, export, abandon_on_cancel=True)  # type: ignore[call-arg]
             if source.may_have_holes:
-                skip_holes = partial(source.skip_holes, await connect(file, ""), export)
+                skip_holes = partial(source.skip_holes, await connect(file, index, ""), export)
                 await trio.to_thread.run_sync(skip_holes, abandon_on_cancel=True)  # type: ignore[call-arg]
     token = make_token([*marks, *(file.mark for file in idle)])
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
@@ -212,6 +213,12 @@ async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mappin
         changes = {"bitmaps": [{"node": disk_id(file.name), "name": _CHANGES_BITMAP}]} if earlier[file.name] else {}
         # A view rejects writes. It is writable for the trims, which release blocks from the capture and not from the disk.
         await qmp.execute("block-export-add", {"type": "nbd", "id": view, "node-name": view, "writable": True, **changes})
+
+
+def _saved_blocks(folder: VmDirectory, file: DiskFile, index: int) -> Iterator[int]:
+    """Yield the blocks of which a disk's filter has saved data. It blocks."""
+    with closing(DiskFile.open(folder.path, file.name, file_name=scratch_file(index))) as scratch, read_errors(file.name):
+        yield from blocks_in_use(scratch.fd, file.size_bytes)
 
 
 async def _change_bitmap(qmp: QmpConnection, verb: str, disk: str, /, **data: object) -> None:

@@ -1,7 +1,10 @@
 """Reads a captured disk from QEMU's NBD server. All methods block.
 
-The server is untrusted, so every length is bounded. There is one request at a time: QEMU before 9.2 aborts when two reads of a
+The server is untrusted, so every length is bounded. One block is read at a time: QEMU before 9.2 aborts when two reads of a
 copy-before-write snapshot overlap.
+
+QEMU 7.2 answers from the live disk instead of the scratch file when a request has a saved cluster before an unsaved one (a
+wrong result of `hbitmap_status`). So each read covers one cluster, and a hole counts only if the scratch file has one too.
 """
 
 from __future__ import annotations
@@ -10,12 +13,13 @@ import socket
 import struct
 import threading
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from heapq import merge
 
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
 from formation.core.errors import HostError
-from formation.core.units import GIB
+from formation.core.units import GIB, KIB
 from formation.vmm.guest.exit_reason import printable
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 from formation.vmm.hypervisor.qemu import nbd
@@ -25,6 +29,8 @@ from formation.vmm.hypervisor.qemu.nbd import ChunkType, Command, Option, Option
 RESPONSE_DEADLINE_S = 60.0
 # Lengths have 32 bits. QEMU looks for the holes of one request without serving its guest, so it must not be too large.
 _WINDOW_SIZE_BYTES = GIB // 4
+# The unit in which the filter saves data to a raw file.
+_CLUSTER_SIZE_BYTES = 64 * KIB
 # QEMU sends at most 1 MiB of extents.
 _CHUNK_SIZE_MAX_BYTES = 1024 * 1024 + 4
 # Shorter runs of changed blocks are read without looking for holes in them.
@@ -43,14 +49,25 @@ class NbdDisk:
     Args:
       bitmap: the exported dirty bitmap that lists the changed blocks; empty to read all data.
       check: called before each read; raises `HostError` to abandon the capture.
+      saved_blocks: yields the blocks that have data in the scratch file, in ascending order.
     """
 
-    def __init__(self, sock: socket.socket, *, name: str, size_bytes: int, bitmap: str, check: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        *,
+        name: str,
+        size_bytes: int,
+        bitmap: str,
+        check: Callable[[], None],
+        saved_blocks: Callable[[], Iterable[int]],
+    ) -> None:
         self.name = name
         self.size_bytes = size_bytes
         self.is_incremental = bool(bitmap)
         self._context = f"qemu:dirty-bitmap:{bitmap}" if bitmap else "base:allocation"
         self._check = check
+        self._saved_blocks = saved_blocks
         self._sock = sock
         self._lock = threading.Lock()
         self._runs: list[range] = []
@@ -63,6 +80,8 @@ class NbdDisk:
         with self._talking():
             self._handshake(export)
             self._list_blocks(0, self.size_bytes)
+            if not self.is_incremental:
+                self._runs = self._data_runs = self._with_saved_blocks(self._runs)
             at = 0
             for run in self._runs:
                 self._trim(at, run.start * BLOCK_SIZE_BYTES)
@@ -86,7 +105,7 @@ class NbdDisk:
                     probe._list_blocks(run.start * BLOCK_SIZE_BYTES, min(run.stop * BLOCK_SIZE_BYTES, self.size_bytes))
                 else:
                     probe._runs.append(run)
-        self._data_runs = probe._runs
+        self._data_runs = self._with_saved_blocks(probe._runs)
 
     def blocks(self) -> Iterator[int]:
         """See `DiskSource`."""
@@ -99,11 +118,18 @@ class NbdDisk:
         if self._is_hole(block):
             return ZERO_BLOCK[:size_bytes]
         self._check()
+        end = at + size_bytes
+        awaited = {start: min(_CLUSTER_SIZE_BYTES, end - start) for start in range(at, end, _CLUSTER_SIZE_BYTES)}
+        clusters: dict[int, memoryview] = {}
         with self._talking():
-            data = self._request(Command.READ, at, size_bytes, ChunkType.OFFSET_DATA, flags=_DONT_FRAGMENT)
-            if len(data) != 8 + size_bytes or int.from_bytes(data[:8]) != at:
-                raise self._invalid("another block")
-        return bytes(memoryview(data)[8:])
+            self._send(Command.READ, awaited.items(), flags=_DONT_FRAGMENT)
+            while awaited:
+                reply = memoryview(self._receive_reply(ChunkType.OFFSET_DATA))
+                start, data = int.from_bytes(reply[:8]), reply[8:]
+                if awaited.pop(start, None) != len(data):
+                    raise self._invalid("another block")
+                clusters[start] = data
+        return b"".join(clusters[start] for start in sorted(clusters))
 
     def close(self) -> None:
         """End the connection, and with it any call in another thread."""
@@ -114,6 +140,17 @@ class NbdDisk:
 
     def _is_hole(self, block: int) -> bool:
         return _is_in(self._runs, block) and not _is_in(self._data_runs, block)
+
+    def _with_saved_blocks(self, runs: list[range]) -> list[range]:
+        """Add the saved blocks to runs that were just listed. The filter saves a block before the guest can make it a hole."""
+        saved = (range(block, block + 1) for block in self._saved_blocks())
+        merged: list[range] = []
+        for run in merge(runs, saved, key=lambda run: run.start):
+            if merged and run.start <= merged[-1].stop:
+                merged[-1] = range(merged[-1].start, max(merged[-1].stop, run.stop))
+            else:
+                merged.append(run)
+        return merged
 
     @contextmanager
     def _talking(self) -> Iterator[None]:
@@ -181,9 +218,17 @@ class NbdDisk:
         for at in range(start, end, _WINDOW_SIZE_BYTES):
             self._request(Command.TRIM, at, min(_WINDOW_SIZE_BYTES, end - at), ChunkType.NONE)
 
-    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType, *, flags: int = 0) -> bytearray:
-        """Return the payload of the reply, which has one chunk for each request that we make."""
-        self._sock.sendall(nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, 0, at, size_bytes))
+    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> bytearray:
+        self._send(command, [(at, size_bytes)])
+        return self._receive_reply(expected)
+
+    def _send(self, command: Command, extents: Iterable[tuple[int, int]], *, flags: int = 0) -> None:
+        """Send a request for each offset and size. The replies may come in any order."""
+        requests = (nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, handle, *each) for handle, each in enumerate(extents))
+        self._sock.sendall(b"".join(requests))
+
+    def _receive_reply(self, expected: ChunkType) -> bytearray:
+        """Return the payload of a reply, which has one chunk for each request that we make."""
         head = self._receive(nbd.SIMPLE_REPLY.size)
         if expected is ChunkType.NONE and head == nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, 0):
             return bytearray()

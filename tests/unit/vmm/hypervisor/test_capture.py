@@ -170,14 +170,56 @@ async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(
 
 
 @qemu_only
+@pytest.mark.parametrize("command", ["write -P 9", "write -z -u", "discard"])
+async def test_changes_to_parts_of_blocks_stay_out_of_a_capture(bench: Bench, command: str) -> None:
+    async with booted(bench) as guest:
+        copy, parts = Copy(), range(0, BLOCK, BLOCK // 4)
+        for value in (1, 2):
+            for index, at in enumerate(parts):
+                await guest.write("data", A + index, value)
+                await guest._qemu_io("data", f"write -P {value} {(B + 2 * index) * BLOCK + at} 4096")
+            before = guest.disks()
+            async with guest.hypervisor.capture(VM, since=copy.token) as capture:
+                for index, at in enumerate(parts):
+                    for block in (A + index, B + 2 * index):
+                        await guest._qemu_io("data", f"{command} {block * BLOCK + at} 4096")
+                await copy.apply(capture)
+            assert not copy.differences(before)
+
+
+@qemu_only
+@pytest.mark.usefixtures("attachment")
+async def test_blocks_that_are_discarded_before_they_are_listed_stay_in_a_capture(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with booted(bench) as guest:
+        copy, execute = Copy(), guest.vm.control.execute
+
+        async def discard_first(name: str, *arguments: Any) -> Any:
+            if name == "nbd-server-start":
+                await guest.discard("data", B)
+            return await execute(name, *arguments)
+
+        monkeypatch.setattr(guest.vm.control, "execute", discard_first)
+        for value in (1, 2):
+            # In a run this long, an incremental capture looks for holes too.
+            await guest._qemu_io("data", f"discard {A * BLOCK} {(D - A) * BLOCK}")
+            await guest.write("data", B, value)
+            before = guest.disks()
+            await copy.update(guest.hypervisor)
+            assert copy.differences(before) == []
+            assert copy.differences(guest.disks()) == [("data", B)]
+
+
+@qemu_only
 @pytest.mark.usefixtures("attachment")
 async def test_trimmed_free_space_is_not_read(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every guest trims its free space a minute after it boots. Reading all of that would hold up the copies."""
-    request, offsets = NbdDisk._request, []
+    send, blocks = NbdDisk._send, set()
 
-    def note_read(disk, command, at, *rest, **options):
-        offsets.extend([at] if command is Command.READ else [])
-        return request(disk, command, at, *rest, **options)
+    def note_read(disk, command, extents, **options):
+        blocks.update(at // BLOCK for at, _ in extents if command is Command.READ)
+        return send(disk, command, extents, **options)
 
     async with booted(bench) as guest:
         copy = Copy()
@@ -186,13 +228,13 @@ async def test_trimmed_free_space_is_not_read(bench: Bench, monkeypatch: pytest.
         await guest._qemu_io("data", f"discard {A * BLOCK} {(D - A) * BLOCK}")
         await guest.write("data", C, 2)
         before = guest.disks()
-        monkeypatch.setattr(NbdDisk, "_request", note_read)
+        monkeypatch.setattr(NbdDisk, "_send", note_read)
         async with guest.hypervisor.capture(VM, since=copy.token) as capture:
             await guest.write("data", A, 3)
             await guest.discard("data", C)
             await copy.apply(capture)
         assert not copy.differences(before)
-        assert (copy.read["data"], offsets) == (list(range(A, D)), [C * BLOCK])
+        assert (copy.read["data"], blocks) == (list(range(A, D)), {C})
 
 
 @processes_only

@@ -78,6 +78,8 @@ async def test_busy_guest_is_captured_consistently_and_migrates_onto_a_point(tmp
             pauses_ms: list[int] = []
             with trio.fail_after(200):
                 while len(pauses_ms) < 30 or counters(copy)[1] < 30:
+                    # A full capture reads for longer, so the guest changes more of what it has not read yet.
+                    copy.token = "" if len(pauses_ms) in (3, 4, 5) else copy.token
                     pauses_ms.append((await copy.update(host)).pause_ms)
                     first, second = counters(copy)
                     assert first - second in (0, 1)
