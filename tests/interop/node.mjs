@@ -23,6 +23,9 @@ export const seed = unhex(process.argv[2])
 const options = JSON.parse(process.argv[3] ?? '{}')
 const networkId = options.network ?? '00'.repeat(32)
 export const MANY = { maxInboundStreams: 4096, maxOutboundStreams: 4096 }
+// js-libp2p updates its peer store for each new stream, one at a time and within the negotiation's timeout. On a busy machine,
+// hundreds of streams exceed the default of 10 s, and delay its pings.
+const PATIENCE_MS = 60_000
 
 export const node = await createLibp2p({
   privateKey: await generateKeyPairFromSeed('Ed25519', seed),
@@ -32,7 +35,12 @@ export const node = await createLibp2p({
   ...(options.networkKey ? { connectionProtector: preSharedKey({ psk: fs.readFileSync(options.networkKey) }) } : {}),
   streamMuxers: [yamux()],
   // By default js-libp2p accepts only 5 connections a second from one host, and does not dial loopback addresses.
-  connectionManager: { inboundConnectionThreshold: 1e6 },
+  connectionManager: {
+    inboundConnectionThreshold: 1e6,
+    inboundStreamProtocolNegotiationTimeout: PATIENCE_MS,
+    outboundStreamProtocolNegotiationTimeout: PATIENCE_MS
+  },
+  connectionMonitor: { pingTimeout: { minTimeout: PATIENCE_MS } },
   connectionGater: { denyDialMultiaddr: () => false },
   services: {
     identify: identify(),
