@@ -63,7 +63,7 @@ async def watch_health(
         return ""
     tracker = HealthTracker(check, now_s=trio.current_time(), is_known_healthy=is_known_healthy)
     runtime.is_healthy, runtime.is_unhealthy = is_known_healthy, False
-    unhealthy_reason, is_late_at_s = "", math.inf if is_known_healthy else trio.current_time() + LATE_S
+    unhealthy_reason, is_late_at_s = "", trio.current_time() + LATE_S
     probe = _Probe(vm, check, runtime, find_secrets if digests_of(spec) else None)
 
     async def check_repeatedly() -> None:
@@ -83,7 +83,7 @@ async def watch_health(
                 schedule()
                 if unhealthy_reason:
                     nursery.cancel_scope.cancel()
-            elif why and trio.current_time() >= is_late_at_s:
+            elif tracker.state is Health.STARTING and trio.current_time() >= is_late_at_s:
                 is_late_at_s = math.inf
                 await report_late(f"the service is not healthy yet: {why}")
             await trio.sleep(tracker.pause_s(trio.current_time()))

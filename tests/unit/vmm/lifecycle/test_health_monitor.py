@@ -49,6 +49,22 @@ async def test_vm_is_ready_only_when_its_service_is_healthy(tmp_path: Path, auto
     assert rig.state.verbs().count("vm.ready") == 1
 
 
+@pytest.mark.parametrize("failure", [{"status": 1}, {"status": 0, "after_s": 5}], ids=["error", "timeout"])
+async def test_one_failed_check_does_not_make_a_ready_vm_boot_again(tmp_path, autojump_clock, failure) -> None:
+    rig = make_rig(tmp_path, fake_hypervisor())
+    rig.view.vm_records[VM] = record(health=CHECK)
+    async with running(rig):
+        await until_process(rig)
+        answer(rig, 0)
+        await until_phase(rig, VmPhase.RUNNING)
+        verbs = rig.state.verbs()
+        answer(rig, **failure)
+        await trio.sleep(1.5 * CHECK.interval_s)
+        answer(rig, 0)
+        await trio.sleep(5 * CHECK.interval_s)
+        assert (rig.view.vm_records[VM].status.phase, rig.state.verbs()) == (VmPhase.RUNNING, verbs)
+
+
 async def test_unhealthy_service_is_restarted(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """The guest shuts down cleanly, the status gives the reason, and the new guest is checked again."""
     rig = make_rig(tmp_path, fake_hypervisor())
