@@ -146,10 +146,7 @@ class NbdDisk:
         saved = (range(block, block + 1) for block in self._saved_blocks())
         merged: list[range] = []
         for run in merge(runs, saved, key=lambda run: run.start):
-            if merged and run.start <= merged[-1].stop:
-                merged[-1] = range(merged[-1].start, max(merged[-1].stop, run.stop))
-            else:
-                merged.append(run)
+            _add_run(merged, run)
         return merged
 
     @contextmanager
@@ -208,10 +205,7 @@ class NbdDisk:
                 raise self._invalid("a malformed list of blocks")
             start, at = at, min(at + size_bytes, end)
             if flags & _DIRTY if self.is_incremental else not flags & _ZERO:
-                first = start // BLOCK_SIZE_BYTES
-                if self._runs and first <= self._runs[-1].stop:
-                    first = self._runs.pop().start
-                self._runs.append(range(first, -(-at // BLOCK_SIZE_BYTES)))
+                _add_run(self._runs, range(start // BLOCK_SIZE_BYTES, -(-at // BLOCK_SIZE_BYTES)))
         return at
 
     def _trim(self, start: int, end: int) -> None:
@@ -258,6 +252,14 @@ class NbdDisk:
 
     def _invalid(self, what: str) -> HostError:
         return HostError(f"QEMU sent {what} for disk {self.name}", hint="see the node's log")
+
+
+def _add_run(runs: list[range], run: range) -> None:
+    """Append a run that starts no earlier than the last one, joining the two if they touch."""
+    if runs and run.start <= runs[-1].stop:
+        runs[-1] = range(runs[-1].start, max(runs[-1].stop, run.stop))
+    else:
+        runs.append(run)
 
 
 def _is_in(runs: list[range], block: int) -> bool:
