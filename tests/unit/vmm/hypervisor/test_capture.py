@@ -215,10 +215,10 @@ async def test_blocks_that_are_discarded_before_they_are_listed_stay_in_a_captur
 @pytest.mark.usefixtures("attachment")
 async def test_trimmed_free_space_is_not_read(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every guest trims its free space a minute after it boots. Reading all of that would hold up the copies."""
-    send, blocks = NbdDisk._send, set()
+    send, offsets = NbdDisk._send, []
 
     def note_read(disk, command, extents, **options):
-        blocks.update(at // BLOCK for at, _ in extents if command is Command.READ)
+        offsets.extend(at for at, _ in extents if command is Command.READ)
         return send(disk, command, extents, **options)
 
     async with booted(bench) as guest:
@@ -234,7 +234,7 @@ async def test_trimmed_free_space_is_not_read(bench: Bench, monkeypatch: pytest.
             await guest.discard("data", C)
             await copy.apply(capture)
         assert not copy.differences(before)
-        assert (copy.read["data"], blocks) == (list(range(A, D)), {C})
+        assert (copy.read["data"], offsets) == (list(range(A, D)), list(range(C * BLOCK, (C + 1) * BLOCK, BLOCK // 4)))
 
 
 @processes_only
