@@ -100,6 +100,12 @@ class Recovering(Cluster):
         await self.cut_power(*indices)
         await trio.sleep(10)
 
+    async def run_vm(self, name="db", **fields):
+        """Also wait until every node knows the placement, since any of them may be the only survivor."""
+        vm_id = await super().run_vm(name, **fields)
+        await self.await_others()
+        return vm_id
+
     async def run_on(self, index, name, **fields):
         return await self.run_vm(name, require={"at": str(index)}, volumes=(DATA,), failover_s=0, **fields)
 
