@@ -27,7 +27,7 @@ from formation.core.event import NodeAdmitted
 from formation.core.manifest import found_network
 from formation.node.api.app import _StreamResponse, _wait_disconnect
 from formation.node.http.route import SendBytes
-from formation.node.run import _advertise, _DirectoryLock, _http_config, api_token, remove_stale_socket, run_node
+from formation.node.run import _advertise, _DirectoryLock, _http_config, _publish, api_token, remove_stale_socket, run_node
 from formation.node.settings import NodeSettings
 from formation.node.wiring import Node
 from formation.state.change_feed import Level
@@ -249,18 +249,23 @@ async def test_a_failed_stream_is_not_terminated_on_the_wire(tmp_path: Path) -> 
 
 @pytest.mark.net
 @pytest.mark.slow
-async def test_a_node_advertises_itself_only_when_it_has_changed(tmp_path: Path, process: None) -> None:
+async def test_a_node_advertises_itself_only_when_it_has_changed(tmp_path: Path, process: None, monkeypatch) -> None:
     settings = make_settings(tmp_path, listen=("/ip4/127.0.0.1/tcp/0",))
-    told = []
+    published = []
+
+    async def publish(node, event):
+        published.append(event.name)
+        await _publish(node, event)
+
+    monkeypatch.setattr("formation.node.run._publish", publish)
     for name in ("n0", "renamed"):
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 ready = await started(nursery, dataclasses.replace(settings, name=name))
                 await eventually_named(ready, name)
                 await _advertise(ready, ready.state.view.nodes()[0].addresses)
-                told.append(ready.state.status().certified_count)
                 os.kill(os.getpid(), signal.SIGTERM)
-    assert told == [1, 2]
+    assert published == ["n0", "renamed"]
 
 
 @pytest.mark.net
