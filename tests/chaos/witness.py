@@ -19,6 +19,7 @@ from pathlib import Path
 
 from tests.chaos.history import Beat, Booted, Found, Ledger, Recorder
 from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
+from tests.e2e.conftest import paths_under
 from tests.e2e.nat_lab import sh
 
 _LOOK_INTERVAL_S = 0.1
@@ -54,7 +55,7 @@ def synced_boots(lab: Lab) -> tuple[str, ...]:
     """The boots whose marker is in any disk file. The second pass finds a file that was renamed during the first."""
     found = set()
     for machine in 2 * lab.correct:
-        for path in machine.node.folder.rglob("*.raw"):
+        for path in (each for each in paths_under(machine.node.folder) if each.suffix == ".raw"):
             with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
                 found.update(boot.decode() for data in _extents(file.fileno()) for boot in _MARKER.findall(data))
     return tuple(sorted(found))

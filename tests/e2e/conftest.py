@@ -124,6 +124,11 @@ def pause_after_poll(started_s: float) -> None:
     time.sleep(min(max(0.2, 2 * (time.monotonic() - started_s)), POLL_PAUSE_S_MAX))
 
 
+def paths_under(folder: Path) -> list[Path]:
+    """List all but the directories below a running node's folder. `rglob` fails if the node removes a directory meanwhile."""
+    return [Path(parent, name) for parent, _, names in os.walk(folder) for name in names]
+
+
 def hypervisors_of(vm_id: str) -> set[int]:
     """Return the ids of the QEMU processes, on any node, whose command line names this VM."""
     found = set()

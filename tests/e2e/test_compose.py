@@ -19,7 +19,7 @@ from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import Draft
 from tests.chaos.users import copies_seen_by
 from tests.e2e.app_images import hub_mirror
-from tests.e2e.conftest import Commands, hypervisors_of, wait_for
+from tests.e2e.conftest import Commands, hypervisors_of, paths_under, wait_for
 from tests.unit.client.images.private_builder import NEEDS_BUILDERS, builder_environment
 from tests.unit.net.ingress.world import free_port
 from tests.unit.pack.container_images import NEEDS_REGISTRY
@@ -224,11 +224,19 @@ def test_it_starts_in_order_after_a_power_cut(notes):
 def test_nothing_private_is_replicated_or_logged(notes):
     assert "canary-of" not in notes.printed
     for node in notes.network.nodes:
-        files = [path for path in node.folder.rglob("*") if path.is_file() and path.relative_to(node.folder).parts[0] != "vms"]
-        small = [path.read_bytes() for path in files if "images" not in path.parts]
+        contents = {}
+        # A running node could move its state from a file that is still to be read into one that already was.
+        node.process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitid(os.P_PID, node.process.pid, os.WSTOPPED)
+            for path in paths_under(node.folder):
+                if path.relative_to(node.folder).parts[0] != "vms" and "images" not in path.parts and path.is_file():
+                    contents[path] = path.read_bytes()
+        finally:
+            node.process.send_signal(signal.SIGCONT)
         # The search does see the replicated state.
-        assert any(b"notes-migrate" in content for content in small)
-        assert not any(b"canary-of" in content for content in small)
+        assert [path for path, content in contents.items() if b"notes-migrate" in content], node.name
+        assert [path for path, content in contents.items() if b"canary-of" in content] == []
 
 
 def test_down_keeps_the_data(notes):

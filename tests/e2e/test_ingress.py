@@ -16,7 +16,7 @@ import pytest
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import read_draft
 from formation.net.ingress.haproxy.process import short_path
-from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+from tests.e2e.conftest import ROOT, Commands, hypervisors_of, paths_under, wait_for
 from tests.unit.net.ingress.world import free_port, pids_under
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -27,7 +27,7 @@ TIMEOUT_S = 120
 
 def direct_server_count(folder: Path) -> int:
     """Return the number of guest addresses at which HAProxy has a working server."""
-    for path in folder.rglob("haproxy-*/control.sock"):
+    for path in (each for each in paths_under(folder) if each.match("haproxy-*/control.sock")):
         with suppress(OSError), socket.socket(socket.AF_UNIX) as control, short_path(path) as address:
             control.connect(address)
             control.sendall(b"show servers state\n")

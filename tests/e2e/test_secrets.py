@@ -20,7 +20,7 @@ from formation.core.model.workload.guest import GuestOptions, Tmpfs
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig, PrivateFile
 from formation.core.spec import PortMap, VolumeSpec
-from tests.e2e.conftest import ROOT, wait_for
+from tests.e2e.conftest import ROOT, paths_under, wait_for
 from tests.e2e.test_client import Remote, remote
 
 __all__ = ["remote"]
@@ -76,7 +76,7 @@ def places_with(text: str, remote: Remote, cloud: Cloud) -> set[str]:
     """Search the node's files, the API's responses and all process arguments, except where secrets belong."""
     (node,) = remote.formation.network.nodes
     found: dict[str, bytes] = {}
-    for path in node.folder.rglob("*"):
+    for path in paths_under(node.folder):
         # Disks are searched from inside.
         if path.is_file() and path.parent.name != "secrets" and path.suffix != ".raw":
             with suppress(OSError):

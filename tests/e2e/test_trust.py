@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from pathlib import Path
 
 import pytest
 
 from formation.core.crypto.keys import KeyPair, write_key_file
-from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.conftest import ROOT, Commands, paths_under, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(900)]
 PASSWORD = "correct-horse-battery"
@@ -44,8 +43,7 @@ def test_a_vm_runs_its_owners_image_only_on_the_named_nodes(formation: Commands,
 
     def nodes_with_secrets() -> set[str]:
         digest = vm["spec"]["secrets"].removeprefix("sha256:")
-        # Unlike `rglob`, `os.walk` skips a directory that the node removes meanwhile.
-        return {node.name for node in formation.network.nodes for _, _, files in os.walk(node.folder) if digest in files}
+        return {node.name for node in formation.network.nodes for path in paths_under(node.folder) if path.name == digest}
 
     assert nodes_with_secrets() == {first.name}
     assert "restricted to" in formation("vm", "migrate", "db", "--to", other.name, status=6).stderr
