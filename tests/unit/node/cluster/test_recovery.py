@@ -101,9 +101,11 @@ class Recovering(Cluster):
         await trio.sleep(10)
 
     async def run_vm(self, name="db", **fields):
-        """Also wait until every node knows the placement, since any of them may be the only survivor."""
+        """Also wait until each node of the cluster knows the placement, since any of them may be the only survivor."""
         vm_id = await super().run_vm(name, **fields)
-        await self.await_others()
+        seen = self[self.seen_by]
+        apart = {index for index, node in self.running.items() if node.manifest.network_id != seen.manifest.network_id}
+        await self.await_height(seen.state.status().height, without=apart | self.cut_off)
         return vm_id
 
     async def run_on(self, index, name, **fields):
