@@ -37,6 +37,7 @@ from formation.p2p.transport import ByteStream, Verdict
 pytestmark = pytest.mark.net
 MESHSUB = "/meshsub/1.1.0"
 TOPIC = "topic"
+LAST = b"still here"
 
 
 def make(seed: int) -> Libp2pTransport:
@@ -49,10 +50,14 @@ async def echo(node_id: NodeId, stream: ByteStream) -> None:
 
 
 @asynccontextmanager
-async def victim_and_attacker() -> AsyncIterator[tuple[Libp2pTransport, Libp2pTransport]]:
-    """Yield a victim and an attacker, then check that the victim still serves /echo/1 and gossip to a third node."""
+async def victim_and_attacker(got: list[bytes] | None = None) -> AsyncIterator[tuple[Libp2pTransport, Libp2pTransport]]:
+    """Yield a victim and an attacker, then check that the victim still serves /echo/1 and gossip to a third node.
+
+    Args:
+      got: receives the gossip that the victim delivers.
+    """
     victim, attacker, good = make(1), make(2), make(3)
-    got: list[bytes] = []
+    got = [] if got is None else got
     victim.serve_stream("/echo/1", echo)
     victim.subscribe(TOPIC, lambda author, data: Verdict.ACCEPT, lambda author, data: got.append(data))
     good.subscribe(TOPIC, lambda author, data: Verdict.ACCEPT, lambda author, data: None)
@@ -65,8 +70,8 @@ async def victim_and_attacker() -> AsyncIterator[tuple[Libp2pTransport, Libp2pTr
             host = victim._host
             yield victim, attacker
             assert await echoes(good, victim)
-            while not got:
-                await good.publish(TOPIC, b"still here")
+            while LAST not in got:
+                await good.publish(TOPIC, LAST)
                 await trio.sleep(0.02)
             assert victim._host is host, "the host had to be recreated"
             nursery.cancel_scope.cancel()
@@ -180,39 +185,34 @@ async def test_a_malformed_gossip_rpc_ends_only_its_stream(rpc: bytes) -> None:
 )
 async def test_a_malformed_message_is_dropped(changed: dict[str, Any]) -> None:
     """Unpatched, a malformed key ends the process."""
-    async with victim_and_attacker() as (victim, attacker):
-        stream = await attacker.open_stream(victim.node_id, MESHSUB)
-        bad = message_of(KeyPair(b"q" * 32), b"bad", **changed)
-        good = message_of(KeyPair(b"q" * 32), b"good")
-        await stream.send_all(with_size(rpc_pb2.RPC(publish=[bad, good]).SerializeToString()))
-        while victim.statistics().gossip_delivered_count == 0:  # noqa: ASYNC110 - the library has no event for it
-            await trio.sleep(0.01)
-        assert victim.statistics().gossip_delivered_count == 1
-        await stream.aclose()
+    bad, good = message_of(KeyPair(b"q" * 32), b"bad", **changed), message_of(KeyPair(b"q" * 32), b"good")
+    assert await delivered_of(bad, good) == [b"good"]
 
 
 async def test_a_duplicate_message_is_delivered_once() -> None:
-    async with victim_and_attacker() as (victim, attacker):
-        stream = await attacker.open_stream(victim.node_id, MESHSUB)
-        first, last = message_of(KeyPair(b"q" * 32), b"first"), message_of(KeyPair(b"r" * 32), b"last")
-        await stream.send_all(with_size(rpc_pb2.RPC(publish=[first, first, first, last]).SerializeToString()))
-        while victim.statistics().gossip_delivered_count < 2:  # noqa: ASYNC110 - the library has no event for it
-            await trio.sleep(0.01)
-        assert victim.statistics().gossip_delivered_count == 2
-        await stream.aclose()
+    first, last = message_of(KeyPair(b"q" * 32), b"first"), message_of(KeyPair(b"r" * 32), b"last")
+    assert await delivered_of(first, first, first, last) == [b"first", b"last"]
 
 
 async def test_a_forged_message_does_not_block_the_real_one() -> None:
     """A message id is recorded only after the signature is verified."""
-    async with victim_and_attacker() as (victim, attacker):
+    true = message_of(KeyPair(b"q" * 32), b"true")
+    forged = rpc_pb2.Message.FromString(true.SerializeToString())
+    forged.data = b"forged"
+    assert await delivered_of(forged, true) == [b"true"]
+
+
+async def delivered_of(*messages: Any) -> list[bytes]:
+    """Send the messages at once, and return the sorted data of those that are delivered before a third node's later one."""
+    got: list[bytes] = []
+    async with victim_and_attacker(got) as (victim, attacker):
         stream = await attacker.open_stream(victim.node_id, MESHSUB)
-        true = message_of(KeyPair(b"q" * 32), b"true")
-        forged = rpc_pb2.Message.FromString(true.SerializeToString())
-        forged.data = b"forged"
-        await stream.send_all(with_size(rpc_pb2.RPC(publish=[forged, true]).SerializeToString()))
-        while victim.statistics().gossip_delivered_count < 1:  # noqa: ASYNC110 - the library has no event for it
+        await stream.send_all(with_size(rpc_pb2.RPC(publish=messages).SerializeToString()))
+        while not got:  # noqa: ASYNC110 - the library has no event for it
             await trio.sleep(0.01)
         await stream.aclose()
+    assert victim.statistics().gossip_delivered_count == len(got)
+    return sorted(data for data in got if data != LAST)
 
 
 @pytest.mark.parametrize("data", [b"\x03\xff\xfe\n", b"\xff" * 30, b"\x00", b"\x13/multistream/1.0.0\n\x03\xff\xfe\n"])
