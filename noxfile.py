@@ -2,7 +2,8 @@
 
 nox -s quick                                what `./bootstrap test` runs
 nox -s full                                 what `./bootstrap test --full` and CI run
-nox -s lint types imports tests sim interop e2e scenarios deb     the parts of the full tier, one after another
+nox -s deep -- [PART]                       what `./bootstrap test --deep [PART]` runs
+nox -s lint types imports tests sim interop e2e scenarios deb     the checks and tests of all tiers, by directory
 nox -s demo -- --keep                       run a local cluster with real VMs
 nox -s bench                                run the benchmarks
 nox -s deb                                  build the Debian package into dist/ and test it in a clean Debian
@@ -16,8 +17,10 @@ nox -s lock                                 update requirements.lock after chang
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import nox
@@ -29,42 +32,60 @@ nox.options.error_on_missing_interpreters = False
 WORKERS = str(min(2, os.cpu_count() or 1))
 # A tier has two more: one for tests that mostly wait, and one at low priority. See tests/runner/schedule.py.
 TIER_WORKERS = str(int(WORKERS) + 2)
-LINT_COMMANDS = (("ruff", "check", "."), ("ruff", "format", "--check", "."))
+LINT_COMMANDS = (("ruff", "check", "--output-format=concise", "."), ("ruff", "format", "--check", "."))
 # The demo also receives Ctrl-C, and needs time to stop its nodes and guests.
 CLEAN_UP_S = 40.0
 # Without cached bytecode, each pytest worker spends 20 s on rewriting assertions, and test processes recompile their modules.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# A failed check repeats this many of its lines at the end of the log.
+CHECK_LINE_COUNT = 2
 
 
 @nox.session
 def quick(session: nox.Session) -> None:
     """Run static checks and the quick tests. Arguments go to pytest."""
-    _run_tier(session, "quick")
+    _check_and_test(session, "quick")
 
 
 @nox.session
 def full(session: nox.Session) -> None:
-    """Run static checks and all tests. Arguments go to pytest."""
-    _run_tier(session, "full")
+    """Run static checks and all tests but the deep ones. Arguments go to pytest."""
+    _check_and_test(session, "full")
 
 
-def _run_tier(session: nox.Session, tier: str) -> None:
-    """Run every check and test, even after a failure, and fail at the end."""
-    checks = (("mypy",), *LINT_COMMANDS, ("lint-imports",))
-    with ThreadPoolExecutor() as pool:
-        # One collection fills the bytecode cache for all workers. The test run reports any error in it.
-        pool.submit(_capture, ("pytest", "--collect-only"))
-        results = list(pool.map(_capture, checks))
-    for result in results:
-        session.log(f"{' '.join(result.args)}: {'FAILED' if result.returncode else 'passed'}")
-        if result.returncode:
-            session.warn(result.stdout)
+@nox.session
+def deep(session: nox.Session) -> None:
+    """Run the deep tier, or the part that the first argument names. Further arguments go to pytest."""
+    has_part = session.posargs and session.posargs[0].isalpha()
+    _run_tier(session, "deep", *(["--part"] if has_part else []))
+
+
+def _check_and_test(session: nox.Session, tier: str) -> None:
+    """Run the static checks beside the tests, and fail only after both have finished."""
+    with ThreadPoolExecutor(1) as pool:
+        results = pool.map(_check, (*LINT_COMMANDS, ("lint-imports",), ("mypy",)))
+        try:
+            _run_tier(session, tier)
+        finally:
+            if failures := "\n".join(filter(None, results)):
+                session.error(f"static checks failed (their whole output is above):\n{failures}")
+
+
+def _check(command: tuple[str, ...]) -> str:
+    """Run a static check. Return a summary of its failure, or "" if it passes."""
+    result, name = _capture(command), " ".join(command)
+    sys.stderr.write(f"{name}: FAILED\n{result.stdout}" if result.returncode else f"{name}: passed\n")
+    lines = [line for line in result.stdout.splitlines() if re.search(r"\.py\b|BROKEN", line)] or result.stdout.splitlines()
+    return "\n  ".join((f"FAILED {name}", *lines[:CHECK_LINE_COUNT])) if result.returncode else ""
+
+
+def _run_tier(session: nox.Session, tier: str, *arguments: str) -> None:
+    # One collection fills the bytecode cache for all workers. The test run reports any error in it.
+    _capture(("pytest", "--collect-only"))
     options = (f"--tier={tier}", "-q", "-n", TIER_WORKERS, "--durations=60", "--continue-on-collection-errors")
-    try:
-        session.run("pytest", *options, *session.posargs, interrupt_timeout=CLEAN_UP_S)
-    finally:
-        if failed := [" ".join(result.args) for result in results if result.returncode]:
-            session.error(f"static checks failed (see the start of the output): {', '.join(failed)}")
+    # The order of a set of strings depends on the hash seed.
+    env = {"PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0")}
+    session.run("pytest", *options, *arguments, *session.posargs, env=env, interrupt_timeout=CLEAN_UP_S)
 
 
 def _capture(command: tuple[str, ...]) -> subprocess.CompletedProcess[str]:

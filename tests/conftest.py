@@ -21,16 +21,23 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+# Loaded here, after pytest-trio, to replace its fixture.
+pytest_plugins = ["tests.runner.virtual_time"]
+
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Property tests share their cores with real guests, so the duration of an example says nothing about the code.
+# Every run draws the same examples. `--hypothesis-profile=random` draws new ones.
 settings.register_profile(
     "shared-cores",
     settings.default,
     deadline=None,
+    derandomize=True,
+    database=None,
     suppress_health_check=[*settings.default.suppress_health_check, HealthCheck.too_slow],
 )
+settings.register_profile("random", settings.get_profile("shared-cores"), derandomize=False)
 settings.load_profile("shared-cores")
 
 NO_CLOUD_HYPERVISOR = "Cloud Hypervisor is not packaged: add it to PATH, or set $FORMATION_CLOUD_HYPERVISOR"

@@ -24,9 +24,15 @@ BOUNDS = {
 }
 # On a busy machine a tiny run may complete nothing and so have no latency. These substitute figures always exist.
 ALWAYS = {"write latency, p50": "writes", "gossip, 256 B: p50": "gossip, 256 B: delivered in time"}
+# These need no baseline program, and show that the harness runs a real scenario.
+IN_FULL_TIER = ("store",)
+SCENARIOS = [
+    pytest.param(scenario, id=name, marks=[] if name in IN_FULL_TIER else pytest.mark.deep("bench"))
+    for name, scenario in all_scenarios().items()
+]
 
 
-@pytest.mark.parametrize("scenario", all_scenarios().values(), ids=lambda each: each.name)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_produces_its_declared_figures(scenario: Scenario, tmp_path: Path) -> None:
     """The run has no faults, and yields every plot and every system of every headline."""
     result = run_scenario(scenario, "tiny")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -85,6 +86,11 @@ IMPORTERS = {
 }
 
 
+def sources_matching(pattern: str) -> list[tuple[str, str]]:
+    """The names and sources of the modules that a check has to parse. Parsing all would take seconds."""
+    return [(name, source) for name, path in MODULES.items() if re.search(pattern, source := path.read_text())]
+
+
 def imported_by(source: str) -> set[str]:
     """Return the top-level packages that a module imports anywhere."""
     found: set[str] = set()
@@ -122,7 +128,8 @@ def test_the_core_of_the_state_is_checked_for_purity() -> None:
 
 def test_only_its_adapter_imports_a_library() -> None:
     """A library can then be replaced in one place."""
-    assert {module: found for module, path in MODULES.items() if (found := stray_imports(module, path.read_text()))} == {}
+    suspects = sources_matching(rf"(import .*|from )\b({'|'.join(IMPORTERS)})\b")
+    assert {module: found for module, source in suspects if (found := stray_imports(module, source))} == {}
 
 
 def test_directories_stay_small() -> None:
@@ -182,4 +189,5 @@ def kept_views(source: str) -> list[int]:
 
 def test_no_object_keeps_the_view() -> None:
     assert kept_views("self._view = reads.state.view\nself._a, self._view = a, state.view\nview = state.view") == [1, 2]
-    assert {name: lines for name, path in MODULES.items() if (lines := kept_views(path.read_text()))} == {}
+    suspects = sources_matching(r"state\s*\.view\b(?!\.)")
+    assert {name: lines for name, source in suspects if (lines := kept_views(source))} == {}

@@ -47,7 +47,7 @@ def run(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         argv,
         cwd=folder,
-        env={**clean, "COLUMNS": "200", **environment},
+        env={**clean, "COLUMNS": "200", "PYTHONPATH": str(CONFTEST.parents[1]), **environment},
         capture_output=True,
         text=True,
         timeout=60,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import schedule, tiers
+from tests.runner import network, schedule, tiers
 
 ROOT = Path(__file__).parents[2]
 _TEST_DEFINITION = re.compile(r"^(?:async def test_|def test_|class Test)", re.MULTILINE)
@@ -31,7 +31,7 @@ def collect(root: Path, *arguments: str) -> list[str]:
 
 
 def uncollected_files(root: Path) -> set[str]:
-    """Files that define tests or are named as test files, and from which the full tier collects nothing."""
+    """Files that define tests or are named as test files, and from which pytest collects nothing."""
     paths = (path for top in root.iterdir() if not top.name.startswith(".") for path in (top, *top.rglob("*.py")))
     sources = (path for path in paths if path.suffix == ".py" and "node_modules" not in path.parts)
     expected = {
@@ -39,21 +39,20 @@ def uncollected_files(root: Path) -> set[str]:
         for path in sources
         if path.name.startswith("test_") or _TEST_DEFINITION.search(path.read_text())
     }
-    return expected - {test_id.partition("::")[0] for test_id in collect(root, "--tier=full")}
+    return expected - {test_id.partition("::")[0] for test_id in collect(root)}
 
 
 def make_project(root: Path, files: dict[str, str]) -> None:
     options = f"--import-mode=importlib -p no:schemathesis {' '.join(_PLUGINS)}"
-    settings = f"[pytest]\ntestpaths = tests\naddopts = {options}\nmarkers =\n  slow\n  quick\n"
+    settings = f"[pytest]\ntestpaths = tests\naddopts = {options}\nmarkers =\n  slow\n  quick\n  deep\n"
     for name, text in (files | {"pytest.ini": settings}).items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
 
 
 @pytest.mark.slow
-@pytest.mark.quick
-def test_the_full_tier_collects_every_test_file() -> None:
-    """No test is outside both tiers, because the quick tier is a part of the full tier."""
+def test_every_test_file_is_collected() -> None:
+    """Each collected test is in a tier, because the full tier has all that the deep tier lacks."""
     assert uncollected_files(ROOT) == set()
 
 
@@ -76,6 +75,20 @@ def test_directories_and_markers_choose_the_tier(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_test_is_in_the_full_tier_or_in_one_deep_part(tmp_path: Path) -> None:
+    marked = "import pytest\n@pytest.mark.deep('{}')\n" + _PASSING
+    make_project(tmp_path, {f"tests/test_{part}.py": marked.format(part) for part in ("seeds", "vms")})
+    (tmp_path / "tests/test_other.py").write_text(_PASSING)
+    assert collect(tmp_path, "--tier=full") == ["tests/test_other.py::test_it"]
+    assert collect(tmp_path, "--tier=deep") == ["tests/test_seeds.py::test_it", "tests/test_vms.py::test_it"]
+    assert collect(tmp_path, "--tier=deep", "--part=vms") == ["tests/test_vms.py::test_it"]
+    (tmp_path / "tests/test_other.py").write_text(marked.format("unknown"))
+    done = run_pytest(tmp_path, "--tier=full")
+    assert done.returncode
+    assert "tests/test_other.py::test_it: the marker `deep` needs one of these parts" in done.stderr
+
+
+@pytest.mark.slow
 def test_the_quick_tier_boots_a_guest() -> None:
     """At least one end-to-end test with a real guest is marked `quick`."""
     assert collect(ROOT, "--tier=quick", "-m", "vm", "tests/e2e")
@@ -83,8 +96,9 @@ def test_the_quick_tier_boots_a_guest() -> None:
 
 def test_configured_paths_exist() -> None:
     """A renamed file does not silently change its tier or queue."""
-    ordered = [prefix for prefixes in schedule.ORDER.values() for prefix in prefixes]
-    prefixes = (*ordered, *schedule.KEPT_TOGETHER, *schedule.SPLIT_BY_TEST, *tiers.FULL_ONLY_DIRECTORIES)
+    recorded = [unit.partition("::")[0] for units in schedule.recorded_durations().values() for unit in units]
+    grouped = [prefix for group in schedule.KEPT_TOGETHER for prefix in group]
+    prefixes = (*recorded, *grouped, *schedule.BACKGROUND, *schedule.SPLIT_BY_TEST, *tiers.FULL_ONLY_DIRECTORIES)
     assert [prefix for prefix in prefixes if not (ROOT / prefix).exists()] == []
 
 
@@ -112,8 +126,46 @@ def test_workers_run_each_test_once_despite_failures(tmp_path: Path, directories
     assert done.returncode == 1, done.stdout + done.stderr
     ran = [line.split() for line in (tmp_path / "ran").read_text().splitlines()]
     assert sorted(test_id for test_id, _ in ran) == sorted(f"{name}::test_it[{n}]" for name in files for n in range(3))
-    assert {worker for test_id, worker in ran if schedule.position_of(test_id)[0] is schedule.Queue.MAIN} <= {"gw2", "gw3"}
+    queues = [(schedule.position_of(schedule.unit_of(test_id), "full")[0], worker) for test_id, worker in ran]
+    assert {worker for queue, worker in queues if queue is schedule.Queue.MAIN} <= {"gw2", "gw3"}
     assert "2 failed" in done.stdout.splitlines()[-1]
     streamed = done.stdout.partition("= ERRORS =")[0]
     assert "FAILED in call: tests/unit/test_failing.py::test_it" in streamed
     assert "FAILED in collection: tests/unit/test_broken.py" in streamed
+    summary = done.stdout.partition("= failed tests =")[2]
+    assert "test_failing.py::test_it: AssertionError: assert False" in summary
+    assert "test_broken.py: ModuleNotFoundError: No module named 'nothing'" in summary
+    assert re.search(r"test_crashing.py::test_it: worker .* crashed", summary)
+
+
+_FAILING_AT_LENGTH = """
+import pytest
+@pytest.mark.parametrize("number", range(120))
+def test_it(number):
+    raise ExceptionGroup("tasks failed", [ValueError(f"cause {number}" + "\\nlog" * 200)])
+"""
+
+
+@pytest.mark.slow
+def test_the_last_lines_name_each_failure_and_its_reason(tmp_path: Path) -> None:
+    make_project(tmp_path, {"tests/test_a.py": _FAILING_AT_LENGTH})
+    tail = "\n".join(run_pytest(tmp_path, "--tier=full", "--tb=line").stdout.splitlines()[-85:])
+    assert [n for n in range(120) if f"test_it[{n}]: ValueError: cause {n} " not in tail] == []
+
+
+_LEAVING_A_LISTENER = """
+import socket, trio
+kept = []
+def test_it():
+    kept.append(socket.create_server(("127.0.0.1", 4700)))
+    kept.append(trio.run(trio.to_thread.run_sync, socket.create_server, ("127.0.0.1", 4701)))
+"""
+
+
+@pytest.mark.slow
+def test_each_file_has_its_own_network(tmp_path: Path) -> None:
+    if not network.can_isolate():
+        pytest.skip("network namespaces need root, nft and slirp4netns")
+    make_project(tmp_path, dict.fromkeys(("tests/test_a.py", "tests/test_b.py"), _LEAVING_A_LISTENER))
+    assert "2 passed" in run_pytest(tmp_path, "-p", "tests.runner.network").stdout
+    assert "Address already in use" in run_pytest(tmp_path, "-p", "tests.runner.network", "--host-network").stdout

@@ -8,17 +8,23 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from formation.cli.demo.local_network import LocalCluster, LocalNode, local_network
+from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.manifest import read_draft
+from tests.e2e.forked_command import run_forked
+from tests.runner.schedule import SHARING_A_CLUSTER
 
 ROOT = Path(__file__).parents[2]
+PROGRAM = (sys.executable, "-m", "formation")
 # Creating a VM under emulation takes 5 s on an idle machine, but CI shares its two cores.
 CREATE_TIMEOUT_S = 180
 # A node waits 6 s for missing writes before it refuses a request. After a start on a busy machine, it can need longer.
@@ -68,13 +74,11 @@ class Commands:
         self._env = env or {}
 
     def start(self, *arguments: str, node: LocalNode | None = None) -> subprocess.Popen[str]:
-        env = dict(self.network.env) | self._env
-        if node is not None:
-            env["FORMATION_HOST"] = str(node.socket)
-        command = [sys.executable, "-m", "formation", *arguments]
-        return subprocess.Popen(
-            command, env=env, text=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-        )
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return subprocess.Popen([*PROGRAM, *arguments], env=self._environment(node), text=True, **pipes)
+
+    def _environment(self, node: LocalNode | None) -> dict[str, str]:
+        return self.network.env | self._env | ({} if node is None else {"FORMATION_HOST": str(node.socket)})
 
     def __call__(
         self, *arguments: str, node: LocalNode | None = None, status: int | None = 0, timeout_s: float = CREATE_TIMEOUT_S
@@ -86,14 +90,16 @@ class Commands:
         return result
 
     def _run(self, arguments: tuple[str, ...], node: LocalNode | None, timeout_s: float) -> subprocess.CompletedProcess[str]:
-        process = self.start(*arguments, node=node)
+        env = self._environment(node)
         try:
-            out, err = process.communicate(timeout=timeout_s)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            out, err = process.communicate()
-            raise AssertionError(f"formation {arguments} did not end in {timeout_s} s\n{out}\n{err}\n{self.logs()}") from None
-        return subprocess.CompletedProcess(arguments, process.returncode, out, err)
+            if env.get("PYTHONPATH") == os.environ.get("PYTHONPATH"):
+                return run_forked(arguments, env=env, timeout_s=timeout_s)
+            # This is another version's command.
+            command = [*PROGRAM, *arguments]
+            return subprocess.run(command, env=env, text=True, stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout_s)
+        except subprocess.TimeoutExpired as exc:
+            output = f"{exc.stdout}\n{exc.stderr}\n{self.logs()}"
+            raise AssertionError(f"formation {arguments} did not end in {timeout_s} s\n{output}") from None
 
     def json(self, *arguments: str, node: LocalNode | None = None) -> Any:
         return json.loads(self(*arguments, "-o", "json", node=node).stdout)
@@ -142,10 +148,58 @@ def hypervisors_of(vm_id: str) -> set[int]:
     return found
 
 
+class HelloCluster:
+    """A four-node cluster with the hello image, which starts at its first use."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._network: LocalCluster | None = None
+
+    def open(self) -> LocalCluster:
+        if self._network is None:
+            network = self._stack.enter_context(local_network(read_draft(ROOT / "peers" / "demo.toml")))
+            Commands(network)("image", "build", str(ROOT / "examples" / "hello"))
+            self._network = network
+        return self._network
+
+    def close(self) -> None:
+        self._network = None
+        self._stack.close()
+
+
+_shared = HelloCluster()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Keep the shared cluster only if it is clean, and the next test uses it."""
+    with ExitStack() as stack:
+        stack.callback(_shared.close)
+        yield
+        if nextitem is not None and nextitem.nodeid.startswith(SHARING_A_CLUSTER):
+            stack.pop_all()
+
+
+def pytest_sessionfinish() -> None:
+    _shared.close()
+
+
 @pytest.fixture
-def formation() -> Iterator[Commands]:
-    """A four-node cluster with the hello image built on the first node."""
-    with local_network(read_draft(ROOT / "peers" / "demo.toml")) as network:
-        commands = Commands(network)
-        commands("image", "build", str(ROOT / "examples" / "hello"))
-        yield commands
+def formation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
+    """A four-node cluster with the hello image on its first node. A test that shares one gets a new account."""
+    if not request.node.nodeid.startswith(SHARING_A_CLUSTER):
+        with closing(HelloCluster()) as own:
+            yield Commands(own.open())
+        return
+    network, key_file = _shared.open(), tmp_path_factory.mktemp("account") / "account.key"
+    write_key_file(key_file, KeyPair.generate())
+    commands = Commands(replace(network, env=network.env | {"FORMATION_ACCOUNT_KEY": str(key_file)}))
+    yield commands
+    for node in network.nodes:
+        if not node.is_running:
+            network.start(node)
+    network.wait_until_meshed()
+    while vms := commands.json("vm", "list"):
+        commands("vm", "delete", vms[0]["vm_id"], "--yes", "--force")
+    wait_for(lambda: not any(node.client.rows("/v1/vms", "vms") for node in network.nodes), what="no account has a VM left")
+    wait_for(lambda: not list(network.folder.glob("*/vms/vm-*")), what="no node has a VM's directory left")

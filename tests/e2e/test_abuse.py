@@ -46,7 +46,7 @@ from formation.p2p.score import BAN_SCORE, Offence
 from formation.p2p.transport import Verdict
 from tests.e2e.abuse_node import CONNECTION_COUNT_MAX, make_service
 
-pytestmark = [pytest.mark.net, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.deep("clusters"), pytest.mark.net, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 
 PROGRAM = Path(__file__).with_name("abuse_node.py")
 VICTIM = KeyPair(bytes((1,)) * 32)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.conftest import ROOT, Commands
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 # The first build downloads Debian packages and creates the base image.
 BUILD_TIMEOUT_S = 900

@@ -15,7 +15,7 @@ from tests.docs.documents import blocks_for
 from tests.e2e.conftest import ROOT
 from tests.e2e.nat_lab import why_not
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.deep("clusters"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:

@@ -30,6 +30,7 @@ def test_resource_growth_is_reported_as_a_leak() -> None:
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(DURATION_S + 400)
+@pytest.mark.deep("clusters")
 def test_accepted_writes_are_certified_everywhere_after_churn(tmp_path: Path) -> None:
     """This includes writes stored only by a killed voter. Nodes that ran throughout leak no resources."""
     report = measure(tmp_path, seconds=DURATION_S, voter_count=VOTER_COUNT)

@@ -19,7 +19,7 @@ from formation.core.errors import FormationError
 from formation.core.event import ValuePut
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.deep("clusters"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 TRUST = ("--trust-inviter",)
 WRITER_COUNT = 3

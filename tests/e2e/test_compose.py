@@ -25,6 +25,7 @@ from tests.unit.net.ingress.world import free_port
 from tests.unit.pack.container_images import NEEDS_REGISTRY
 
 pytestmark = [
+    pytest.mark.deep("apps"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

@@ -20,7 +20,7 @@ from formation.core.spec import PLACEMENT_TTL_MS
 from tests.e2e.app_images import POSTGRES_FLAGS, build_app, sql
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(3000)]
 
 IS_LONG = bool(os.environ.get("FORMATION_LONG_OUTAGES"))
 OUTAGE_S = PLACEMENT_TTL_MS / 1000 + 20 if IS_LONG else 5

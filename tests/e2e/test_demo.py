@@ -66,6 +66,7 @@ def test_demo_completes_and_leaves_nothing(home: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.deep("vms")
 def test_interrupted_demo_leaves_nothing(number: signal.Signals, home: Path) -> None:
     demo = subprocess.Popen(
         DEMO, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL, env=environment(home)

@@ -70,6 +70,7 @@ def test_readme_examples(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "# HELP formation_" in further
 
 
+@pytest.mark.deep("vms")
 def test_the_tutorial(lab: Path) -> None:
     """The page is served by name to a host and to a VM, and again after the update. In the end, three nodes vote."""
     text = (ROOT / "docs" / "tutorial.md").read_text()
@@ -100,6 +101,7 @@ _GIVEN = {
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
+@pytest.mark.deep("vms")
 def test_blocks_for_a_four_node_cluster_succeed() -> None:
     pages = {path.stem: [b for b in shell_blocks(path.read_text()) if b.machine == "four"] for path in documents()}
     assert {name for name, blocks in pages.items() if blocks} == _GIVEN.keys()

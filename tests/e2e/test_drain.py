@@ -28,7 +28,13 @@ from tests.e2e.conftest import CREATE_TIMEOUT_S, ROOT, Commands, hypervisors_of,
 from tests.unit.net.ingress.world import free_port
 
 UPDATE_COUNT = int(os.environ.get("FORMATION_TEST_UPDATE_COUNT", "1"))
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900 + 300 * UPDATE_COUNT)]
+pytestmark = [
+    pytest.mark.deep("vms"),
+    pytest.mark.vm,
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.timeout(900 + 300 * UPDATE_COUNT),
+]
 
 HOST = "shop.example.org"
 TIMEOUT_S = 90

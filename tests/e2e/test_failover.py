@@ -174,12 +174,17 @@ def is_gone(path: Path) -> bool:
     return not path.exists()
 
 
-def test_a_vm_outlives_its_node_and_never_runs_twice(formation: Commands, count: Path, tmp_path: Path) -> None:
+@pytest.fixture
+def secrets(tmp_path: Path) -> tuple[str, ...]:
+    """An instance counts only if it received the secrets that the owner gave to the first node."""
+    (tmp_path / "token").write_text("known to few\n")
+    return ("--secret", f"token=@{tmp_path / 'token'}", "--secret-env", f"TOKEN=@{tmp_path / 'token'}")
+
+
+@pytest.mark.deep("vms")
+def test_a_vm_outlives_its_node_and_never_runs_twice(formation: Commands, count: Path, secrets: tuple[str, ...]) -> None:
     """The holder is lost in a different way each time, and retains the VM's disks when it returns."""
     network = formation.network
-    # An instance counts only if it received the secrets that the owner gave to the first node.
-    (tmp_path / "token").write_text("known to few\n")
-    secrets = ("--secret", f"token=@{tmp_path / 'token'}", "--secret-env", f"TOKEN=@{tmp_path / 'token'}")
     formation("vm", "create", "counter", "web", "--failover", f"{FAILOVER_S}s", "--share", "count:/count:rw", *secrets)
     formation("vm", "create", "counter", "stays", "--failover", "off", *secrets)
     vm_id = formation.json("vm", "show", "web")["vm_id"]
@@ -228,10 +233,9 @@ def test_a_vm_outlives_its_node_and_never_runs_twice(formation: Commands, count:
     wait_for(lambda: formation.json("vm", "show", "stays")["phase"] == "running", what="stays runs")
     assert "waits for its node" in formation("vm", "show", "stays").stdout
     formation("vm", "delete", "web", "stays", "--yes")
-    data_outlives_its_node(formation, secrets)
 
 
-def data_outlives_its_node(formation: Commands, secrets: tuple[str, ...]) -> None:
+def test_data_outlives_its_node(formation: Commands, secrets: tuple[str, ...]) -> None:
     """A volume survives a failover, a key rotation, a recovery with the owner's key, and a move while stopped."""
     options = ("--volume", "data=1GiB:/data", "--copy-every", "5s", "--failover", f"{FAILOVER_S}s", "--stop-timeout", "0")
     formation("vm", "create", "counter", "notes", *options, *secrets, "--entrypoint", "sleep", "--", "infinity")

@@ -23,6 +23,7 @@ from tests.e2e.test_mesh import reaches
 from tests.unit.net.wireguard.test_kernel import CACHE
 
 pytestmark = [
+    pytest.mark.deep("clusters"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

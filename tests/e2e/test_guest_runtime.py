@@ -225,6 +225,7 @@ def test_a_guest_returns_space_and_keeps_time(formation: Commands) -> None:
     ]
 
 
+@pytest.mark.deep("apps")
 def test_postgresql_keeps_its_rows(formation: Commands) -> None:
     """PostgreSQL initialises a new volume, accepts the password over TCP, and shuts down cleanly."""
     build_app(formation, "postgres")
@@ -238,6 +239,7 @@ def test_postgresql_keeps_its_rows(formation: Commands) -> None:
     assert "automatic recovery" not in log
 
 
+@pytest.mark.deep("apps")
 def test_mariadb_serves_its_database(formation: Commands) -> None:
     """It runs as a non-root user, with its data on a new volume."""
     build_app(formation, "mariadb")
@@ -250,6 +252,7 @@ def test_mariadb_serves_its_database(formation: Commands) -> None:
     assert log_of(formation, "db").count(b"mariadbd: Shutdown complete") == 2
 
 
+@pytest.mark.deep("apps")
 def test_redis_saves_when_it_stops(formation: Commands) -> None:
     """Arguments replace CMD, and the stop signal reaches the server behind the entrypoint."""
     build_app(formation, "redis")
@@ -262,6 +265,7 @@ def test_redis_saves_when_it_stops(formation: Commands) -> None:
 
 
 @pytest.mark.parametrize("is_root", [True, False], ids=["root", "unprivileged"])
+@pytest.mark.deep("apps")
 def test_nginx_logs_its_requests(formation: Commands, is_root: bool) -> None:
     """nginx serves the image's page from a volume on port 80 and logs to /dev/stdout. The unprivileged case uses tini."""
     build_app(formation, "nginx")

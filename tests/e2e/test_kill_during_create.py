@@ -11,7 +11,7 @@ import pytest
 from formation.cli.demo.local_network import LocalNode
 from tests.e2e.conftest import CREATE_TIMEOUT_S, Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 ROUNDS = 5
 # Success, failure, node unreachable, no quorum in time. Each but the first prints its reason on stderr.

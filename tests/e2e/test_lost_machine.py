@@ -29,6 +29,7 @@ from tests.unit.net.wireguard.test_kernel import CACHE
 
 DESTRUCTION_COUNT = int(os.environ.get("FORMATION_DESTRUCTIONS", "1"))
 pytestmark = [
+    pytest.mark.deep("apps"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

@@ -31,27 +31,24 @@ def test_vms_of_one_owner_reach_one_another(formation: Commands, tmp_path: Path)
         formation("vm", "create", "hello", name, "--apart", "pair")
     where = {vm["spec"]["name"]: vm["node"] for vm in formation.json("vm", "list")}
     write_key_file(tmp_path / "other.key", KeyPair.generate())
-    own_key = network.env.get("FORMATION_ACCOUNT_KEY")
-    network.env["FORMATION_ACCOUNT_KEY"] = str(tmp_path / "other.key")
-    formation("vm", "create", "hello", "foreign", "--require", f"node={where['two']}")
-    addresses = {vm["spec"]["name"]: vm["mesh_address"] for vm in formation.json("vm", "list", "--all")}
-    assert not reaches(formation, "foreign", addresses["one"])
-    assert not reaches(formation, "foreign", addresses["two"])
+    other = Commands(network, {"FORMATION_ACCOUNT_KEY": str(tmp_path / "other.key")})
+    other("vm", "create", "hello", "foreign", "--require", f"node={where['two']}")
+    addresses = {vm["spec"]["name"]: vm["mesh_address"] for vm in other.json("vm", "list", "--all")}
+    assert not reaches(other, "foreign", addresses["one"])
+    assert not reaches(other, "foreign", addresses["two"])
     (name,) = (
         each.replace(".formation.", ".mesh.formation.")
-        for each in formation("dns", "list", "-q").stdout.split()
+        for each in other("dns", "list", "-q").stdout.split()
         if each.startswith("two.")
     )
     look_up = ("sh", "-c", f"nslookup -type=AAAA {name} $(awk 'NR == 1 {{ print $2 }}' /etc/resolv.conf)")
-    assert "NXDOMAIN" in formation("vm", "exec", "foreign", "--", *look_up, status=None).stdout
-    del network.env["FORMATION_ACCOUNT_KEY"]
-    if own_key is not None:
-        network.env["FORMATION_ACCOUNT_KEY"] = own_key
+    assert "NXDOMAIN" in other("vm", "exec", "foreign", "--", *look_up, status=None).stdout
 
     wait_for(lambda: reaches(formation, "one", addresses["two"]), what="one reaches two")
     assert reaches(formation, "two", addresses["one"])
     assert addresses["two"] in formation("vm", "exec", "one", "--", *look_up).stdout
     assert not reaches(formation, "one", addresses["foreign"])
+    other("vm", "delete", "foreign", "--yes")
     assert formation("vm", "exec", "one", "--", "wget", "-q", "-O", "-", f"http://[{addresses['two']}]/").stdout
 
     killed = next(node for node in network.nodes if node.name == where["one"])

@@ -31,6 +31,7 @@ from tests.unit.net.wireguard.test_kernel import CACHE
 from tests.unit.vmm.machines import processes_in
 
 pytestmark = [
+    pytest.mark.deep("clusters"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

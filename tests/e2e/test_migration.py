@@ -150,12 +150,14 @@ def test_a_guest_keeps_running_through_migrate_and_drain(formation: Commands, tm
     formation("vm", "delete", "web", "--yes")
 
 
+@pytest.mark.deep("vms")
 def test_a_guest_moves_onto_its_copy(formation: Commands, tmp_path: Path) -> None:
     build_counter(formation, tmp_path)
     print(move_onto_a_copy(formation))
 
 
 @pytest.mark.parametrize("victim", ["the holder", "the other node"])
+@pytest.mark.deep("vms")
 def test_a_guest_survives_a_node_killed_during_its_migration_pause(formation: Commands, tmp_path: Path, victim: str) -> None:
     """Once both nodes are back, the guest continues on exactly one of them without a reboot."""
     start_counter(formation, tmp_path)

@@ -1,4 +1,4 @@
-"""A rolling upgrade as docs/operations.md describes it, from an older version in this repository's history.
+"""Rolling upgrades as docs/operations.md describes them, from older versions in this repository's history.
 
 The older version runs on today's libraries. To start from another commit:
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -19,6 +20,7 @@ import pytest
 from formation import __version__
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.core.manifest import read_draft
+from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
@@ -27,6 +29,21 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 # Having to advance this commit means that upgrades are broken, which the changelog must state.
 OLDEST = os.environ.get("FORMATION_UPGRADE_FROM", "0ea8f6d524a771f121f59e8290a8b644a9f7f4d9")
 OLD_VERSION = "0.0.1"
+RELEASES_WITH_APPS = {"0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6"}
+# The database's node is upgraded after one holder of its copies, and before the others.
+COMPOSE = """\
+name: shop
+x-formation: {memory: 192MiB, volume_size: 1GiB}
+services:
+  db:
+    image: hello
+    volumes: [data:/www/data]
+    x-formation: {require: {node: n2}, copies: 3, copy_every: 5s}
+  web:
+    image: hello
+    x-formation: {only_on: [n1]}
+volumes: {data: {}}
+"""
 PATIENCE_S = 180
 BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"
 
@@ -41,16 +58,75 @@ def new() -> Iterator[Commands]:
 @pytest.fixture
 def old(new: Commands, tmp_path: Path) -> Commands:
     """The same cluster, but commands and the nodes that they start use the older version."""
-    if not (ROOT / ".git").exists() or (ROOT / ".git" / "shallow").exists():
-        pytest.skip(NO_HISTORY)
-    archive = subprocess.check_output(("git", "archive", OLDEST, "formation"), cwd=ROOT)
-    subprocess.run(("tar", "-x", "-C", tmp_path), input=archive, check=True)
+    commands = checked_out(OLDEST, new.network, tmp_path)
     # A distinct version shows which code each node runs.
     with (tmp_path / "formation" / "__init__.py").open("a") as file:
         file.write(f'__version__ = "{OLD_VERSION}"\n')
-    return Commands(replace(new.network, env=new.network.env | {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}))
+    return commands
 
 
+def checked_out(commit: str, network: LocalCluster, directory: Path) -> Commands:
+    """Unpack a commit's package, and return commands that use it."""
+    if not (ROOT / ".git").exists() or (ROOT / ".git" / "shallow").exists():
+        pytest.skip(NO_HISTORY)
+    archive = subprocess.check_output(("git", "archive", commit, "formation"), cwd=ROOT)
+    subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
+    return Commands(replace(network, env=network.env | {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
+@pytest.mark.parametrize(("version", "commit"), RELEASES_WITH_APPS.items(), ids=RELEASES_WITH_APPS.keys())
+def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_path: Path, version: str, commit: str) -> None:
+    """No guest restarts, every mix of versions makes copies, and the points of both versions can be restored."""
+    network, nodes, old = new.network, new.network.nodes, checked_out(commit, new.network, tmp_path)
+    for node in nodes:
+        old.network.start(node)
+    network.wait_until_meshed(timeout_s=PATIENCE_S)
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    up = ("up", "-f", str(tmp_path / "compose.yaml"))
+    old("image", "build", str(ROOT / "examples" / "hello"))
+    old(*up)
+    old("vm", "exec", "shop-db", "--", "sh", "-c", "echo old >/www/data/rows; sync")
+    old("backup", "create", "shop-db", "--name", "old")
+
+    def guests() -> dict[str, set[int]]:
+        return {vm["spec"]["name"]: hypervisors_of(vm["vm_id"]) for vm in nodes[0].client.rows("/v1/vms", "vms")}
+
+    def served_rows() -> list[str]:
+        return new("vm", "exec", "shop-web", "--", "wget", "-qO-", "http://db/data/rows", status=None).stdout.split()
+
+    def write_and_await_copy(row: str) -> None:
+        wait_for(lambda: served_rows() == rows, what="web reads every row from db", timeout_s=PATIENCE_S)
+        began_ms = time.time() * 1000
+        new("vm", "exec", "shop-db", "--", "sh", "-c", f"echo {row} >>/www/data/rows; sync")
+        rows.append(row)
+        wait_for(
+            lambda: any(point["taken_ms"] > began_ms for _, point, _ in copies_seen_by(nodes[0])),
+            what=f"another node holds a point from after the upgrade of {row}",
+            timeout_s=PATIENCE_S,
+        )
+
+    before, rows = guests(), ["old"]
+    assert [len(pids) for pids in before.values()] == [1, 1]
+    for index, node in enumerate(nodes):
+        assert versions(nodes) == [__version__] * index + [version] * (len(nodes) - index)
+        network.stop([node])
+        network.start(node)
+        network.wait_until_meshed(timeout_s=PATIENCE_S)
+        write_and_await_copy(node.name)
+    assert versions(nodes) == [__version__] * len(nodes)
+
+    for commands in (new, old):
+        commands(*up)
+    assert len(new.json("app", "history", "shop")) == 1
+    assert guests() == before
+    new("backup", "create", "shop-db", "--name", "new")
+    for point, expected in (("old", ["old"]), ("new", rows)):
+        new("backup", "restore", "shop-db", point, "--as", point)
+        assert new("vm", "exec", point, "--", "cat", "/www/data/rows").stdout.split() == expected
+
+
+@pytest.mark.deep("clusters")
 def test_a_cluster_upgrades_one_node_at_a_time(old: Commands, new: Commands, tmp_path: Path) -> None:
     """Every mix of versions accepts writes with one node down, a guest keeps running, and a node can be downgraded."""
     network, nodes = new.network, new.network.nodes

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 import pytest
 
 from formation.cli.demo.local_network import LocalNode
-from tests.e2e.conftest import Commands, hypervisors_of, wait_for
+from tests.e2e.conftest import CREATE_TIMEOUT_S, Commands, hypervisors_of, wait_for
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -98,6 +98,20 @@ def test_a_create_without_quorum_fails_and_takes_effect_later(formation: Command
     formation.network.start(n3)
     formation.network.wait_until_meshed([n1, n3])
     wait_for(lambda: any(vm["spec"]["name"] == "late" for vm in formation.json("vm", "list")), what="late takes effect")
+
+
+def test_a_vm_returns_with_its_data_after_a_power_cut_of_all_nodes(formation: Commands) -> None:
+    network, vm = formation.network, formation.json("vm", "create", "hello", "db", "--volume", "data=1GiB:/data")
+    formation("vm", "exec", "db", "--", "sh", "-c", "echo volume >/data/row; echo root >/root/row; sync")
+    (pid,) = hypervisors_of(vm["vm_id"])
+    for node in network.nodes:
+        network.kill(node)
+    os.kill(pid, signal.SIGKILL)
+    for node in network.nodes:
+        network.start(node)
+    network.wait_until_meshed()
+    read = partial(formation, "vm", "exec", "db", "--", "cat", "/data/row", "/root/row", status=None)
+    wait_for(lambda: read().stdout == "volume\nroot\n", what="db runs with its rows", timeout_s=CREATE_TIMEOUT_S)
 
 
 def test_a_vm_is_restored_from_a_snapshot(formation: Commands) -> None:

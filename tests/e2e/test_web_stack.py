@@ -24,6 +24,7 @@ from tests.e2e.lab_node import wait_for
 from tests.e2e.nat_lab import public_ip, sh, why_not
 
 pytestmark = [
+    pytest.mark.deep("apps"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

@@ -53,6 +53,7 @@ def _type(folder: Path, *lines: str, is_online: bool) -> str:
     return subprocess.check_output(command, cwd=folder, env=env, stdin=subprocess.DEVNULL, text=True, timeout=BLOCK_TIMEOUT_S)
 
 
+@pytest.mark.deep("packaging")
 def test_a_node_runs_in_a_container(base: Path, folder: Path) -> None:
     """It joins another node's cluster, exits cleanly when stopped, and keeps its identity in a new container."""
     (folder / "containers.conf").write_text(_SETTINGS.format(folder))

@@ -70,7 +70,7 @@ def debian(base: Path, folder: Path) -> Iterator[Booted]:
     enter = 'mount -t proc proc "$0/proc" && exec chroot "$0" "$@"'
     inside = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", enter, root)
     subprocess.run((*inside, "sh", "-c", install), env=ENVIRONMENT, check=True, timeout=BLOCK_TIMEOUT_S)
-    # The backports build that `bootstrap` installed, because this kernel may lack WireGuard.
+    # The build that `bootstrap` installed, because this kernel may lack WireGuard.
     shutil.copy(shutil.which("wireguard-go") or "wireguard-go", root / "usr/local/bin")
     with booted(root) as machine:
         machine.type(block("./bootstrap deb", {"./bootstrap deb": ""}))

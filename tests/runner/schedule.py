@@ -1,19 +1,17 @@
 """A pytest plugin that distributes a tier over pytest-xdist workers, so that the cores are busy and few guests run at once.
 
-It applies to runs with `--tier` and at least three workers. Each test belongs to one of three queues, by its path:
+It applies to runs with `--tier` and at least three workers. A unit of tests, usually a file, is in one of three queues:
 
-    waiting      Tests that mostly wait for timers or downloads. One worker runs them beside the others.
-    background   Pure computation that reads no real clock. It runs at low priority, on CPU time that others leave.
-    main         Everything else. All remaining workers run it, so their number limits how many tests load the machine.
+    background   Computation that reads no real clock. It runs at low priority, on CPU time that others leave.
+    waiting      Units that used little of a core when `durations.json` was recorded. One worker runs them beside the others.
+    main         Everything else. All remaining workers run it, so their number limits how many tests keep guests busy.
 
-A worker whose own queue is empty helps with a lighter queue, never with a heavier one. A file runs on one worker, in order.
-
-Both the main and the waiting queue run unit tests before tests with real nodes. Packaging comes between them, because it has
-its own namespaces. Some unit tests inspect the machine's interfaces and mesh namespaces, and a real node changes both.
+Each queue starts with its longest unit. A worker whose own queue is empty helps with a lighter queue, never with a heavier one.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from contextlib import suppress
@@ -33,76 +31,45 @@ class Queue(StrEnum):
     BACKGROUND = "background"
 
 
-# Path prefixes in running order, which is longest first where the rule above allows it. The longest matching prefix applies.
-ORDER = {
-    Queue.MAIN: (
-        "tests/unit/vmm/",
-        "",
-        "tests/e2e/test_database.py",
-        "tests/e2e/test_documents.py",
-        "tests/e2e/test_failover.py",
-        "tests/e2e/test_migration.py",
-        "tests/e2e/test_recovery.py",
-        "tests/e2e/test_drain.py",
-        "tests/e2e/test_web_stack.py",
-        "tests/e2e/test_kill_during_create.py",
-        "tests/e2e/test_chaos.py",
-        "tests/e2e/test_mesh_lab.py",
-        "tests/e2e/",
-        # It can use both cores, so it runs beside the short benchmark scenarios and not beside many nodes.
-        "tests/e2e/test_abuse.py",
-        "tests/bench/",
-    ),
-    Queue.WAITING: (
-        # Their clock jumps only after some idle real time, which is most of their duration.
-        "tests/unit/node/api/",
-        "tests/unit/node/cluster/",
-        "tests/unit/node/dashboard/",
-        "tests/unit/node/http/",
-        "tests/unit/node/observability/",
-        "tests/unit/node/proxy/",
-        "tests/unit/node/queries/",
-        "tests/unit/node/sharing/",
-        "tests/packaging/",
-        "tests/interop/",
-        # These use about half a core or less on average.
-        "tests/e2e/test_guest_runtime.py",
-        "tests/e2e/test_compose.py",
-        "tests/e2e/test_mesh_paths.py",
-        "tests/e2e/test_events.py",
-        "tests/e2e/test_lost_machine.py",
-        "tests/e2e/test_sleep.py",
-        "tests/e2e/test_far_apart.py",
-        "tests/e2e/test_nat.py",
-        "tests/e2e/test_published_ports.py",
-        "tests/e2e/test_shared_volumes.py",
-        "tests/e2e/test_secrets.py",
-        "tests/e2e/test_finding.py",
-        "tests/e2e/test_peers.py",
-        "tests/e2e/test_state_import.py",
-        "tests/e2e/test_cells.py",
-        "tests/e2e/test_observer.py",
-    ),
-    Queue.BACKGROUND: ("tests/sim/", "tests/property/"),
-}
-# These directories share expensive fixtures between files, and run on one worker.
-KEPT_TOGETHER = ("tests/packaging/",)
+DURATIONS_FILE = Path(__file__).with_name("durations.json")
+"""Tier -> unit -> its wall time and CPU time in seconds. `costs.py` records it."""
+WAITING_LOAD_MAX = 0.35
+BACKGROUND = (
+    *("tests/sim/", "tests/property/", "tests/unit/node/vms/", "tests/unit/node/copies/", "tests/unit/state/machine/"),
+    *("tests/unit/vmm/allocator/", "tests/unit/vmm/lifecycle/", "tests/unit/vmm/migration/", "tests/unit/vmm/test_leases.py"),
+)
+# The `formation` fixture gives the tests of these files one cluster. They leave its nodes' settings as they are.
+SHARING_A_CLUSTER = tuple(
+    f"tests/e2e/test_{name}.py" for name in ("vm_life", "guest", "mesh", "networks", "services", "vm_changes", "vm_update")
+)
+# Each group of paths shares expensive fixtures, and runs on one worker.
+KEPT_TOGETHER = (("tests/packaging/",), SHARING_A_CLUSTER)
 # These tests are independent, and are distributed one by one so that all workers finish at about the same time.
-SPLIT_BY_TEST = ("tests/sim/", "tests/bench/test_scenarios.py")
+SPLIT_BY_TEST = ("tests/sim/test_cluster.py", "tests/bench/test_scenarios.py")
 BACKGROUND_NICENESS = 19
 # A worker starts a test only when it knows the next one, or that none follows.
 _PENDING_COUNT_MIN = 2
 
 
-def position_of(test_id: str) -> tuple[Queue, int]:
-    """The queue of a test, and its rank in that queue."""
-    matches = (
-        (len(prefix), queue, rank)
-        for queue, prefixes in ORDER.items()
-        for rank, prefix in enumerate(prefixes)
-        if test_id.startswith(prefix)
-    )
-    return max(matches)[1:]
+def unit_of(test_id: str) -> str:
+    """The name of the tests that run with this one, in order and on one worker."""
+    if test_id.startswith(SPLIT_BY_TEST):
+        return test_id
+    return next((group[0] for group in KEPT_TOGETHER if test_id.startswith(group)), test_id.partition("::")[0])
+
+
+@cache
+def recorded_durations() -> dict[str, dict[str, list[int]]]:
+    return json.loads(DURATIONS_FILE.read_text())
+
+
+@cache
+def position_of(unit: str, tier: str) -> tuple[Queue, int]:
+    """The queue of a unit, and its rank in that queue."""
+    wall_s, cpu_s = recorded_durations().get(tier, {}).get(unit, (0, 0))
+    if unit.startswith(BACKGROUND):
+        return Queue.BACKGROUND, -cpu_s
+    return Queue.WAITING if cpu_s < WAITING_LOAD_MAX * wall_s else Queue.MAIN, -wall_s
 
 
 class QueueScheduling(LoadScopeScheduling):
@@ -124,9 +91,7 @@ class QueueScheduling(LoadScopeScheduling):
         return pending[0] if pending else None
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(SPLIT_BY_TEST):
-            return nodeid
-        return next((prefix for prefix in KEPT_TOGETHER if nodeid.startswith(prefix)), nodeid.partition("::")[0])
+        return unit_of(nodeid)
 
     def _reschedule(self, node: WorkerController) -> None:
         while not node.shutting_down and self._pending_of(self.assigned_work[node]) < _PENDING_COUNT_MIN:
@@ -134,7 +99,7 @@ class QueueScheduling(LoadScopeScheduling):
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         queues = list(Queue)
-        positions = {scope: position_of(scope) for scope in self.workqueue}
+        positions = {scope: position_of(scope, self.config.getoption("tier")) for scope in self.workqueue}
         for queue in queues[queues.index(Queue(node.workerinput["queue"])) :]:
             if ranked := [(rank, scope) for scope, (its_queue, rank) in positions.items() if its_queue is queue]:
                 self.workqueue.move_to_end(min(ranked)[1], last=False)
@@ -147,14 +112,14 @@ class CpuTimeout:
     """Applies the background queue's timeouts to CPU time: on any worker, its tests can wait for a core for minutes."""
 
     def pytest_timeout_set_timer(self, item: pytest.Item, settings: Any) -> bool | None:
-        if position_of(item.nodeid)[0] is not Queue.BACKGROUND:
+        if not item.nodeid.startswith(BACKGROUND):
             return None
         signal.signal(signal.SIGPROF, lambda *_: pytest.fail(f"Timeout: more than {settings.timeout:.0f} s of CPU time"))
         signal.setitimer(signal.ITIMER_PROF, settings.timeout)
         return True
 
     def pytest_timeout_cancel_timer(self, item: pytest.Item) -> bool | None:
-        if position_of(item.nodeid)[0] is not Queue.BACKGROUND:
+        if not item.nodeid.startswith(BACKGROUND):
             return None
         signal.setitimer(signal.ITIMER_PROF, 0)
         return True
@@ -172,7 +137,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Lower a worker's priority when it reaches the background queue, which is the last one that it serves."""
     is_scheduled = getattr(item.config, "workerinput", {}).get("uses_queues")
-    if is_scheduled and position_of(item.nodeid)[0] is Queue.BACKGROUND and not item.config.getoption("same_priority"):
+    if is_scheduled and item.nodeid.startswith(BACKGROUND) and not item.config.getoption("same_priority"):
         _lower_priority()
 
 

@@ -1,7 +1,8 @@
-"""A pytest plugin that adds `--tier quick` and `--tier full`.
+"""A pytest plugin that adds `--tier quick`, `--tier full` and `--tier deep [--part PART]`.
 
-The full tier is every test. The quick tier leaves out the directories and markers below, except for tests marked `quick`.
-A quick test may need only the packages that `./bootstrap demo` installs.
+A test with the marker `deep(PART)` is in that part of the deep tier, and every other test is in the full tier. The quick tier
+is the full tier without the directories and markers below, except for tests marked `quick`. A quick test may need only the
+packages that `./bootstrap demo` installs.
 """
 
 from __future__ import annotations
@@ -10,18 +11,32 @@ import pytest
 
 FULL_ONLY_DIRECTORIES = ("tests/bench/", "tests/e2e/", "tests/interop/", "tests/packaging/", "tests/web/")
 FULL_ONLY_MARKERS = frozenset({"processes", "slow", "vm"})
+TIERS = ("quick", "full", "deep")
+DEEP_PARTS = ("seeds", "apps", "vms", "clusters", "bench", "packaging", "qemu")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=("quick", "full"), help="run one tier of tests; see docs/contributing.md")
+    parser.addoption("--tier", choices=TIERS, help="run one tier of tests; see docs/contributing.md")
+    parser.addoption("--part", choices=DEEP_PARTS, help="run only this part of the deep tier")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("tier") == "quick":
-        config.hook.pytest_deselected(items=[item for item in items if not is_quick(item)])
-        items[:] = filter(is_quick, items)
+    if wanted := config.getoption("part") or config.getoption("tier"):
+        config.hook.pytest_deselected(items=[item for item in items if wanted not in tiers_of(item)])
+        items[:] = [item for item in items if wanted in tiers_of(item)]
 
 
-def is_quick(item: pytest.Item) -> bool:
+def tiers_of(item: pytest.Item) -> tuple[str, ...]:
+    """The tiers that run a test, and its part if it is in the deep tier."""
+    if deep := item.get_closest_marker("deep"):
+        if len(deep.args) != 1 or deep.args[0] not in DEEP_PARTS:
+            raise pytest.UsageError(f"{item.nodeid}: the marker `deep` needs one of these parts: {', '.join(DEEP_PARTS)}")
+        return "deep", deep.args[0]
     markers = {marker.name for marker in item.iter_markers()}
-    return "quick" in markers or not (item.nodeid.startswith(FULL_ONLY_DIRECTORIES) or markers & FULL_ONLY_MARKERS)
+    is_full_only = item.nodeid.startswith(FULL_ONLY_DIRECTORIES) or markers & FULL_ONLY_MARKERS
+    return ("full",) if is_full_only and "quick" not in markers else ("full", "quick")
+
+
+def sweep(values, *, in_full=1, part="seeds"):
+    """Arguments for `parametrize`, of which the first `in_full` are in the full tier and the others in the deep tier."""
+    return [pytest.param(value, marks=[pytest.mark.deep(part)] * (index >= in_full)) for index, value in enumerate(values)]

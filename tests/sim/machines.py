@@ -26,12 +26,6 @@ class InvariantError(AssertionError):
     """An invariant was violated. The message starts with its name."""
 
 
-async def run_inline(call, *args, **_):
-    """Replace `trio.to_thread.run_sync`, because virtual time would run ahead of a real thread."""
-    await trio.lowlevel.checkpoint()
-    return call(*args)
-
-
 class Cluster(Nodes):
     """A cluster in which every node runs VMs. One task simulates all guards."""
 

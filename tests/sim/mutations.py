@@ -178,7 +178,7 @@ def _nullify_always(self: Spine) -> None:
         self._promise_vote(Kind.NULLIFY, view, NO_HASH)
 
 
-_mutation("nullify after finalize", "lossy", (Spine, "_nullify", _nullify_always))
+_mutation("nullify after finalize", "lossy", (Spine, "_nullify", _nullify_always), first_seed=4)
 
 
 def _recover_no_vote(self: Learner, kind: Kind, raw: bytes) -> None:
@@ -190,6 +190,7 @@ _mutation(
     "crash-at-commit",
     (Learner, "recover_vote", _recover_no_vote),
     change=lambda plan: replace(plan, crash_at_commit=0.2, power_cut=True),
+    first_seed=3,
 )
 
 
@@ -247,6 +248,7 @@ _mutation(
     "byzantine",
     (BlockGate, "_is_dep_met", lambda self, dep: self._table.certified_seq(dep.lane) >= dep.seq),
     change=lambda plan: replace(plan, behaviours=(("bad-deps",),), voter_count=4),
+    first_seed=3,
 )
 
 
@@ -315,10 +317,15 @@ _mutation(
     "leases",
     (Lease, "is_live", lambda self, now_ms: True),
     (Claims, "expire", lambda self, now_ms, count_max: ()),
+    first_seed=4,
 )
 _mutation("anybody renews", "calm", (Claims, "_held_by", _held_by_anyone), change=lambda plan: replace(plan, mix="claims"))
 _mutation(
-    "one may hold any number", "calm", (Claims, "_void_count", lambda *_: ""), change=lambda plan: replace(plan, mix="claims")
+    "one may hold any number",
+    "calm",
+    (Claims, "_void_count", lambda *_: ""),
+    change=lambda plan: replace(plan, mix="claims"),
+    first_seed=3,
 )
 _mutation(
     "roles are not asked for",
@@ -357,6 +364,7 @@ _mutation(
     (CutOracle, "_check_close", lambda self, head: Verdict.ACCEPT),
     (LaneTable, "older", lambda self, lane: []),
     change=lambda plan: replace(plan, behaviours=(("lead-close",),), voter_count=4),
+    first_seed=6,
 )
 
 

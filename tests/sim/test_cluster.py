@@ -10,6 +10,7 @@ from formation.state.store.interface import Record
 from tests.sim.cluster import Cluster, SimulationError, run
 from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
+FIRST_SEED_COUNT = 3
 SEED_COUNT = 42
 SEEDS_PER_TEST = 14
 # The scenarios of sizes resemble each other, so each gets fewer seeds. The longest changes the committee twelve times.
@@ -31,6 +32,12 @@ assert sum(len(batch.values[1]) for batch in BATCHES) >= 1_000
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("scenario", MUST_HOLD)
+def test_first_seeds_satisfy_all_invariants(scenario: str) -> None:
+    assert sum(run(scenario, seed).counts.by_name["heights"] for seed in range(FIRST_SEED_COUNT)) >= FIRST_SEED_COUNT
+
+
+@pytest.mark.deep("seeds")
 # Each test runs its clusters for about a second each. The timeout only has to catch a hang.
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("scenario", "seeds"), BATCHES)

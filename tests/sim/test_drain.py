@@ -27,22 +27,15 @@ from formation.state.change_feed import Level
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.hypervisor import FakeVm
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
-from tests.sim.machines import run_inline
 from tests.unit.node.nodes import NO_IMAGE, Nodes, eventually, requested
 from tests.unit.vmm.fakes import FakePack
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_threads")]
+pytestmark = pytest.mark.slow
 
 HOLDER, INGRESS, TARGET, FOLLOWER = 0, 1, 2, 4
 STOP = VmDesired(desired=Desired.STOPPED, generation=1)
 # Virtual time in which every message arrives, and no limit is reached.
 SOON_S = 2.0
-
-
-@pytest.fixture
-def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run blocking calls inline, so that the clock never jumps while one is running."""
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 class Requests:

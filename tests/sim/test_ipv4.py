@@ -18,17 +18,12 @@ from formation.node.queries.ipv4 import hidden_networks
 from formation.pack.guest import BUSYBOX_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.lifecycle import supervisor
-from tests.sim.machines import Cluster, run_inline
+from tests.sim.machines import Cluster
 from tests.unit.node.nodes import NO_IMAGE, advertised, eventually, requested
 
 pytestmark = pytest.mark.slow
 
 SMALL = "10.1.0.0/24"
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 class MeshCluster(Cluster):

@@ -21,18 +21,13 @@ from formation.node.proxy.attach import RunLogRequest
 from formation.state.change_feed import Level
 from formation.vmm.guest.run_log import RunLog
 from formation.vmm.lifecycle.observer import VmObserver
-from tests.sim.machines import InvariantError, cluster, run_inline
+from tests.sim.machines import InvariantError, cluster
 from tests.unit.node.nodes import NO_IMAGE, OTHER, USER, eventually, now_ms, requested
 
 pytestmark = pytest.mark.slow
 
 MINUTE_MS = 60_000
 EACH_MINUTE = JobSpec(schedule="* * * * *")
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 class Boots:

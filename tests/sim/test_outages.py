@@ -9,7 +9,8 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.spec import PLACEMENT_TTL_MS, Cordon, VolumeSpec
-from tests.sim.machines import InvariantError, cluster, run_inline
+from tests.runner.tiers import sweep
+from tests.sim.machines import InvariantError, cluster
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -18,11 +19,6 @@ VOLUMES = (VolumeSpec(name="data", size_gib=1, path="/data"),)
 FAILOVER_S = 20
 LONG_S = PLACEMENT_TTL_MS / 1000 + 20
 NODES = range(4)
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 async def kill(nodes, rng, victim):
@@ -92,7 +88,7 @@ async def run_outages(folder, seed, *, faults=FAULTS):
             assert before in nodes.rows(waits)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", sweep(SEEDS))
 async def test_outages_lose_no_data_and_stop_no_vm_without_failover(seed, tmp_path, autojump_clock):
     await run_outages(tmp_path, seed)
 

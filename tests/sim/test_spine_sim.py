@@ -63,6 +63,7 @@ def test_final_chains_agree_and_all_work_becomes_final(trouble: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.deep("seeds")
 def test_invariants_hold_for_more_seeds(trouble: str) -> None:
     check_seeds(trouble, range(SEED_COUNT, SEED_COUNT + SEED_COUNT_SLOW))
 

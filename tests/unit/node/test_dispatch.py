@@ -116,7 +116,7 @@ async def dispatching(directory: Path, *held: str) -> AsyncIterator[Rig]:
         nursery.cancel_scope.cancel()
 
 
-async def test_each_intent_for_a_vm_wakes_it_once(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_each_intent_for_a_vm_wakes_it_once(tmp_path: Path, autojump_clock: Clock) -> None:
     async with dispatching(tmp_path) as rig:
         vm_id = await rig.ask()
         await trio.sleep(1)
@@ -127,7 +127,7 @@ async def test_each_intent_for_a_vm_wakes_it_once(tmp_path: Path, jumping_clock:
             assert rig.was_woken() == [vm_id]
 
 
-async def test_a_committee_change_updates_the_guards_at_once(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_committee_change_updates_the_guards_at_once(tmp_path: Path, autojump_clock: Clock) -> None:
     """If the node died before its next sweep, its VMs would keep running without a deadline."""
     async with dispatching(tmp_path) as rig:
         (seat,) = rig.node.state.replica.state.committee.seats
@@ -135,7 +135,7 @@ async def test_a_committee_change_updates_the_guards_at_once(tmp_path: Path, jum
         assert rig.woken.refresh_count == 1
 
 
-async def test_a_claim_wakes_its_vm_and_a_status_does_not(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_claim_wakes_its_vm_and_a_status_does_not(tmp_path: Path, autojump_clock: Clock) -> None:
     """A holder need not react to its own reports."""
     async with dispatching(tmp_path) as rig:
         vm_id = await rig.ask()
@@ -146,7 +146,7 @@ async def test_a_claim_wakes_its_vm_and_a_status_does_not(tmp_path: Path, jumpin
 
 
 @pytest.mark.parametrize("object_id", ["../../etc", "vm-aaaaaaaaaaaaaaaa"])
-async def test_a_void_change_wakes_nothing(object_id: str, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_void_change_wakes_nothing(object_id: str, tmp_path: Path, autojump_clock: Clock) -> None:
     """It has no effect, and its object id is untrusted."""
     async with dispatching(tmp_path) as rig:
         with pytest.raises(ConflictError):
@@ -157,7 +157,7 @@ async def test_a_void_change_wakes_nothing(object_id: str, tmp_path: Path, jumpi
         assert rig.was_woken() == []
 
 
-async def test_a_renewal_wakes_nothing_but_a_release_does(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_renewal_wakes_nothing_but_a_release_does(tmp_path: Path, autojump_clock: Clock) -> None:
     """A renewal changes only the expiry, which only the holder needs. After a release another node may claim the VM."""
     async with dispatching(tmp_path) as rig:
         vm_id = await rig.ask()
@@ -220,7 +220,7 @@ async def _so_far(state: StateService) -> AsyncIterator[Any]:
             return
 
 
-async def test_a_node_change_wakes_only_unplaced_vms(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_node_change_wakes_only_unplaced_vms(tmp_path: Path, autojump_clock: Clock) -> None:
     async with dispatching(tmp_path) as rig:
         placed, waiting = await rig.ask("placed"), await rig.ask("waiting")
         await rig.say(CLAIM, placed)
@@ -232,7 +232,7 @@ async def test_a_node_change_wakes_only_unplaced_vms(tmp_path: Path, jumping_clo
         assert rig.was_woken() == [waiting]
 
 
-async def test_a_gap_wakes_all_vms(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_gap_wakes_all_vms(tmp_path: Path, autojump_clock: Clock) -> None:
     """The missed changes may concern any of them."""
     async with dispatching(tmp_path) as rig:
         placed, waiting = await rig.ask("placed"), await rig.ask("waiting")
@@ -251,7 +251,7 @@ async def test_a_gap_wakes_all_vms(tmp_path: Path, jumping_clock: Clock) -> None
         assert {placed, waiting} <= set(rig.was_woken())
 
 
-async def test_held_images_are_reconciled_with_the_state_at_start(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_held_images_are_reconciled_with_the_state_at_start(tmp_path: Path, autojump_clock: Clock) -> None:
     """An unlisted image is announced, and a lost one is withdrawn. An image that the cluster does not know is ignored."""
     async with running(tmp_path, hosts=frozenset()) as nodes, trio.open_nursery() as nursery:
         node, lost, found = nodes[0], IMAGE, "sha256:" + "1" * 64
@@ -267,7 +267,7 @@ async def test_held_images_are_reconciled_with_the_state_at_start(tmp_path: Path
         nursery.cancel_scope.cancel()
 
 
-async def test_an_image_pulled_for_a_vm_is_announced(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_image_pulled_for_a_vm_is_announced(tmp_path: Path, autojump_clock: Clock) -> None:
     """This node's own `image.ready` event triggers the announcement."""
     async with dispatching(tmp_path) as rig:
         await tell_image(rig.node, IMAGE)
@@ -297,7 +297,7 @@ class Refusing:
         return await self._state.append_event(event, object_id)
 
 
-async def test_a_failed_announcement_is_retried(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_failed_announcement_is_retried(tmp_path: Path, autojump_clock: Clock) -> None:
     """A missing quorum must not end the node."""
     async with running(tmp_path, hosts=frozenset()) as nodes, trio.open_nursery() as nursery:
         node = nodes[0]
@@ -313,7 +313,7 @@ async def test_a_failed_announcement_is_retried(tmp_path: Path, jumping_clock: C
         nursery.cancel_scope.cancel()
 
 
-async def test_a_follower_announces_no_images(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_follower_announces_no_images(tmp_path: Path, autojump_clock: Clock) -> None:
     """It may not write, and that is not an error."""
     async with running(tmp_path, observers=1, hosts=frozenset()) as nodes, trio.open_nursery() as nursery:
         await tell_image(nodes[0], IMAGE)
@@ -345,7 +345,7 @@ def holders(node: Node, digest: str) -> tuple[str, ...]:
 
 
 async def test_an_intent_certified_before_a_crash_is_handled_after_the_restart(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """The node dies before it handles the intent. After the restart, the VM runs once.
 

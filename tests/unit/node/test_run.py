@@ -280,7 +280,7 @@ async def test_a_follower_serves_reads_and_writes_nothing(tmp_path: Path, proces
             os.kill(os.getpid(), signal.SIGTERM)
 
 
-async def test_a_follower_advertises_itself_once_admitted(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_follower_advertises_itself_once_admitted(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """Before that, the voters would reject its write."""
     async with running(tmp_path, observers=1, hosts=frozenset()) as nodes, trio.open_nursery() as nursery:
         follower = nodes[1]

@@ -14,7 +14,7 @@ from tests.unit.node.nodes import advertised, eventually, running
 
 
 async def test_a_new_event_waits_for_the_last_node(
-    tmp_path: Path, jumping_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error names the older nodes, comparing versions numerically. After their upgrade the same intent is accepted."""
     monkeypatch.setattr(AccountRegistered, "since", "9.10.0")

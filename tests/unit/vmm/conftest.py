@@ -1,27 +1,14 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import trio
 
 from formation.testing.hypervisor import FakeHost
 from tests.unit.vmm.machines import BENCHES, VM, Bench
 from tests.unit.vmm.real_guest.inventory import Site
-
-
-@pytest.fixture
-def inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run blocking calls inline, because an autojumping clock would run ahead of real threads."""
-
-    async def run_sync(call: Callable[..., Any], *args: Any, **_: Any) -> Any:
-        await trio.lowlevel.checkpoint()
-        return call(*args)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
 @pytest.fixture(params=BENCHES)

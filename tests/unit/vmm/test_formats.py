@@ -110,7 +110,6 @@ async def test_old_secrets_open_and_are_rewritten_with_a_marker(tmp_path: Path) 
         (b"formation-secrets 2\n" + OLD_SECRETS, "format 2"),
     ],
 )
-@pytest.mark.usefixtures("inline_threads")
 async def test_unreadable_secrets_are_an_error_until_a_valid_copy_arrives(
     tmp_path: Path, data: bytes, cause: str, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -181,8 +180,7 @@ def test_host_shutdown_reports_a_damaged_record_and_continues(tmp_path: Path) ->
     assert sorted(errors) == [VM, OTHER]
 
 
-@pytest.mark.usefixtures("inline_threads", "autojump_clock")
-@pytest.mark.usefixtures("inline_threads")
+@pytest.mark.usefixtures("autojump_clock")
 async def test_a_damaged_record_blocks_only_its_own_vm(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     class ReadsRecords(FakeHypervisor):
         async def adopt_vm(self, vm_id: str):

@@ -22,8 +22,6 @@ from formation.vmm.ledger import LedgerEntry
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record
 from tests.unit.vmm.test_service import HAPPY, delete, fake_hypervisor, running, set_desired, until_phase
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 Clock = trio.testing.MockClock
 TTL_S = PLACEMENT_TTL_MS / 1000
 # The spine may be half a second ahead, and ending the process takes another half.

@@ -20,8 +20,6 @@ from formation.vmm.lifecycle.supervisor import STARVED_FACTOR_MAX
 from formation.vmm.runtime_state import RESTART_COUNT_MAX, RESTART_FORGIVEN_AFTER_S, RESTART_PAUSE_S_MAX, RETRY_COUNT_MAX
 from tests.unit.vmm.fakes import BIG, VM, FakeClock, Rig, make_rig, node, record
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 HAPPY = ["vm.claimed", "vm.scheduled", "image.ready", "net.leased", "vm.created", "vm.booted", "vm.ready"]
 
 

@@ -14,7 +14,7 @@ from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
 from formation.core.spec import Resources
 from formation.testing.hypervisor import FakeVm
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed
 from tests.unit.node.nodes import USER, eventually, now_ms
 
@@ -68,7 +68,6 @@ class User(Bridge):
 
 @pytest.fixture
 def user(tmp_path, monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
     monkeypatch.setattr(deployer, "POLL_INTERVAL_S", 1.0)
     report_ready = FakeVm.report_ready
 

@@ -28,18 +28,12 @@ def _alternating_case(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream.secrets, "randbits", lambda count: (1 << count) // 3)
 
 
-@pytest.fixture
-def jumping_clock() -> trio.testing.MockClock:
-    """A timeout passes once every task has been idle for a moment. All packets travel within this process."""
-    return trio.testing.MockClock(autojump_threshold=0.2)
-
-
 def lower_case(query: dns.message.Message, address: str = REAL) -> bytes:
     return addressed(dns.message.make_query(query.question[0].name.to_text().lower(), "A", id=query.id), address)
 
 
 async def test_a_resolver_that_loses_letter_case_is_used_after_a_second_query_confirms_it(
-    jumping_clock: trio.testing.MockClock,
+    autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with resolver(lambda query: (lower_case(query),)) as (place, asked), serving(place) as service:
         assert texts(await ask(service, "a.Example.org")) == [REAL]
@@ -50,7 +44,7 @@ async def test_a_resolver_that_loses_letter_case_is_used_after_a_second_query_co
 
 @pytest.mark.parametrize("is_known", [True, False])
 async def test_a_false_answer_in_another_case_does_not_turn_the_check_off(
-    jumping_clock: trio.testing.MockClock, is_known: bool
+    autojump_clock: trio.testing.MockClock, is_known: bool
 ) -> None:
     """The real answer to that query is lost. A resolver that is known to preserve case is then queried over TCP."""
     replies: list[Reply] = [
@@ -89,7 +83,7 @@ def rejection(code: int, *, has_question: bool) -> Reply:
     ],
 )
 async def test_a_resolver_without_edns_is_queried_without_it(
-    jumping_clock: trio.testing.MockClock, reply_to_edns: Reply
+    autojump_clock: trio.testing.MockClock, reply_to_edns: Reply
 ) -> None:
     async with (
         resolver(lambda query: reply_to_edns(query) if query.edns >= 0 else (addressed(query),)) as (place, asked),

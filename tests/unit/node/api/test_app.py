@@ -107,7 +107,7 @@ def client_with(nodes: Nodes, *, vmm: Any = None, pack: Any = None) -> Client:
 # --- reads -----------------------------------------------------------------------------------------------------------
 
 
-async def test_objects_are_listed_and_found_by_id_name_or_prefix(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_objects_are_listed_and_found_by_id_name_or_prefix(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         client = nodes.client()
         vm_id, _ = await nodes.boot()
@@ -122,7 +122,7 @@ async def test_objects_are_listed_and_found_by_id_name_or_prefix(tmp_path: Path,
             assert (await client.get(f"/v1/images/{ref}")).json()["digest"] == digest
 
 
-async def test_an_account_registers_itself(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_account_registers_itself(tmp_path: Path, autojump_clock: Clock) -> None:
     """The response names the account even though the intent has no object id."""
     async with running(tmp_path) as nodes:
         answer = await nodes.client().post("/v1/intents", nodes.sign(AccountRegistered(label="ann")).signed.raw)
@@ -144,7 +144,7 @@ async def test_an_account_registers_itself(tmp_path: Path, jumping_clock: Clock)
     ],
 )
 async def test_unknown_objects_and_routes_are_not_found(
-    method: str, path: str, status: int, tmp_path: Path, jumping_clock: Clock
+    method: str, path: str, status: int, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     async with running(tmp_path) as nodes:
         assert (await nodes.client().request(method, path)).error() == (status, "not_found")
@@ -155,7 +155,7 @@ async def test_unknown_objects_and_routes_are_not_found(
     [("POST", "/v1/status", "GET, HEAD"), ("GET", "/v1/intents", "POST"), ("DELETE", "/v1/voters", "GET, HEAD, POST")],
 )
 async def test_a_wrong_method_gets_the_allowed_methods(
-    method: str, path: str, allowed: str, tmp_path: Path, jumping_clock: Clock
+    method: str, path: str, allowed: str, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """RFC 9110 section 15.5.6."""
     async with running(tmp_path) as nodes:
@@ -164,26 +164,26 @@ async def test_a_wrong_method_gets_the_allowed_methods(
 
 
 @pytest.mark.parametrize("query", ["dry_run=True", "dry_run=yes", "dry_run", "dry_run=1&dry_run=0"])
-async def test_a_misspelt_dry_run_is_rejected_and_not_run(query: str, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_misspelt_dry_run_is_rejected_and_not_run(query: str, tmp_path: Path, autojump_clock: Clock) -> None:
     """Python's HTTP libraries send a bool as `True`."""
     async with running(tmp_path) as nodes:
         assert (await nodes.client().request("POST", "/v1/images/prune", query=query)).error() == (400, "usage")
 
 
-async def test_json_with_invalid_utf8_is_a_usage_error(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_json_with_invalid_utf8_is_a_usage_error(tmp_path: Path, autojump_clock: Clock) -> None:
     """msgspec does not raise one of its own errors for this."""
     async with running(tmp_path) as nodes:
         for path, body in (("cordon", b'{"cordon": "\xff"}'), ("log/level", b'{"level": "\xff"}')):
             assert (await nodes.client().post(f"/v1/{path}", body)).error() == (400, "usage")
 
 
-async def test_an_image_may_be_named_like_a_route(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_image_may_be_named_like_a_route(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         digest = await nodes.build(name="build")
         assert (await nodes.client().get("/v1/images/build")).json()["digest"] == digest
 
 
-async def test_a_name_that_two_accounts_use_is_a_conflict(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_name_that_two_accounts_use_is_a_conflict(tmp_path: Path, autojump_clock: Clock) -> None:
     """Names are unique only within an account. The id is still unambiguous."""
     async with running(tmp_path) as nodes:
         image = await nodes.build()
@@ -211,7 +211,7 @@ async def test_a_name_that_two_accounts_use_is_a_conflict(tmp_path: Path, jumpin
     ],
 )
 async def test_each_error_has_its_status(
-    error: type[FormationError], status: int, tmp_path: Path, jumping_clock: Clock
+    error: type[FormationError], status: int, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     async with running(tmp_path) as nodes:
         answer = await client_with(nodes, vmm=Broken(error("so it is", hint="do that"))).get("/v1/status")
@@ -226,7 +226,7 @@ def test_error_json_has_only_code_message_and_hint() -> None:
     }
 
 
-async def test_an_internal_error_leaks_no_details(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_internal_error_leaks_no_details(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         answer = await client_with(nodes, vmm=Broken(RuntimeError("secret"))).get("/v1/status")
         assert answer.error() == (500, "failed")
@@ -244,7 +244,7 @@ def test_a_lone_formation_error_is_extracted_from_a_group() -> None:
 # --- intents ---------------------------------------------------------------------------------------------------------
 
 
-async def test_an_intent_is_acknowledged_once_certified(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_intent_is_acknowledged_once_certified(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         intent = nodes.sign(requested(await nodes.build()))
         answer = await nodes.client().post("/v1/intents", intent.signed.raw)
@@ -255,7 +255,7 @@ async def test_an_intent_is_acknowledged_once_certified(tmp_path: Path, jumping_
         assert (vm.owner, vm.trace_id) == (USER.account_id, answer.json()["trace_id"])
 
 
-async def test_a_repeated_intent_is_idempotent(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_repeated_intent_is_idempotent(tmp_path: Path, autojump_clock: Clock) -> None:
     """This also holds when the repeat goes to another node."""
     async with running(tmp_path, voters=4) as nodes:
         intent = nodes.sign(requested(await nodes.build())).signed.raw
@@ -267,7 +267,7 @@ async def test_a_repeated_intent_is_idempotent(tmp_path: Path, jumping_clock: Cl
         assert len(nodes[1].state.view.vms()) == 1
 
 
-async def test_later_intents_keep_the_vms_trace_id(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_later_intents_keep_the_vms_trace_id(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         vm = nodes[0].state.view.vm(vm_id)
@@ -318,7 +318,7 @@ MakeIntent = Callable[[Nodes, str], SignedIntent]
     ],
 )
 async def test_an_invalid_intent_is_rejected_and_not_written(
-    make: MakeIntent, expected: tuple[int, str], tmp_path: Path, jumping_clock: Clock
+    make: MakeIntent, expected: tuple[int, str], tmp_path: Path, autojump_clock: Clock
 ) -> None:
     async with running(tmp_path) as nodes:
         intent = make(nodes, await nodes.build())
@@ -329,12 +329,12 @@ async def test_an_invalid_intent_is_rejected_and_not_written(
 
 
 @pytest.mark.parametrize("body", [b"", b"hello", b"\x84" * 100, b"x" * (INTENT_SIZE_MAX_BYTES + 1)])
-async def test_a_body_that_is_not_an_intent_is_rejected(body: bytes, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_body_that_is_not_an_intent_is_rejected(body: bytes, tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         assert (await nodes.client().post("/v1/intents", [body, b""])).error() == (400, "usage")
 
 
-async def test_a_vm_name_is_unique_per_account(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_name_is_unique_per_account(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         image = await nodes.build()
         await nodes.create(image)
@@ -344,7 +344,7 @@ async def test_a_vm_name_is_unique_per_account(tmp_path: Path, jumping_clock: Cl
         await nodes.create(image, key=OTHER)
 
 
-async def test_only_the_owner_changes_a_vm(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_only_the_owner_changes_a_vm(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id = await nodes.create(await nodes.build())
         answer = await nodes.client().post("/v1/intents", nodes.sign(VmDeleted(), vm_id, key=OTHER).signed.raw)
@@ -352,7 +352,7 @@ async def test_only_the_owner_changes_a_vm(tmp_path: Path, jumping_clock: Clock)
         assert nodes[0].state.view.vm(vm_id) is not None
 
 
-async def test_starting_a_running_vm_is_a_conflict(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_starting_a_running_vm_is_a_conflict(tmp_path: Path, autojump_clock: Clock) -> None:
     """Resending an intent that was already accepted is not a conflict."""
     async with running(tmp_path) as nodes:
         vm_id = await nodes.create(await nodes.build())
@@ -372,7 +372,7 @@ def phase_of(nodes: Nodes, vm_id: str) -> str:
     return record.status.phase.value if record is not None else ""
 
 
-async def test_a_deletion_is_acknowledged_once_final(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_deletion_is_acknowledged_once_final(tmp_path: Path, autojump_clock: Clock) -> None:
     """A deletion takes effect only when the spine has ordered it."""
     async with running(tmp_path, voters=4, hosts=frozenset()) as nodes:
         vm_id = await nodes.create(await nodes.build())
@@ -382,7 +382,7 @@ async def test_a_deletion_is_acknowledged_once_final(tmp_path: Path, jumping_clo
         assert nodes[0].state.view.vm_is_deleted(vm_id, Level.FINAL)
 
 
-async def test_one_of_two_concurrent_deletions_is_a_conflict(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_one_of_two_concurrent_deletions_is_a_conflict(tmp_path: Path, autojump_clock: Clock) -> None:
     """Both intents pass validation on their nodes. The spine orders them, and the second is void."""
     async with running(tmp_path, voters=4, hosts=frozenset()) as nodes:
         vm_id = await nodes.create(await nodes.build())
@@ -401,7 +401,7 @@ async def test_one_of_two_concurrent_deletions_is_a_conflict(tmp_path: Path, jum
         assert lost.json()["detail"] == "no such object"
 
 
-async def test_a_deletion_without_a_quorum_times_out_and_takes_effect_later(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_deletion_without_a_quorum_times_out_and_takes_effect_later(tmp_path: Path, autojump_clock: Clock) -> None:
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4, hosts=frozenset())
         await nodes.start(nursery, 0, 1, 2)
@@ -415,7 +415,7 @@ async def test_a_deletion_without_a_quorum_times_out_and_takes_effect_later(tmp_
         nursery.cancel_scope.cancel()
 
 
-async def test_an_admitted_node_accepts_intents_and_runs_vms(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_admitted_node_accepts_intents_and_runs_vms(tmp_path: Path, autojump_clock: Clock) -> None:
     """It has no vote, but writes to its own lane."""
     async with running(tmp_path, observers=1, hosts=frozenset({1})) as nodes:
         image = await nodes.build()
@@ -439,7 +439,7 @@ async def test_an_admitted_node_accepts_intents_and_runs_vms(tmp_path: Path, jum
         assert nodes[0].reads.vm(late)["reason"] == "no live node can run VMs"
 
 
-async def test_a_follower_forwards_intents_to_a_voter(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_follower_forwards_intents_to_a_voter(tmp_path: Path, autojump_clock: Clock) -> None:
     """When the response arrives, the follower's own view already has the VM."""
     async with running(tmp_path, observers=1) as nodes:
         image = await nodes.build()
@@ -453,7 +453,7 @@ async def test_a_follower_forwards_intents_to_a_voter(tmp_path: Path, jumping_cl
         assert nodes[0].state.view.vm(vm_id) is not None
 
 
-async def test_a_follower_passes_on_the_voters_rejection(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_follower_passes_on_the_voters_rejection(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         vm_id = await nodes.create(await nodes.build())
         await eventually(lambda: nodes[1].state.view.vm(vm_id) is not None)
@@ -462,7 +462,7 @@ async def test_a_follower_passes_on_the_voters_rejection(tmp_path: Path, jumping
 
 
 async def test_forwarded_intents_are_limited_per_node(
-    tmp_path: Path, jumping_clock: Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any peer may forward intents, so each has a quota. An intent over the quota costs the voter no signature check."""
     monkeypatch.setattr(submit, "FORWARDED_PER_NODE_MAX", 2)
@@ -477,7 +477,7 @@ async def test_forwarded_intents_are_limited_per_node(
 
 
 async def test_vms_that_fit_nowhere_do_not_starve_others(
-    tmp_path: Path, jumping_clock: Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An account may have hundreds of older unplaced VMs, and a sweep checks only a few at a time."""
     monkeypatch.setattr(vmm_service, "SWEEP_UNPLACED_COUNT_MAX", 2)
@@ -499,7 +499,7 @@ async def test_vms_that_fit_nowhere_do_not_starve_others(
         await nodes.phase(waiting_id, "running")
 
 
-async def test_accepting_a_transfer_fails_if_the_name_is_taken(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_accepting_a_transfer_fails_if_the_name_is_taken(tmp_path: Path, autojump_clock: Clock) -> None:
     """Otherwise the name would resolve to the older of the two VMs."""
     async with running(tmp_path) as nodes:
         image = await nodes.build()
@@ -513,7 +513,7 @@ async def test_accepting_a_transfer_fails_if_the_name_is_taken(tmp_path: Path, j
         assert "vm rename db" in taken.body.decode()
 
 
-async def test_a_follower_without_a_reachable_voter_is_unavailable(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_follower_without_a_reachable_voter_is_unavailable(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         image = await nodes.build()
         await eventually(lambda: nodes[1].state.view.image(image) is not None)
@@ -523,14 +523,14 @@ async def test_a_follower_without_a_reachable_voter_is_unavailable(tmp_path: Pat
         assert "cannot reach a voter" in answer.json()["detail"]
 
 
-async def test_a_disconnect_during_the_body_raises_nothing(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_disconnect_during_the_body_raises_nothing(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         async with nodes.client().open("POST", "/v1/intents", chunks=[b"half"], cut=True) as call:
             await trio.testing.wait_all_tasks_blocked()
         assert call.answer.raised is None
 
 
-async def test_an_intent_without_a_quorum_times_out_and_takes_effect_later(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_intent_without_a_quorum_times_out_and_takes_effect_later(tmp_path: Path, autojump_clock: Clock) -> None:
     """The error counts the online voters, and the status names the missing ones."""
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4)
@@ -551,7 +551,7 @@ async def test_an_intent_without_a_quorum_times_out_and_takes_effect_later(tmp_p
 # --- builds ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_build_streams_its_steps_and_then_the_image(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_streams_its_steps_and_then_the_image(tmp_path: Path, autojump_clock: Clock) -> None:
     """The last JSON line is the certified image. The context is deleted afterwards."""
     async with running(tmp_path) as nodes:
         answer = await nodes.client().post("/v1/images/build", [context()[:700], context()[700:]], "name=site")
@@ -563,7 +563,7 @@ async def test_a_build_streams_its_steps_and_then_the_image(tmp_path: Path, jump
         assert not list((tmp_path / "n0").glob("context-*"))
 
 
-async def test_the_same_build_again_is_cached(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_same_build_again_is_cached(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         lines = [(await nodes.client().post("/v1/images/build", context())).lines()[-1] for _ in range(2)]
         assert lines[0]["image"]["digest"] == lines[1]["image"]["digest"]
@@ -581,7 +581,9 @@ async def test_the_same_build_again_is_cached(tmp_path: Path, jumping_clock: Clo
         (context(), "formfile=missing", "usage"),
     ],
 )
-async def test_a_build_error_is_the_last_line(body: bytes, query: str, code: str, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_error_is_the_last_line(
+    body: bytes, query: str, code: str, tmp_path: Path, autojump_clock: Clock
+) -> None:
     """The HTTP status has already been sent. The context is deleted afterwards."""
     async with running(tmp_path) as nodes:
         answer = await nodes.client().post("/v1/images/build", body, query)
@@ -591,12 +593,12 @@ async def test_a_build_error_is_the_last_line(body: bytes, query: str, code: str
         assert not list((tmp_path / "n0").glob("context-*"))
 
 
-async def test_an_invalid_image_name_is_rejected_before_the_upload(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_invalid_image_name_is_rejected_before_the_upload(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         assert (await nodes.client().post("/v1/images/build", b"", "name=No%20Name")).error() == (400, "usage")
 
 
-async def test_a_host_error_is_the_last_line_of_a_build(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_host_error_is_the_last_line_of_a_build(tmp_path: Path, autojump_clock: Clock) -> None:
     """A slow client may miss steps, but never the last line."""
     async with running(tmp_path) as nodes:
         client = client_with(nodes, pack=BrokenBuild(HostError("the disk is full", hint="make room")))
@@ -605,7 +607,7 @@ async def test_a_host_error_is_the_last_line_of_a_build(tmp_path: Path, jumping_
         assert len(answer.lines()) < 1000
 
 
-async def test_failing_to_store_a_context_is_a_host_error(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_failing_to_store_a_context_is_a_host_error(tmp_path: Path, autojump_clock: Clock) -> None:
     """Here even its directory cannot be created."""
     async with running(tmp_path) as nodes:
         settings = dataclasses.replace(nodes[0].settings, data_dir=tmp_path / "gone")
@@ -627,7 +629,7 @@ async def test_failing_to_store_a_context_is_a_host_error(tmp_path: Path, jumpin
         assert (await client.post("/v1/images/build", context())).lines()[-1]["error"]["code"] == "host"
 
 
-async def test_an_internal_error_aborts_the_build_response(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_internal_error_aborts_the_build_response(tmp_path: Path, autojump_clock: Clock) -> None:
     """The body is left unterminated, so that a client cannot mistake it for a complete one. The log has the cause."""
     async with running(tmp_path) as nodes:
         client = client_with(nodes, pack=BrokenBuild(RuntimeError("secret")))
@@ -638,14 +640,14 @@ async def test_an_internal_error_aborts_the_build_response(tmp_path: Path, jumpi
         assert [line["event"] for line in logs if line["log_level"] == "error"] == ["api.failed"]
 
 
-async def test_a_build_without_a_quorum_reports_it(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_without_a_quorum_reports_it(tmp_path: Path, autojump_clock: Clock) -> None:
     """The image is stored, but cannot be announced."""
     async with running(tmp_path, voters=4, started=2) as nodes:
         answer = await nodes.client().post("/v1/images/build", context())
         assert answer.lines()[-1]["error"]["code"] == "quorum"
 
 
-async def test_a_wrong_clock_is_not_reported_as_offline_voters(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_wrong_clock_is_not_reported_as_offline_voters(tmp_path: Path, autojump_clock: Clock) -> None:
     """All voters are online, but they hold back blocks that are dated in the future."""
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4)
@@ -659,7 +661,7 @@ async def test_a_wrong_clock_is_not_reported_as_offline_voters(tmp_path: Path, j
         nursery.cancel_scope.cancel()
 
 
-async def test_a_disconnect_during_the_upload_cancels_the_build(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_disconnect_during_the_upload_cancels_the_build(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         async with nodes.client().open("POST", "/v1/images/build", chunks=[context()[:700]], cut=True) as call:
             await call.started()
@@ -685,7 +687,7 @@ def events(body: bytes) -> list[tuple[int, str, dict[str, Any]]]:
     return found
 
 
-async def test_past_events_are_replayed_and_filtered(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_past_events_are_replayed_and_filtered(tmp_path: Path, autojump_clock: Clock) -> None:
     """`follow=0` returns the events after `since` and ends. Without `since` it returns nothing."""
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
@@ -719,13 +721,13 @@ async def test_past_events_are_replayed_and_filtered(tmp_path: Path, jumping_clo
 
 
 @pytest.mark.parametrize("since", ["-1", "x", "1.5", "%C2%B2", "9" * 5000, "0x1"])
-async def test_an_invalid_position_is_rejected(since: str, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_invalid_position_is_rejected(since: str, tmp_path: Path, autojump_clock: Clock) -> None:
     """This includes characters that only `str.isdigit` accepts."""
     async with running(tmp_path) as nodes:
         assert (await nodes.client().get("/v1/events", f"since={since}")).error() == (400, "usage")
 
 
-async def test_following_starts_at_the_time_of_the_request(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_following_starts_at_the_time_of_the_request(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         await nodes.boot()
         async with nodes.client().open("GET", "/v1/events") as call:
@@ -736,7 +738,7 @@ async def test_following_starts_at_the_time_of_the_request(tmp_path: Path, jumpi
         assert call.answer.raised is None
 
 
-async def test_a_quiet_stream_is_kept_alive_and_ends_with_its_client(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_quiet_stream_is_kept_alive_and_ends_with_its_client(tmp_path: Path, autojump_clock: Clock) -> None:
     """A comment every ten seconds shows that the stream is alive. A HEAD request must end too."""
     async with running(tmp_path) as nodes:
         await trio.sleep(5)
@@ -754,7 +756,7 @@ async def test_a_quiet_stream_is_kept_alive_and_ends_with_its_client(tmp_path: P
         assert call.is_done.is_set()
 
 
-async def test_a_client_that_missed_changes_gets_a_gap_event(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_client_that_missed_changes_gets_a_gap_event(tmp_path: Path, autojump_clock: Clock) -> None:
     """The feed is bounded. The gap counts the dropped changes, and the stream continues after it."""
     async with running(tmp_path) as nodes:
         await nodes.boot()
@@ -792,7 +794,7 @@ async def test_a_client_that_missed_changes_gets_a_gap_event(tmp_path: Path, jum
     ],
 )
 async def test_an_invalid_filter_is_rejected_with_a_hint(
-    query: str, expected: tuple[int, str], near: str, tmp_path: Path, jumping_clock: Clock
+    query: str, expected: tuple[int, str], near: str, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """Ignoring a filter, or accepting another node's cursor, would return the wrong events."""
     async with running(tmp_path) as nodes:
@@ -801,7 +803,7 @@ async def test_an_invalid_filter_is_rejected_with_a_hint(
         assert near in answer.json()["hint"]
 
 
-async def test_since_accepts_a_duration_or_a_time(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_since_accepts_a_duration_or_a_time(tmp_path: Path, autojump_clock: Clock) -> None:
     """A duration counts back from the node's clock."""
     async with running(tmp_path) as nodes:
         await nodes.boot()
@@ -816,7 +818,7 @@ async def test_since_accepts_a_duration_or_a_time(tmp_path: Path, jumping_clock:
             assert all(position > before for position, _, _ in told)
 
 
-async def test_event_streams_are_limited(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_event_streams_are_limited(tmp_path: Path, autojump_clock: Clock) -> None:
     """A slot is freed as soon as its client disconnects."""
     async with running(tmp_path) as nodes:
         client = nodes.client()
@@ -840,7 +842,7 @@ def _advertised(name: str) -> NodeAdvertised:
 # --- logs and consoles here ------------------------------------------------------------------------------------------
 
 
-async def test_the_log_of_a_local_vm_needs_no_permit(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_log_of_a_local_vm_needs_no_permit(tmp_path: Path, autojump_clock: Clock) -> None:
     """Only the operator can use the socket."""
     async with running(tmp_path) as nodes:
         _, guest = await nodes.boot()
@@ -852,12 +854,12 @@ async def test_the_log_of_a_local_vm_needs_no_permit(tmp_path: Path, jumping_clo
 
 
 @pytest.mark.parametrize("tail", ["-1", "x", "%C2%B2", str(LOG_TAIL_LINES_MAX + 1), "9" * 5000])
-async def test_an_invalid_tail_is_rejected(tail: str, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_invalid_tail_is_rejected(tail: str, tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         assert (await nodes.client().get("/v1/vms/web/logs", f"tail={tail}")).error() == (400, "usage")
 
 
-async def test_a_log_is_followed_until_the_vm_ends(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_log_is_followed_until_the_vm_ends(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, guest = await nodes.boot()
         await guest.console.feed(b"before\n")
@@ -871,7 +873,7 @@ async def test_a_log_is_followed_until_the_vm_ends(tmp_path: Path, jumping_clock
         assert call.answer.is_whole
 
 
-async def test_a_local_console_carries_output_and_input(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_local_console_carries_output_and_input(tmp_path: Path, autojump_clock: Clock) -> None:
     """A client that disconnects is unsubscribed."""
     async with running(tmp_path) as nodes:
         _, guest = await nodes.boot()
@@ -889,7 +891,7 @@ async def test_a_local_console_carries_output_and_input(tmp_path: Path, jumping_
         assert guest.console._followers == []
 
 
-async def test_the_console_of_a_stopped_vm_is_a_conflict(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_console_of_a_stopped_vm_is_a_conflict(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         stop = nodes.sign(VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
@@ -899,7 +901,7 @@ async def test_the_console_of_a_stopped_vm_is_a_conflict(tmp_path: Path, jumping
         assert (await nodes.client().post("/v1/vms/web/console/input", b"x")).error() == (409, "conflict")
 
 
-async def test_an_unplaced_vm_has_neither_log_nor_console(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_unplaced_vm_has_neither_log_nor_console(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, hosts=frozenset()) as nodes:
         await nodes.create(await nodes.build())
         for path in ("/v1/vms/web/logs", "/v1/vms/web/console"):

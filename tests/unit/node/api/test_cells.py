@@ -92,7 +92,7 @@ async def name_root(cell: Nodes, root: Nodes) -> Answer:
     return await post(cell, "/v1/root", manifest_base64=raw, servers=[], links_base64=[])
 
 
-async def test_a_cell_reads_another_through_the_root(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_cell_reads_another_through_the_root(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The reader verifies the root's record of the cell, then the item. An item's absence is proven too."""
     async with three(tmp_path) as (root, berlin, paris):
         await record(root, berlin, "berlin")
@@ -124,7 +124,7 @@ async def test_a_cell_reads_another_through_the_root(tmp_path: Path, jumping_clo
         assert not linked & {berlin.keys[0].node_id, root.keys[0].node_id}
 
 
-async def test_a_reader_without_a_root_can_supply_its_manifest(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_reader_without_a_root_can_supply_its_manifest(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with three(tmp_path) as (root, berlin, paris):
         await record(root, berlin, "berlin")
         await say(berlin, ClaimMade(ttl_ms=0, note="mine"), "name/shop.example")
@@ -139,7 +139,7 @@ async def test_a_reader_without_a_root_can_supply_its_manifest(tmp_path: Path, j
         assert (await post(paris, "/v1/cells/read", cell="@root", kind="cell", id="berlin")).error() == (404, "not_found")
 
 
-async def test_a_checkpoint_older_than_max_age_is_rejected(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_checkpoint_older_than_max_age_is_rejected(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with three(tmp_path) as (root, berlin, _):
         await record(root, berlin, "berlin")
         await checkpoint(berlin)
@@ -151,7 +151,7 @@ async def test_a_checkpoint_older_than_max_age_is_rejected(tmp_path: Path, jumpi
         assert (await read(root, "berlin", "spine", "", max_age_ms=0))["is_there"]
 
 
-async def test_cell_names_are_unique_and_only_their_owners_change_them(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_cell_names_are_unique_and_only_their_owners_change_them(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The first claim in final order wins. A name can be transferred, but must be removed before it names another cluster."""
     async with three(tmp_path) as (root, berlin, paris):
         await record(root, berlin, "berlin")
@@ -179,7 +179,7 @@ async def test_cell_names_are_unique_and_only_their_owners_change_them(tmp_path:
 
 
 async def test_an_account_that_rotated_its_key_in_the_root_signs_with_it_in_a_cell(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """An import copies the signing and recovery keys, and never goes backwards. Keys are changed only in the root."""
     async with three(tmp_path) as (root, berlin, _):
@@ -208,7 +208,7 @@ async def test_an_account_that_rotated_its_key_in_the_root_signs_with_it_in_a_ce
         assert berlin[0].state.replica.state.root_link.imported_height(ACCOUNT) > 0
 
 
-async def test_a_cell_that_changed_its_committee_is_read_by_its_chain(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_cell_that_changed_its_committee_is_read_by_its_chain(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The reader follows the links from the founders. Once the owner records the new committee, no link is needed."""
     async with three(tmp_path, berlin_voters=4, berlin_followers=1) as (root, berlin, _):
         await record(root, berlin, "berlin")
@@ -241,7 +241,7 @@ async def test_a_cell_that_changed_its_committee_is_read_by_its_chain(tmp_path: 
             await record(root, berlin, "berlin", links=(links[0][:-1],))
 
 
-async def test_a_proof_server_limits_requests_and_explains_rejections(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_proof_server_limits_requests_and_explains_rejections(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with three(tmp_path) as (root, berlin, paris):
         target = target_of_manifest(berlin.manifest)
         with pytest.raises(UnavailableError, match="has not stored a checkpoint"):
@@ -282,7 +282,7 @@ async def test_a_proof_server_limits_requests_and_explains_rejections(tmp_path: 
 
 
 async def test_one_honest_server_is_enough_and_liars_are_named(
-    tmp_path: Path, jumping_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all servers lie, the read fails with each one's reason."""
     async with three(tmp_path, berlin_voters=4) as (root, berlin, paris):
@@ -319,7 +319,7 @@ async def test_one_honest_server_is_enough_and_liars_are_named(
         assert "n2: " in text
 
 
-async def test_the_root_is_set_permanently_by_a_quorum(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_root_is_set_permanently_by_a_quorum(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with three(tmp_path, berlin_voters=4) as (root, berlin, paris):
         raw = base64.b64encode(root.manifest.to_cbor()).decode()
         body = json.dumps({"manifest_base64": raw}).encode()
@@ -336,7 +336,7 @@ async def test_the_root_is_set_permanently_by_a_quorum(tmp_path: Path, jumping_c
             paris[0].cells.root_target()
 
 
-async def test_malformed_cell_requests_are_rejected(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_malformed_cell_requests_are_rejected(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with three(tmp_path) as (root, _, _):
         for body in (
             {"cell": "Berlin!", "kind": "value", "id": "x"},

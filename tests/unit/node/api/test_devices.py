@@ -93,7 +93,7 @@ async def test_an_invitation_permits_only_join_and_leave(tmp_path: Path) -> None
         assert "PrivateKey" not in picture
 
 
-async def test_a_gateway_gives_its_address_only_to_permitted_accounts(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_gateway_gives_its_address_only_to_permitted_accounts(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A node that is not on the mesh reports that."""
     async with running(tmp_path, on_mesh=True) as nodes:
         client, node_id = nodes.client(), nodes[0].key.node_id

@@ -27,7 +27,7 @@ async def say(nodes: Nodes, event: Event, object_id: str, *, key: KeyPair = USER
     assert answer.status == 202, answer.body
 
 
-async def test_names_follow_state_changes_on_every_node(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_names_follow_state_changes_on_every_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """This covers creating, renaming, transferring and deleting a VM, handles, and custom names."""
     async with running(tmp_path, voters=4) as nodes:
         vm_id, _ = await nodes.boot()
@@ -52,7 +52,7 @@ async def test_names_follow_state_changes_on_every_node(tmp_path: Path, jumping_
         await eventually(lambda: names(nodes, 3) == {f"n{index}.node" for index in range(4)})
 
 
-async def test_a_starting_feed_replaces_stale_names(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_starting_feed_replaces_stale_names(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         await nodes.boot()
         await say(nodes, ClaimMade(ttl_ms=0), "handle/ada")
@@ -69,7 +69,7 @@ async def test_a_starting_feed_replaces_stale_names(tmp_path: Path, jumping_cloc
             nursery.cancel_scope.cancel()
 
 
-async def test_the_api_rejects_invalid_queries_and_reports_label_owners(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_api_rejects_invalid_queries_and_reports_label_owners(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         client = nodes.client()
         assert (await client.get("/v1/dns")).json()["suffix"] == SUFFIX[1:]

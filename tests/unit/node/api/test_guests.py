@@ -25,7 +25,7 @@ def test_an_invalid_count_gives_none_without_raising(text: str) -> None:
     assert parse_count(text) is None
 
 
-async def test_the_api_token_cannot_read_logs_or_consoles(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_api_token_cannot_read_logs_or_consoles(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The token is for monitoring, and a console may show typed passwords."""
 
     async with running(tmp_path) as nodes:

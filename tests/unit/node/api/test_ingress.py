@@ -20,7 +20,7 @@ async def say(nodes: Nodes, event: Event, object_id: str, *, key: KeyPair = USER
     return (await nodes.client().post("/v1/intents", nodes.sign(event, object_id, key=key).signed.raw)).status
 
 
-async def test_the_first_account_to_claim_a_name_owns_it(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_first_account_to_claim_a_name_owns_it(tmp_path: Path, autojump_clock: Clock) -> None:
     """Every node routes the name until it is released: the holder directly, the others through the holder."""
     async with running(tmp_path, voters=4) as nodes:
         event = requested(await nodes.build(), publish=(PortMap(80, "tcp", 0),))

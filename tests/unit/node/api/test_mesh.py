@@ -18,7 +18,7 @@ async def why(nodes: Nodes, one: str, other: str) -> dict[str, tuple[str, str]]:
     return {each["name"]: (each["mark"], each["text"]) for each in answer.json()["findings"]}
 
 
-async def test_why_explains_the_network_policy(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_why_explains_the_network_policy(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """It also names nodes that are not on the mesh."""
     async with running(tmp_path) as nodes:
         web, _ = await nodes.boot("web")
@@ -37,7 +37,7 @@ async def test_why_explains_the_network_policy(tmp_path: Path, jumping_clock: tr
             assert (await nodes.client().get("/v1/net/why", query)).status == status
 
 
-async def test_why_checks_a_port_against_the_policy(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_why_checks_a_port_against_the_policy(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The target is what the name means in the source VM, although another account uses it too."""
     async with running(tmp_path) as nodes:
         await nodes.boot("web")
@@ -56,7 +56,7 @@ async def test_why_checks_a_port_against_the_policy(tmp_path: Path, jumping_cloc
             assert (await nodes.client().get("/v1/net/why", query)).status == 400
 
 
-async def test_a_node_without_a_mesh_reports_it_and_cannot_ping(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_node_without_a_mesh_reports_it_and_cannot_ping(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         found = (await nodes.client().get("/v1/net/mesh", "")).json()
         assert (found["is_joined"], found["name"], found["peers"], found["relayed_pairs"]) == (False, "n0", [], [])

@@ -21,7 +21,7 @@ SCHEMA = Path(__file__).parents[4] / "schemas" / "openapi.json"
 Clock = trio.abc.Clock
 
 
-async def test_the_stored_schema_matches_the_served_one(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_stored_schema_matches_the_served_one(tmp_path: Path, autojump_clock: Clock) -> None:
     """After a change: FORMATION_REWRITE_SCHEMAS=1 pytest tests/unit/node/api/test_openapi.py."""
     async with running(tmp_path) as nodes:
         told = (await nodes.client().get("/v1/openapi.json")).json()
@@ -31,7 +31,7 @@ async def test_the_stored_schema_matches_the_served_one(tmp_path: Path, jumping_
     assert text == SCHEMA.read_text(encoding="utf-8")
 
 
-async def test_responses_match_their_declared_types(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_responses_match_their_declared_types(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         client = nodes.client()
@@ -48,7 +48,7 @@ async def test_responses_match_their_declared_types(tmp_path: Path, jumping_cloc
         msgspec.convert((await client.post("/v1/intents", intent.signed.raw)).json(), Accepted)
 
 
-async def test_a_long_list_comes_in_pages(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_long_list_comes_in_pages(tmp_path: Path, autojump_clock: Clock) -> None:
     """Each page links to the next."""
     async with running(tmp_path, voters=4) as nodes:
         client = nodes.client()
@@ -84,7 +84,7 @@ BODIES = (
 
 
 @pytest.mark.slow
-async def test_no_request_breaks_a_node(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_no_request_breaks_a_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """Every route gets valid and invalid input. Each response must be a documented one, and never an internal error."""
     rng = random.Random(11)
     async with running(tmp_path) as nodes:

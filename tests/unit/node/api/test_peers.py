@@ -27,7 +27,7 @@ async def post(nodes: Nodes, path: str) -> Answer:
     return await nodes.client(0).post(path, b"")
 
 
-async def test_known_and_penalised_peers_are_listed_with_their_scores(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_known_and_penalised_peers_are_listed_with_their_scores(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: nodes[0].p2p.statistics().link_count == 3)
         other = nodes.keys[1].node_id
@@ -51,7 +51,7 @@ async def test_known_and_penalised_peers_are_listed_with_their_scores(tmp_path: 
         assert missing.json()["hint"].startswith("formation peer list")
 
 
-async def test_a_ban_disconnects_a_peer_until_it_is_lifted(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_ban_disconnects_a_peer_until_it_is_lifted(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """An unknown peer can be banned too."""
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: nodes[0].p2p.statistics().link_count == 3)
@@ -70,7 +70,7 @@ async def test_a_ban_disconnects_a_peer_until_it_is_lifted(tmp_path: Path, jumpi
             assert answer.status == 400
 
 
-async def test_a_ping_is_measured(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_ping_is_measured(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The loopback network takes 1 to 5 ms each way. A node cannot ping itself."""
     async with running(tmp_path, voters=4) as nodes:
         answer = (await post(nodes, "/v1/peers/n1/ping")).json()
@@ -80,7 +80,7 @@ async def test_a_ping_is_measured(tmp_path: Path, jumping_clock: trio.abc.Clock)
         assert (await post(nodes, f"/v1/peers/{OUTSIDER}/ping")).status == 503
 
 
-async def test_a_remote_operator_can_list_peers_but_not_ban_them(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_remote_operator_can_list_peers_but_not_ban_them(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         node = nodes[0]
         client = Client(from_elsewhere(nodes.api()))
@@ -91,7 +91,7 @@ async def test_a_remote_operator_can_list_peers_but_not_ban_them(tmp_path: Path,
         assert node.p2p.scores() == ()
 
 
-async def test_status_reports_a_lasting_partition(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_status_reports_a_lasting_partition(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A voter counts itself among the voters that it can reach."""
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: nodes[0].p2p.statistics().link_count == 3)
@@ -108,7 +108,7 @@ async def test_status_reports_a_lasting_partition(tmp_path: Path, jumping_clock:
         assert (await get(nodes, "/v1/status"))["network"]["sight"]["partitioned_s"] is None
 
 
-async def test_honest_nodes_keep_a_clean_record(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_honest_nodes_keep_a_clean_record(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A partition and its healing must not count as an offence."""
     async with running(tmp_path, voters=4, observers=1) as nodes:
         await eventually(lambda: nodes[0].p2p.statistics().link_count == 3)
@@ -119,7 +119,7 @@ async def test_honest_nodes_keep_a_clean_record(tmp_path: Path, jumping_clock: t
         assert all(node.p2p.scores() == () for node in nodes.running.values())
 
 
-async def test_peers_are_found_by_their_role(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_peers_are_found_by_their_role(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """Only peers that advertise the role are listed. An invalid role name is rejected."""
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: nodes[0].p2p.statistics().link_count == 3)

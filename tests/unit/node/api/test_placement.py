@@ -13,7 +13,7 @@ from formation.state.change_feed import Level
 from tests.unit.node.nodes import eventually, requested, running
 
 
-async def test_a_dry_run_predicts_the_placement_and_why_explains_it(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_dry_run_predicts_the_placement_and_why_explains_it(tmp_path: Path, autojump_clock: Clock) -> None:
     """The dry run writes nothing."""
     async with running(tmp_path, voters=4, hosts=frozenset({1})) as nodes:
         image = await nodes.build()
@@ -33,7 +33,7 @@ async def test_a_dry_run_predicts_the_placement_and_why_explains_it(tmp_path: Pa
         assert "has capacity" in why["why"]
 
 
-async def test_a_dry_run_explains_why_no_node_matches(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_dry_run_explains_why_no_node_matches(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=1, hosts=frozenset({0})) as nodes:
         image = await nodes.build()
         intent = nodes.sign(requested(image, require={"region": "mars"}))
@@ -43,7 +43,7 @@ async def test_a_dry_run_explains_why_no_node_matches(tmp_path: Path, jumping_cl
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"{}"])
-async def test_a_dry_run_accepts_only_a_vm_request(body: bytes, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_dry_run_accepts_only_a_vm_request(body: bytes, tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         other = nodes.sign(VmDeleted(), "vm-aaaaaaaaaaaaaaaa").signed.raw
         for refused in (body, other):
@@ -52,7 +52,7 @@ async def test_a_dry_run_accepts_only_a_vm_request(body: bytes, tmp_path: Path, 
         assert (await nodes.client().get("/v1/vms/nothing/why")).error() == (404, "not_found")
 
 
-async def test_a_cordoned_node_keeps_its_vms_and_takes_no_new_ones(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_cordoned_node_keeps_its_vms_and_takes_no_new_ones(tmp_path: Path, autojump_clock: Clock) -> None:
     """All nodes learn of the cordon, and it can be lifted. An invalid request is rejected."""
     async with running(tmp_path, voters=4, hosts=frozenset({1})) as nodes:
         vm_id, _ = await nodes.boot(index=1)

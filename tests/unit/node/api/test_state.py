@@ -71,7 +71,7 @@ def seat(nodes: Nodes, index: int, name: str = "") -> str:
 # ── status ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-async def test_the_state_report_matches_the_replica(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_state_report_matches_the_replica(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/color")
         state = await get(nodes, "/v1/state")
@@ -90,7 +90,7 @@ async def test_the_state_report_matches_the_replica(tmp_path: Path, jumping_cloc
         assert 0 < state["disk_size_bytes"] <= nodes[0].state.store_size_bytes
 
 
-async def test_a_lag_is_counted_in_blocks_and_time(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_lag_is_counted_in_blocks_and_time(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """Without a quorum, new blocks stay uncertified and the lag grows."""
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: nodes[0].state.status().final_count >= 4)
@@ -105,7 +105,7 @@ async def test_a_lag_is_counted_in_blocks_and_time(tmp_path: Path, jumping_clock
         assert own["head_seq"] == own["certified_seq"] + 1
 
 
-async def test_a_checkpoint_is_reported_and_exported(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_checkpoint_is_reported_and_exported(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The export verifies offline and matches the reported checkpoint."""
     async with running(tmp_path, voters=1) as nodes:
         assert (await nodes.client().get("/v1/state/export")).error() == (409, "conflict")
@@ -123,7 +123,7 @@ async def test_a_checkpoint_is_reported_and_exported(tmp_path: Path, jumping_clo
         assert found.item_counts["cell.value"] == 1
 
 
-async def test_the_diff_of_synchronised_peers_is_empty(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_diff_of_synchronised_peers_is_empty(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A diff with the node itself, an unknown peer or an offline peer is an error."""
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/color")
@@ -139,7 +139,7 @@ async def test_the_diff_of_synchronised_peers_is_empty(tmp_path: Path, jumping_c
         assert (await nodes.client().get("/v1/state/diff", "peer=n2")).error() == (503, "unavailable")
 
 
-async def test_the_diff_lists_a_lane_that_only_one_node_has(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_diff_lists_a_lane_that_only_one_node_has(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         await eventually(lambda: all(nodes[i].state.status().final_count >= 4 for i in range(4)))
         index = nodes[0].state.replica.lanes.index
@@ -155,7 +155,7 @@ async def test_the_diff_lists_a_lane_that_only_one_node_has(tmp_path: Path, jump
         assert lane["name"] == "n1"
 
 
-async def test_status_warns_of_a_clock_that_is_ahead(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_status_warns_of_a_clock_that_is_ahead(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The warning lasts while a block is dated more than 500 ms in the future."""
     async with running(tmp_path, voters=4, started=0) as nodes:
         nodes.ahead_s[1] = 30.0
@@ -172,7 +172,7 @@ async def test_status_warns_of_a_clock_that_is_ahead(tmp_path: Path, jumping_clo
             nursery.cancel_scope.cancel()
 
 
-async def test_a_banned_key_is_reported_and_cannot_write(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_banned_key_is_reported_and_cannot_write(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """One node sees a voter's conflicting votes, and the ban becomes final on all nodes at the same height."""
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/color")
@@ -197,7 +197,7 @@ async def test_a_banned_key_is_reported_and_cannot_write(tmp_path: Path, jumping
 # ── voters ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-async def test_the_committee_changes_when_a_quorum_agrees(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_the_committee_changes_when_a_quorum_agrees(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The first voter's proposal gives the command for the others. The third voter decides it."""
     async with running(tmp_path, voters=4, observers=1) as nodes:
         request = {"action": "propose", "add": [seat(nodes, 4)], "remove": ["n3"]}
@@ -221,7 +221,7 @@ def _sees(nodes: Nodes, index: int, other: int) -> bool:
     return any(peer.node_id == nodes.keys[other].node_id and peer.connected for peer in nodes[index].p2p.peers())
 
 
-async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         ghost = f"ghost={node_id_of(b'g' * 32)}@/memory/g"
         refused: list[tuple[dict[str, Any], tuple[int, str], str]] = [
@@ -250,7 +250,7 @@ async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, jumping_c
         assert (await post_voters(nodes, action="propose", add=[ghost], remove=["n1"], force=True)).status == 200
 
 
-async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1, observers=1) as nodes:
         node = nodes[0]
         app = make_api(
@@ -280,7 +280,7 @@ async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path
 # ── operations ──────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-async def test_an_operation_is_found_by_trace_id_and_by_position(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_operation_is_found_by_trace_id_and_by_position(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         intent = nodes.sign(ClaimMade(ttl_ms=0), "handle/alice")
         with trio.fail_after(60):
@@ -301,7 +301,7 @@ async def test_an_operation_is_found_by_trace_id_and_by_position(tmp_path: Path,
         assert other["fields"] == {"ttl_ms": 0, "note": ""}
 
 
-async def test_a_void_operation_keeps_its_reason(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_void_operation_keeps_its_reason(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A losing claim names the key's holder, on every node and after a restart."""
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ClaimMade(ttl_ms=0), "handle/alice")
@@ -327,7 +327,7 @@ async def test_a_void_operation_keeps_its_reason(tmp_path: Path, jumping_clock: 
             nursery.cancel_scope.cancel()
 
 
-async def test_a_bundle_proves_an_operation(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_bundle_proves_an_operation(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The bundle proves offline that the operation is certified and final."""
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ClaimMade(ttl_ms=0), "handle/alice")
@@ -353,7 +353,7 @@ async def test_a_bundle_proves_an_operation(tmp_path: Path, jumping_clock: trio.
             nursery.cancel_scope.cancel()
 
 
-async def test_malformed_and_missing_operations_give_distinct_errors(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_malformed_and_missing_operations_give_distinct_errors(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         await say(nodes, ValuePut(value=b"x"), f"{ACCOUNT}/a")
         lane = own_lane(nodes).hex()
@@ -377,7 +377,7 @@ async def test_malformed_and_missing_operations_give_distinct_errors(tmp_path: P
 # ── accounts, values, claims ────────────────────────────────────────────────────────────────────────────────────────
 
 
-async def test_an_account_is_shown_with_keys_and_delegations(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_account_is_shown_with_keys_and_delegations(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The current key, handle and delegations follow the account's intents. An unregistered account can be queried too."""
     async with running(tmp_path, voters=1) as nodes:
         before = await get(nodes, f"/v1/accounts/{ACCOUNT}")
@@ -395,7 +395,7 @@ async def test_an_account_is_shown_with_keys_and_delegations(tmp_path: Path, jum
         assert (await nodes.client().get("/v1/accounts/bob")).error() == (400, "usage")
 
 
-async def test_values_are_returned_with_the_dots_that_a_removal_needs(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_values_are_returned_with_the_dots_that_a_removal_needs(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         await say(nodes, ValuePut(value=b"\xff\x00"), f"{ACCOUNT}/app/raw")
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/app/color")
@@ -411,7 +411,7 @@ async def test_values_are_returned_with_the_dots_that_a_removal_needs(tmp_path: 
         assert (await nodes.client().get("/v1/values")).error() == (400, "usage")
 
 
-async def test_claims_are_listed_by_space_and_owner(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_claims_are_listed_by_space_and_owner(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         await say(nodes, ClaimMade(ttl_ms=0), "handle/alice")
         with trio.fail_after(60):
@@ -425,7 +425,7 @@ async def test_claims_are_listed_by_space_and_owner(tmp_path: Path, jumping_cloc
         assert (await nodes.client().get("/v1/claims", "space=moon")).error() == (400, "usage")
 
 
-async def test_an_event_shows_bytes_as_hex_and_names_its_operation(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_event_shows_bytes_as_hex_and_names_its_operation(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1) as nodes:
         await say(nodes, ValuePut(value=b"\xff"), f"{ACCOUNT}/raw")
         answer = await nodes.client().get("/v1/events", "follow=0&topic=value&since=0")
@@ -434,7 +434,7 @@ async def test_an_event_shows_bytes_as_hex_and_names_its_operation(tmp_path: Pat
         assert (await nodes.client().get(f"/v1/ops/{data['op']}")).status == 200
 
 
-async def test_roles_on_a_vm_are_listed(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_roles_on_a_vm_are_listed(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1, hosts=frozenset()) as nodes:
         vm_id = await nodes.create(await nodes.build())
         await eventually(lambda: nodes[0].state.replica.view.owner(vm_id, Level.FINAL) == ACCOUNT)
@@ -445,7 +445,7 @@ async def test_roles_on_a_vm_are_listed(tmp_path: Path, jumping_clock: trio.abc.
         assert (await nodes.client().get("/v1/vms/nothing/grants")).error() == (404, "not_found")
 
 
-async def test_a_permit_must_be_signed_by_the_accounts_current_key(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_permit_must_be_signed_by_the_accounts_current_key(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """Another account's permit is valid only as far as its role on the VM allows."""
     async with running(tmp_path, voters=4) as nodes:
         vm_id, _ = await nodes.boot()
@@ -470,6 +470,6 @@ async def test_a_permit_must_be_signed_by_the_accounts_current_key(tmp_path: Pat
 
 
 @pytest.mark.parametrize("path", ["/v1/state", "/v1/voters", "/v1/claims"])
-async def test_followers_serve_state_reads(path: str, tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_followers_serve_state_reads(path: str, tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1, observers=1) as nodes:
         assert (await nodes.client(1).get(path)).status == 200

@@ -25,8 +25,6 @@ from formation.state.change_feed import Level
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, advertised, eventually, now_ms, running
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
-
 INVITATION, NEW, THIEF = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103))
 
 
@@ -61,7 +59,7 @@ async def send(nodes: Nodes, at: int, protocol: str, data: bytes) -> bytes:
 
 
 async def test_a_machine_joins_while_the_issuer_is_down_and_may_repeat_that(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with invited(tmp_path, voters=4) as nodes:
         await nodes.stop(0)
@@ -73,7 +71,7 @@ async def test_a_machine_joins_while_the_issuer_is_down_and_may_repeat_that(
 
 
 async def test_a_member_that_never_started_blocks_nothing_and_is_dismissed_by_name(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with invited(tmp_path) as nodes:
         await join(nodes)
@@ -82,14 +80,14 @@ async def test_a_member_that_never_started_blocks_nothing_and_is_dismissed_by_na
         assert not nodes[0].state.view.may_write(NEW.node_id)
 
 
-async def test_a_join_without_a_quorum_says_so(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_join_without_a_quorum_says_so(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with invited(tmp_path, voters=2) as nodes:
         await nodes.stop(1)
         with pytest.raises(QuorumError, match="did not confirm"):
             await join(nodes)
 
 
-async def test_strangers_cannot_use_up_the_budget_of_invited_machines(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_strangers_cannot_use_up_the_budget_of_invited_machines(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with invited(tmp_path) as nodes:
         with pytest.raises(NotFoundError, match="does not know"):
             await join(nodes, by=THIEF, named=THIEF)
@@ -105,7 +103,7 @@ async def test_strangers_cannot_use_up_the_budget_of_invited_machines(tmp_path: 
             await send(nodes, 0, join_wire.PROTOCOL, bytes(join_wire.REQUEST_SIZE_MAX_BYTES + 1))
 
 
-async def test_an_older_member_is_named(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_older_member_is_named(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path) as nodes:
         await nodes[0].state.append_event(advertised(nodes[0], version="0.1.0"), nodes.keys[0].node_id, level=Level.FINAL)
         refused = await issue(nodes)
@@ -114,7 +112,7 @@ async def test_an_older_member_is_named(tmp_path: Path, jumping_clock: trio.abc.
 
 
 async def test_a_voter_accepts_forwarded_requests_only_with_an_admins_signature(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with invited(tmp_path) as nodes:
         voter, expires_ms = nodes.keys[0].node_id, now_ms() + 600_000

@@ -24,9 +24,9 @@ from formation.state.proofs.bundles import verify_state
 from formation.state.store.disk import DiskStore
 from formation.state.succession import initial_state, last_state
 from formation.testing.store import MemoryDisk, MemoryStore
-from tests.sim.machines import Cluster, run_inline
+from tests.sim.machines import Cluster
 from tests.unit.node.asgi import Client
-from tests.unit.node.nodes import OTHER, USER, eventually
+from tests.unit.node.nodes import NO_IMAGE, OTHER, USER, eventually, requested
 
 pytestmark = pytest.mark.slow
 
@@ -34,9 +34,8 @@ PATH = "/v1/cluster/recover"
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 
 
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+class EmptyDisksError(AssertionError):
+    """A VM runs without its data."""
 
 
 class Recovering(Cluster):
@@ -353,6 +352,33 @@ async def test_a_successor_is_recovered_again_and_a_late_node_skips_one(tmp_path
         await nodes[2].state.append_event(NodeAdmitted(), nodes.keys[4].node_id, level=Level.FINAL)
         await nodes.settle(db)
         assert (nodes.rows(db), nodes.value(4, "first")) == ([row], b"v")
+
+
+@pytest.mark.xfail(raises=pytest.RaisesGroup(EmptyDisksError), reason="the node retains its disks, and boots it with new ones")
+async def test_a_vm_whose_placement_the_founder_missed_does_not_boot_empty(tmp_path, autojump_clock):
+    """The VM may get its disks again, or wait for its owner."""
+    async with cluster(tmp_path, members=2) as nodes:
+        await nodes.kill(4)
+        db = await nodes.submit(requested(NO_IMAGE, "db", require={"at": "4"}, volumes=(DATA,), failover_s=0))
+        await nodes.await_others()
+        await trio.sleep(5)
+        await nodes.kill(3)
+        await nodes.boot_machines(4)
+        await nodes.settle(db)
+        row = nodes.write(db)
+        await nodes.lose(0, 1, 2, 4)
+        await nodes.boot_machines(3)
+        await nodes.recover(3)
+        assert nodes.holder(db) is None
+        await nodes.boot_machines(4)
+        await nodes.recover(4)
+        await nodes[3].state.append_event(NodeAdmitted(), nodes.keys[4].node_id, level=Level.FINAL)
+        await eventually(lambda: nodes[4].state.status().may_write)
+        await nodes[4].state.append_event(nodes.advertisement(4, nodes[4]), nodes.keys[4].node_id)
+        await trio.sleep(120)
+        nodes.check()
+        if nodes.runs_on(db) and nodes.rows(db) != [row]:
+            raise EmptyDisksError(f"the guest has {nodes.rows(db)}")
 
 
 async def test_a_follower_founds_only_if_no_member_survives(tmp_path, autojump_clock):

@@ -28,8 +28,6 @@ from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, LIFETI
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, now_ms
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
-
 
 class Cluster(Nodes):
     """Nodes that advertise the current version."""
@@ -129,7 +127,7 @@ async def cluster(folder: Path, voters: int, others: int, *, administered: Itera
 
 
 async def test_several_candidates_go_through_one_after_another_across_a_restart(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """The second operator gives another address. The approval of n3 outlasts an epoch and a restart from a checkpoint."""
     async with cluster(tmp_path, 2, 2) as nodes:
@@ -154,7 +152,7 @@ async def test_several_candidates_go_through_one_after_another_across_a_restart(
             assert (await nodes.do(1, **request))["proposals"] == []
 
 
-async def test_voters_that_disagree_on_the_next_change_take_turns(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_voters_that_disagree_on_the_next_change_take_turns(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """Only n0 would add the offline n2, which is first in line."""
     async with cluster(tmp_path, 2, 2) as nodes:
         await nodes.admit(2, 3)
@@ -167,7 +165,7 @@ async def test_voters_that_disagree_on_the_next_change_take_turns(tmp_path: Path
         await eventually(lambda: nodes.id(3) in nodes[0].state.view.voter_ids())
 
 
-async def test_invitations_alone_make_three_voters_but_not_four(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_invitations_alone_make_three_voters_but_not_four(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 1, 3) as nodes:
         for index in (1, 2, 3):
             await nodes.invite(index)
@@ -183,14 +181,14 @@ async def test_invitations_alone_make_three_voters_but_not_four(tmp_path: Path, 
         await nodes.become(range(4))
 
 
-async def test_a_founder_does_not_approve_a_third_voter_by_itself(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_founder_does_not_approve_a_third_voter_by_itself(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 2, 1) as nodes:
         await nodes.invite(2)
         await nodes.advertise(2)
         await nodes.stay(range(2))
 
 
-async def test_an_admin_invitation_counts_at_its_voters_and_only_once(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_admin_invitation_counts_at_its_voters_and_only_once(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 3, 1, administered=[0, 1, 2]) as nodes:
         await nodes.invite(3, account=USER)
         await nodes.advertise(3)
@@ -201,7 +199,7 @@ async def test_an_admin_invitation_counts_at_its_voters_and_only_once(tmp_path: 
         assert await nodes.pending() == []
 
 
-async def test_an_account_counts_only_at_the_voters_that_it_administers(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_an_account_counts_only_at_the_voters_that_it_administers(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 4, 1, administered=[1]) as nodes:
         await nodes.admit(4)
         assert (await nodes.do(0, OTHER, action="propose", add=["n4"]))["proposals"][0]["by"] == ["n0"]
@@ -214,7 +212,7 @@ async def test_an_account_counts_only_at_the_voters_that_it_administers(tmp_path
         assert (await nodes.do(0, USER, action="withdraw"))["proposals"] == []
 
 
-async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 3, 2, administered=[1, 2]) as nodes:
         await nodes.admit(3, 4)
 
@@ -250,7 +248,7 @@ async def test_a_voter_cannot_forge_alter_or_replay_a_signed_motion(tmp_path: Pa
 
 
 async def test_a_motion_with_a_false_height_does_not_outlast_a_later_change(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """The client cannot check the height that a voter gives it to sign. Here n0 named one that lay ahead."""
     async with cluster(tmp_path, 3, 1, administered=[1, 2, 3]) as nodes:
@@ -268,7 +266,7 @@ async def test_a_motion_with_a_false_height_does_not_outlast_a_later_change(
 
 
 async def test_the_relay_between_the_remaining_voters_keeps_its_vote(
-    tmp_path: Path, jumping_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """n1 and n2 are behind NAT, and reach each other only through n0."""
     async with cluster(tmp_path, 3, 0) as nodes:
@@ -286,7 +284,7 @@ async def test_the_relay_between_the_remaining_voters_keeps_its_vote(
         await nodes.become([1, 2])
 
 
-async def test_approvals_expire_and_are_bounded(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_approvals_expire_and_are_bounded(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 2, 1) as nodes:
         await nodes.admit(2)
         old = VoterApproved(motion=nodes.motion(2), at_ms=now_ms() - LIFETIME_MS + 5_000, intent=b"")
@@ -305,7 +303,7 @@ async def test_approvals_expire_and_are_bounded(tmp_path: Path, jumping_clock: t
             await nodes.write(0, ghost(APPROVAL_COUNT_MAX), APPROVAL_OBJECT_ID)
 
 
-async def test_a_name_that_two_members_claim_is_refused(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_name_that_two_members_claim_is_refused(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 1, 2) as nodes:
         await nodes.admit(1, 2)
         await nodes.advertise(2, name="n1")
@@ -321,7 +319,7 @@ async def test_a_name_that_two_members_claim_is_refused(tmp_path: Path, jumping_
         assert len({seat.name for seat in nodes[0].state.replica.state.committee.seats}) == 3
 
 
-async def test_a_change_waits_until_the_next_committee_would_work(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_change_waits_until_the_next_committee_would_work(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """An offline candidate is refused, and if it was approved before, it does not hold up the next one."""
     async with cluster(tmp_path, 3, 2, administered=[1]) as nodes:
         await nodes.admit(3, 4)
@@ -337,7 +335,7 @@ async def test_a_change_waits_until_the_next_committee_would_work(tmp_path: Path
 
 
 async def test_a_removed_founder_stays_a_member_and_a_dead_voter_can_be_dismissed(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with cluster(tmp_path, 3, 1, administered=range(4)) as nodes:
         await nodes.admit(3)
@@ -356,7 +354,7 @@ async def test_a_removed_founder_stays_a_member_and_a_dead_voter_can_be_dismisse
 
 
 async def test_a_voter_resigns_alone_unless_that_lowers_the_byzantine_bound(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with cluster(tmp_path, 4, 1) as nodes:
         await nodes.admit(4)
@@ -382,7 +380,7 @@ async def test_a_voter_resigns_alone_unless_that_lowers_the_byzantine_bound(
         assert (await leave(4)).status == 200
 
 
-async def test_a_node_with_a_vm_cannot_leave(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_node_with_a_vm_cannot_leave(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with cluster(tmp_path, 2, 0) as nodes:
         await nodes.boot()
         await nodes.do(0, action="propose", remove=["n0"])
@@ -391,7 +389,7 @@ async def test_a_node_with_a_vm_cannot_leave(tmp_path: Path, jumping_clock: trio
 
 
 async def test_an_older_member_is_named_and_leaves_only_the_released_sizes(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with cluster(tmp_path, 4, 1) as nodes:
         await nodes.admit(4)
@@ -405,7 +403,7 @@ async def test_an_older_member_is_named_and_leaves_only_the_released_sizes(
 
 
 async def test_a_withdrawal_that_cannot_be_recorded_names_the_older_member(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with cluster(tmp_path, 2, 1) as nodes:
         await nodes.admit(2)
@@ -417,7 +415,7 @@ async def test_a_withdrawal_that_cannot_be_recorded_names_the_older_member(
 
 
 async def test_a_change_that_was_proposed_before_the_upgrade_can_be_finished(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     async with cluster(tmp_path, 2, 1) as nodes:
         await nodes.admit(2)

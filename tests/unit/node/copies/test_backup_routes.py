@@ -16,7 +16,7 @@ from formation.state.service import Level
 from tests.unit.backup.archives import archive_of
 from tests.unit.node.nodes import OTHER, USER, advertised, eventually, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
+pytestmark = pytest.mark.slow
 
 
 async def upgrade(nodes):
@@ -47,7 +47,7 @@ def leftovers(folder):
     return [*folder.glob("n0/vms/copies/vm-*"), *folder.glob("n0/context-*")]
 
 
-async def test_only_the_owner_takes_and_reads_points_through_any_node(tmp_path, jumping_clock):
+async def test_only_the_owner_takes_and_reads_points_through_any_node(tmp_path, autojump_clock):
     async with running(tmp_path, voters=3) as nodes:
         await upgrade(nodes)
         vm_id, _ = await nodes.boot()
@@ -71,7 +71,7 @@ async def test_only_the_owner_takes_and_reads_points_through_any_node(tmp_path, 
         assert missing.error() == (404, "not_found")
 
 
-async def test_an_import_is_stored_only_if_it_is_whole_and_allowed(tmp_path, jumping_clock):
+async def test_an_import_is_stored_only_if_it_is_whole_and_allowed(tmp_path, autojump_clock):
     data = archive_of(tmp_path, image_data=b"")
     header = VerifiedFile([data], USER, what="it").header
     async with running(tmp_path) as nodes:

@@ -30,17 +30,11 @@ from formation.p2p.wire.rpc import encode_response
 from formation.vmm.copies import stores
 from formation.vmm.copies.objects import server
 from formation.vmm.copies.objects.wire import HOLD_PROTOCOL, OBJECTS_PROTOCOL, HoldRequest, HoldUpdate, Open
-from tests.sim.machines import run_inline
 from tests.unit.backup.points import KEYRING, blocks_at
 from tests.unit.node.copies.holding import hand_runner, noise
 from tests.unit.node.nodes import USER, eventually
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 class Tampered:

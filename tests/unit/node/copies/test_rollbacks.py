@@ -15,16 +15,11 @@ from formation.core.model.copies import CopyPolicy
 from formation.core.scaling import Scaling
 from formation.state.change_feed import Level
 from formation.vmm.copies.restorer import UNREACHABLE_S_MAX
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually, now_ms
 from tests.unit.node.vms.test_restore import DATA, backups, commit, copied_vm, reason, send_keys, standby
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 async def restore(nodes, vm_id, point, index):

@@ -11,7 +11,7 @@ from formation.core.event import BackupSetRemoved, ImageBuilt, ImageHeld, PointN
 from formation.core.spec import Cordon, Resources
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.backup.points import blocks_at, file_of, restored, unreadable
 from tests.unit.node.copies.holding import HandRunner, hand_runner, noise
 from tests.unit.node.copies.test_holder import corrupt, tamper, withhold
@@ -23,11 +23,6 @@ pytestmark = pytest.mark.slow
 
 FIRST = blocks_at([1, 2, 200])
 SECOND = FIRST | noise([2], size_bytes=100)
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 async def two_points(vm, *holders):

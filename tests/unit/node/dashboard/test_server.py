@@ -59,7 +59,7 @@ async def one_node(directory: Path) -> AsyncIterator[Clients]:
         yield clients_of(nodes)
 
 
-async def test_only_static_files_are_served_without_a_session(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_only_static_files_are_served_without_a_session(tmp_path: Path, autojump_clock: Clock) -> None:
     """Their Content-Security-Policy allows no other scripts."""
     async with one_node(tmp_path) as at:
         page = await at.browser.get("/")
@@ -86,7 +86,7 @@ def test_the_page_loads_nothing_from_other_hosts() -> None:
         assert {f"/{name}" for name in named} <= set(web_files()), path
 
 
-async def test_a_ticket_works_once_and_expires(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_ticket_works_once_and_expires(tmp_path: Path, autojump_clock: Clock) -> None:
     """Sessions expire too."""
     async with one_node(tmp_path) as at:
         url = (await at.operator.post("/v1/dashboard")).json()["url"]
@@ -104,7 +104,7 @@ async def test_a_ticket_works_once_and_expires(tmp_path: Path, jumping_clock: Cl
     assert (await at.browser.get("/v1/status", **headers)).error() == (401, "denied")
 
 
-async def test_a_session_can_read_only_what_the_page_shows(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_session_can_read_only_what_the_page_shows(tmp_path: Path, autojump_clock: Clock) -> None:
     async with one_node(tmp_path) as at:
         headers = await at.sign_in()
         for path in ("/v1/status", "/v1/nodes", "/v1/vms", "/v1/state", "/v1/net/mesh"):
@@ -123,20 +123,20 @@ async def test_a_session_can_read_only_what_the_page_shows(tmp_path: Path, jumpi
             assert (await at.browser.post(path, b"{}", **headers)).error() == (403, "denied")
 
 
-async def test_only_the_socket_gives_tickets(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_only_the_socket_gives_tickets(tmp_path: Path, autojump_clock: Clock) -> None:
     async with one_node(tmp_path) as at:
         assert (await at.elsewhere.post("/v1/dashboard")).error() == (403, "denied")
         for body in (b"{", b"[]", b'{"permits": []}', b'{"permits": {"vm": 1}}', b'{"permits": {"vm": "a\\nb"}}'):
             assert (await at.operator.post("/v1/dashboard", body)).error() == (400, "usage")
 
 
-async def test_a_free_port_is_used_if_the_default_is_taken(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_free_port_is_used_if_the_default_is_taken(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         at = clients_of(nodes, taken=(f"127.0.0.1:{PORT}",))
         assert (await at.operator.post("/v1/dashboard")).json()["address"] == "http://127.0.0.1:0"
 
 
-async def test_the_log_of_a_remote_vm_needs_the_tickets_permit(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_log_of_a_remote_vm_needs_the_tickets_permit(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         vm_id, guest = await nodes.boot()
         await guest.console.feed(b"hello\n")
@@ -147,7 +147,7 @@ async def test_the_log_of_a_remote_vm_needs_the_tickets_permit(tmp_path: Path, j
         assert (await at.browser.get(f"/v1/vms/{vm_id}/logs", "tail=9", **owner)).body == b"hello\n"
 
 
-async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, autojump_clock: Clock) -> None:
     asked_s: list[float] = []
 
     async def use(run: FakeProgram) -> int:
@@ -169,7 +169,7 @@ async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, jum
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["here", "elsewhere"])
-async def test_console_input_needs_an_unexpired_permit_for_that_vm(tmp_path: Path, jumping_clock: Clock, index: int) -> None:
+async def test_console_input_needs_an_unexpired_permit_for_that_vm(tmp_path: Path, autojump_clock: Clock, index: int) -> None:
     """A log permit or another VM's permit is not enough, even while another session has the console open."""
     async with running(tmp_path, observers=1) as nodes:
         vm_id, guest = await nodes.boot()

@@ -35,7 +35,7 @@ class Stuck:
         self.is_closed = True
 
 
-async def test_a_stalled_client_is_disconnected(jumping_clock: trio.abc.Clock) -> None:
+async def test_a_stalled_client_is_disconnected(autojump_clock: trio.abc.Clock) -> None:
     """The timeout applies even to a shielded send, and the protocol is told of the close."""
     stream, told = Stuck(), []
 

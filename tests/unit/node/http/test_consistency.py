@@ -22,7 +22,7 @@ from formation.state.sync.barrier import READ_WAIT_AGAIN_S, READ_WAIT_S
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, eventually, now_ms, requested, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
+pytestmark = pytest.mark.slow
 
 LAG_S = 0.3
 KEY = f"{USER.account_id}/key"
@@ -67,7 +67,7 @@ def delegated_put(value: bytes, level: int = 1) -> list[Any]:
 
 
 @pytest.mark.parametrize("other", [VOTER, ADMITTED, FOLLOWER])
-async def test_lagging_node_reads_and_builds_on_writes(other: int, tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_lagging_node_reads_and_builds_on_writes(other: int, tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path, lagging=other) as nodes:
         for value in (b"first", b"second"):
             await submit(nodes, 0, ValuePut(value=value), KEY)
@@ -87,7 +87,7 @@ async def test_lagging_node_reads_and_builds_on_writes(other: int, tmp_path: Pat
 
 
 @pytest.mark.parametrize("other", [VOTER, ADMITTED])
-async def test_delegated_writes_follow_the_delegation_in_order(other: int, tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_delegated_writes_follow_the_delegation_in_order(other: int, tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path, lagging=other) as nodes:
         assert (await bulk(nodes, other, delegated_put(b"early")))[0][0] == "denied"
         given = DelegationGiven(node_id=nodes.keys[other].node_id, verbs=("value.put",), expires_ms=now_ms() + 600_000)
@@ -100,7 +100,7 @@ async def test_delegated_writes_follow_the_delegation_in_order(other: int, tmp_p
 
 
 @pytest.mark.parametrize("voters", [2, 3, 4, 5])
-async def test_write_that_only_its_node_knows_to_be_final(voters: int, tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_write_that_only_its_node_knows_to_be_final(voters: int, tmp_path: Path, autojump_clock: MockClock) -> None:
     """All other voters lag, so none of them can report the height."""
     async with running(tmp_path, voters=voters) as nodes:
         await trio.sleep(3)
@@ -111,7 +111,7 @@ async def test_write_that_only_its_node_knows_to_be_final(voters: int, tmp_path:
         assert nodes[1].state.view.may_write(USER.node_id)
 
 
-async def test_response_names_its_consistency(tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_response_names_its_consistency(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path) as nodes:
         written = await submit(nodes, 1, ValuePut(value=b"x"), KEY)
         assert written.headers["formation-consistency"] == "local"
@@ -120,7 +120,7 @@ async def test_response_names_its_consistency(tmp_path: Path, jumping_clock: Moc
         assert (await read_value(nodes, 1, formation_consistency="soon")).error() == (400, "usage")
 
 
-async def test_without_a_quorum_reads_work_and_refused_writes_are_retryable(tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_without_a_quorum_reads_work_and_refused_writes_are_retryable(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path) as nodes:
         await submit(nodes, VOTER, ValuePut(value=b"x"), KEY)
         nodes.network.partition([nodes.keys[VOTER].node_id])
@@ -132,7 +132,7 @@ async def test_without_a_quorum_reads_work_and_refused_writes_are_retryable(tmp_
         assert [response[0] for response in await bulk(nodes, VOTER, delegated_put(b"y"), ["sync"])] == ["quorum", "quorum"]
 
 
-async def test_silent_voters_delay_only_the_first_read(tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_silent_voters_delay_only_the_first_read(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path) as nodes:
         nodes.network.lag_s = {key.node_id: 8.0 for key in nodes.keys[:2]}
         for limit_s in (READ_WAIT_S, READ_WAIT_AGAIN_S, READ_WAIT_AGAIN_S):
@@ -141,7 +141,7 @@ async def test_silent_voters_delay_only_the_first_read(tmp_path: Path, jumping_c
             await trio.sleep(0.1)
 
 
-async def test_inflated_report_does_not_block_the_barrier(tmp_path: Path, jumping_clock: MockClock) -> None:
+async def test_inflated_report_does_not_block_the_barrier(tmp_path: Path, autojump_clock: MockClock) -> None:
     async def lie(_caller: str, _request: bytes) -> bytes:
         return encode(sync_wire.Buckets(b"", 0, 0, 1 << 40))
 

@@ -42,7 +42,7 @@ async def there(nodes: Nodes, verb: str, query: str = "", *, header: str | None 
     return answer.lines()[-1] if answer.status == 200 else {"error": answer.json()}
 
 
-async def test_an_image_is_pulled_verified_pinned_and_removed_remotely(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_image_is_pulled_verified_pinned_and_removed_remotely(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         nodes.client(OTHER_NODE)
         digest = await nodes.build()
@@ -64,7 +64,7 @@ async def test_an_image_is_pulled_verified_pinned_and_removed_remotely(tmp_path:
         assert (await here(nodes, "verify", "image=hello", index=OTHER_NODE))["error"]["code"] == "not_found"
 
 
-async def test_a_build_detects_a_false_record_of_its_image(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_detects_a_false_record_of_its_image(tmp_path: Path, autojump_clock: Clock) -> None:
     """A known Formfile has a known digest. The first node to announce it could otherwise choose its VMs' health check."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -86,7 +86,7 @@ async def test_a_build_detects_a_false_record_of_its_image(tmp_path: Path, jumpi
         assert last["error"]["code"] == "conflict"
 
 
-async def test_pruning_keeps_the_newest_of_a_name(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_pruning_keeps_the_newest_of_a_name(tmp_path: Path, autojump_clock: Clock) -> None:
     """A dry run reports the same images without removing them."""
     async with running(tmp_path) as nodes:
         for page in (b"one", b"two"):
@@ -99,7 +99,7 @@ async def test_pruning_keeps_the_newest_of_a_name(tmp_path: Path, jumping_clock:
         assert len(nodes[0].pack.images()) == 1
 
 
-async def test_a_build_on_another_node(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_on_another_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """The context is relayed through the local node."""
     async with running(tmp_path, voters=4) as nodes:
         nodes.client(OTHER_NODE)
@@ -110,7 +110,7 @@ async def test_a_build_on_another_node(tmp_path: Path, jumping_clock: Clock) -> 
 
 
 @pytest.mark.parametrize("is_elsewhere", [False, True])
-async def test_a_build_ends_with_its_client(is_elsewhere: bool, tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_build_ends_with_its_client(is_elsewhere: bool, tmp_path: Path, autojump_clock: Clock) -> None:
     """This also holds for a build on another node."""
     began, ended = trio.Event(), trio.Event()
 
@@ -134,7 +134,7 @@ async def test_a_build_ends_with_its_client(is_elsewhere: bool, tmp_path: Path, 
             await ended.wait()
 
 
-async def test_a_remote_build_uses_a_content_addressed_context(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_remote_build_uses_a_content_addressed_context(tmp_path: Path, autojump_clock: Clock) -> None:
     """The steps are offer, upload and build. A build before the upload fails."""
     formfile = b"NAME small\nFROM busybox\n"
     listed = msgspec.json.encode(ContextItem("Formfile", "file", False, len(formfile), hashlib.sha256(formfile).hexdigest()))
@@ -147,7 +147,7 @@ async def test_a_remote_build_uses_a_content_addressed_context(tmp_path: Path, j
         assert (await there(nodes, "build", f"context={context_id}"))["image"]["name"] == "small"
 
 
-async def test_an_image_is_exported_and_imported_into_another_cluster(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_image_is_exported_and_imported_into_another_cluster(tmp_path: Path, autojump_clock: Clock) -> None:
     """The digest and the signed provenance are kept. A modified archive is rejected."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -191,7 +191,7 @@ async def test_an_image_is_exported_and_imported_into_another_cluster(tmp_path: 
     ],
 )
 async def test_remote_operations_other_than_pull_need_an_operators_permit(
-    verb: str, make: Callable[[Nodes], str], code: str, tmp_path: Path, jumping_clock: Clock
+    verb: str, make: Callable[[Nodes], str], code: str, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """A permit for another node or another verb is rejected."""
     async with running(tmp_path, observers=1) as nodes:
@@ -199,7 +199,7 @@ async def test_remote_operations_other_than_pull_need_an_operators_permit(
         assert (await there(nodes, verb, "image=nothing", header=make(nodes)))["error"]["code"] == code
 
 
-async def test_an_idle_peer_loses_its_slots(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_idle_peer_loses_its_slots(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         nodes.client(OTHER_NODE)
         other = nodes.keys[OTHER_NODE].node_id

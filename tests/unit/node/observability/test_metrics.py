@@ -66,7 +66,7 @@ def parse(text: str) -> dict[str, dict[str, float]]:
     return families
 
 
-async def test_a_running_node_exports_valid_metrics(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_running_node_exports_valid_metrics(tmp_path: Path, autojump_clock: Clock) -> None:
     """The number of series is limited too."""
     async with running(tmp_path) as nodes:
         await nodes.boot()

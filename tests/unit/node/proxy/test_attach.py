@@ -51,13 +51,13 @@ async def logs(nodes: Nodes, permit: str, query: str = "") -> Answer:
     return await nodes.client(FOLLOWER).get("/v1/vms/web/logs", query, formation_permit=permit)
 
 
-async def test_any_node_serves_a_log_with_the_owners_permit(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_any_node_serves_a_log_with_the_owners_permit(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         answer = await logs(nodes, nodes.permit(vm_id), "tail=1")
         assert (answer.status, answer.body, answer.is_whole) == (200, b"two\n", True)
 
 
-async def test_a_remote_log_supports_since_and_timestamps(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_remote_log_supports_since_and_timestamps(tmp_path: Path, autojump_clock: Clock) -> None:
     """A line that arrives in several parts gets one timestamp."""
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         await trio.sleep(120)
@@ -74,7 +74,7 @@ async def test_a_remote_log_supports_since_and_timestamps(tmp_path: Path, jumpin
         assert re.fullmatch(rb"20\S{21}Z three\n20\S{21}Z four\n", call.answer.body)
 
 
-async def test_a_remote_log_is_followed_until_the_vm_ends(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_remote_log_is_followed_until_the_vm_ends(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         headers = {"formation_permit": nodes.permit(vm_id)}
         async with nodes.client(FOLLOWER).open("GET", "/v1/vms/web/logs", "follow=1", headers=headers) as call:
@@ -89,7 +89,7 @@ async def test_a_remote_log_is_followed_until_the_vm_ends(tmp_path: Path, jumpin
 
 
 async def test_a_follower_gets_a_line_that_arrives_while_the_tail_is_read(
-    tmp_path: Path, jumping_clock: Clock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest), trio.open_nursery() as nursery:
         read_stored = LogReader._read_stored
@@ -108,7 +108,7 @@ async def test_a_follower_gets_a_line_that_arrives_while_the_tail_is_read(
         assert call.answer.body == b"one\ntwo\nthree\nfour\n"
 
 
-async def test_a_remote_console_carries_output_and_input(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_remote_console_carries_output_and_input(tmp_path: Path, autojump_clock: Clock) -> None:
     """A disconnect frees the session on the holder."""
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         client, headers = nodes.client(FOLLOWER), {"formation_permit": nodes.permit(vm_id, verb=EXEC_VERB)}
@@ -123,7 +123,7 @@ async def test_a_remote_console_carries_output_and_input(tmp_path: Path, jumping
         assert (await client.post("/v1/vms/web/console/input", b"x")).error() == (409, "conflict")
 
 
-async def test_a_remote_console_stays_open_when_a_second_client_leaves(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_remote_console_stays_open_when_a_second_client_leaves(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         client, headers = nodes.client(FOLLOWER), {"formation_permit": nodes.permit(vm_id, verb=EXEC_VERB)}
         async with client.open("GET", "/v1/vms/web/console", headers=headers) as first:
@@ -150,7 +150,7 @@ async def test_a_remote_console_stays_open_when_a_second_client_leaves(tmp_path:
     ],
 )
 async def test_a_remote_vm_needs_a_valid_permit(
-    make: Callable[[Nodes, str], str], expected: tuple[int, str], tmp_path: Path, jumping_clock: Clock
+    make: Callable[[Nodes, str], str], expected: tuple[int, str], tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """A permit is rejected if it has expired or is for another account, verb, VM or cluster."""
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
@@ -176,7 +176,7 @@ def request(permit: str, kind: str = "logs") -> bytes:
     return encode([kind, 10, False, base64.urlsafe_b64decode(permit)])
 
 
-async def test_the_holder_validates_requests_itself(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_holder_validates_requests_itself(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         for payload, code in (
             (b"\xff", b"decode"),
@@ -197,14 +197,14 @@ async def test_the_holder_validates_requests_itself(tmp_path: Path, jumping_cloc
         await eventually(lambda: len(nodes[HOLDER].attach._slots) == 0)
 
 
-async def test_a_node_does_not_serve_a_vm_that_it_does_not_hold(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_node_does_not_serve_a_vm_that_it_does_not_hold(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1, hosts=frozenset()) as nodes:
         vm_id = await nodes.create(await nodes.build())
         async with asked(nodes) as stream:
             assert b"conflict" in await answer_to(stream, request(nodes.permit(vm_id)))
 
 
-async def test_the_console_of_a_stopped_remote_vm_is_a_conflict(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_console_of_a_stopped_remote_vm_is_a_conflict(tmp_path: Path, autojump_clock: Clock) -> None:
     """The holder's error keeps its code."""
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         guest.crash("the guest powered itself off")
@@ -213,7 +213,7 @@ async def test_the_console_of_a_stopped_remote_vm_is_a_conflict(tmp_path: Path, 
         assert answer.error() == (409, "conflict")
 
 
-async def test_sessions_are_limited_per_peer(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_sessions_are_limited_per_peer(tmp_path: Path, autojump_clock: Clock) -> None:
     """One peer must not use up all slots. A slot is freed when its session ends."""
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         holder = nodes[HOLDER].key.node_id
@@ -227,7 +227,7 @@ async def test_sessions_are_limited_per_peer(tmp_path: Path, jumping_clock: Cloc
         assert (await logs(nodes, nodes.permit(vm_id))).status == 200
 
 
-async def test_a_session_without_a_request_times_out(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_session_without_a_request_times_out(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, _, __), asked(nodes) as stream:
         began = trio.current_time()
         assert await stream.receive_some(1) == b""
@@ -235,7 +235,7 @@ async def test_a_session_without_a_request_times_out(tmp_path: Path, jumping_clo
         assert len(nodes[HOLDER].attach._slots) == 0
 
 
-async def test_losing_the_holder_aborts_the_response(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_losing_the_holder_aborts_the_response(tmp_path: Path, autojump_clock: Clock) -> None:
     """The body is left unterminated, so that a client cannot mistake it for the complete log."""
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         headers = {"formation_permit": nodes.permit(vm_id)}
@@ -251,7 +251,7 @@ async def test_losing_the_holder_aborts_the_response(tmp_path: Path, jumping_clo
         assert answer.error() == (503, "unavailable")
 
 
-async def test_a_disconnect_during_a_send_is_not_an_error(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_disconnect_during_a_send_is_not_an_error(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         with structlog.testing.capture_logs() as lines:
             async with asked(nodes) as stream:
@@ -266,7 +266,7 @@ async def test_a_disconnect_during_a_send_is_not_an_error(tmp_path: Path, jumpin
         assert guest.console._followers == []
 
 
-async def test_a_half_close_ends_the_session(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_half_close_ends_the_session(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest), asked(nodes) as stream:
         assert await answer_to(stream, request(nodes.permit(vm_id, verb=EXEC_VERB), "console"))
         await stream.send_eof()
@@ -275,7 +275,7 @@ async def test_a_half_close_ends_the_session(tmp_path: Path, jumping_clock: Cloc
         assert guest.console._followers == []
 
 
-async def test_input_to_a_vm_that_has_ended_closes_the_session(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_input_to_a_vm_that_has_ended_closes_the_session(tmp_path: Path, autojump_clock: Clock) -> None:
     """No error message is mixed into the guest's output."""
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):
         async with asked(nodes) as stream:
@@ -301,7 +301,7 @@ async def test_input_to_a_vm_that_has_ended_closes_the_session(tmp_path: Path, j
     ],
 )
 async def test_an_invalid_response_from_the_holder_is_an_error(
-    answer: bytes | None, expected: tuple[int, str], tmp_path: Path, jumping_clock: Clock
+    answer: bytes | None, expected: tuple[int, str], tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """Control characters in the holder's error text are removed."""
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
@@ -321,7 +321,7 @@ async def test_an_invalid_response_from_the_holder_is_an_error(
         assert (error["detail"] + error["hint"]).isprintable()
 
 
-async def test_an_undeliverable_rejection_is_dropped_silently(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_undeliverable_rejection_is_dropped_silently(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, _, __):
         with structlog.testing.capture_logs() as lines:
             async with asked(nodes) as stream:
@@ -331,7 +331,7 @@ async def test_an_undeliverable_rejection_is_dropped_silently(tmp_path: Path, ju
         assert [line for line in lines if line["log_level"] in ("warning", "error")] == []
 
 
-async def test_an_unreachable_holder_is_unavailable(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_unreachable_holder_is_unavailable(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, _):
         vm = nodes[FOLLOWER].state.view.vm(vm_id)
         assert vm is not None
@@ -345,7 +345,7 @@ async def test_an_unreachable_holder_is_unavailable(tmp_path: Path, jumping_cloc
         assert isinstance(vm.placement, Placement)
 
 
-async def test_a_peer_that_stops_reading_is_disconnected(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_peer_that_stops_reading_is_disconnected(tmp_path: Path, autojump_clock: Clock) -> None:
     async with two_nodes(tmp_path) as (nodes, vm_id, guest), asked(nodes) as stream:
         payload = request(nodes.permit(vm_id, verb=EXEC_VERB), "console")
         await stream.send_all(len(payload).to_bytes(4, "big") + payload)

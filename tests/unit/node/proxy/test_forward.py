@@ -42,7 +42,7 @@ async def get(nodes: Nodes, path: str, header: str | None = None, query: str = "
     return await nodes.client(ASKED).get(f"/v1/nodes/{node_id}/api{path}", query, formation_permit=header)
 
 
-async def test_node_local_queries_are_forwarded(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_node_local_queries_are_forwarded(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         nodes.client(OTHER_NODE)
         status = await get(nodes, "/v1/status")
@@ -72,7 +72,7 @@ async def test_node_local_queries_are_forwarded(tmp_path: Path, jumping_clock: C
     ],
 )
 async def test_forwarding_needs_an_operators_permit(
-    make: Callable[[Nodes], str], expected: tuple[int, str], tmp_path: Path, jumping_clock: Clock
+    make: Callable[[Nodes], str], expected: tuple[int, str], tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """A permit is rejected if it has expired or is for another account, verb, node or cluster."""
     async with running(tmp_path, observers=1) as nodes:
@@ -80,7 +80,7 @@ async def test_forwarding_needs_an_operators_permit(
         assert (await get(nodes, "/v1/status", make(nodes))).error() == expected
 
 
-async def test_a_denial_names_the_node_and_the_setting(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_denial_names_the_node_and_the_setting(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         error = (await get(nodes, "/v1/status", permit(nodes, key=OTHER))).json()
         assert "node n1" in error["detail"]
@@ -107,7 +107,7 @@ def test_other_routes_cannot_be_forwarded(method: str, path: str) -> None:
         check_route(method, path)
 
 
-async def test_the_target_node_validates_requests_itself(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_target_node_validates_requests_itself(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         nodes.client(OTHER_NODE)
         signed = base64.urlsafe_b64decode(permit(nodes))
@@ -127,7 +127,7 @@ async def test_the_target_node_validates_requests_itself(tmp_path: Path, jumping
             await stream.aclose()
 
 
-async def test_forwarded_requests_are_limited_per_peer(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_forwarded_requests_are_limited_per_peer(tmp_path: Path, autojump_clock: Clock) -> None:
     """An idle stream loses its slot after a timeout."""
     async with running(tmp_path, observers=1) as nodes:
         nodes.client(OTHER_NODE)
@@ -141,7 +141,7 @@ async def test_forwarded_requests_are_limited_per_peer(tmp_path: Path, jumping_c
             await stream.aclose()
 
 
-async def test_unknown_unreachable_and_older_nodes_give_distinct_errors(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_unknown_unreachable_and_older_nodes_give_distinct_errors(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         unknown = await nodes.client(ASKED).get("/v1/nodes/nobody/api/v1/status")
         assert unknown.error() == (404, "not_found")
@@ -155,7 +155,7 @@ async def test_unknown_unreachable_and_older_nodes_give_distinct_errors(tmp_path
         assert "is unreachable" in (await get(nodes, "/v1/status")).json()["detail"]
 
 
-async def test_a_forwarded_request_times_out_on_both_nodes(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_forwarded_request_times_out_on_both_nodes(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         ended: list[float] = []
 
@@ -172,7 +172,7 @@ async def test_a_forwarded_request_times_out_on_both_nodes(tmp_path: Path, jumpi
         assert ended[0] - began == pytest.approx(SERVE_TIMEOUT_S, abs=1)
 
 
-async def test_a_client_disconnect_cancels_the_work_on_the_target_node(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_client_disconnect_cancels_the_work_on_the_target_node(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
         began, ended = trio.Event(), trio.Event()
 
@@ -193,7 +193,7 @@ async def test_a_client_disconnect_cancels_the_work_on_the_target_node(tmp_path:
         await eventually(lambda: nodes[OTHER_NODE].forward.served_count == 0)
 
 
-async def test_an_oversized_response_is_rejected(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_oversized_response_is_rejected(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
 
         async def endless(method: str, path: str, query: str, begin: StartResponse, send: Send) -> None:

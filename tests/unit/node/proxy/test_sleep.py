@@ -25,8 +25,6 @@ from tests.unit.node.proxy.test_guest_exec import session
 
 HOLDER, PEER = 0, 1
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
-
 
 @asynccontextmanager
 async def cluster(directory: Path, *, voters: int = 2) -> AsyncIterator[tuple[Nodes, str]]:

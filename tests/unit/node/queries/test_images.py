@@ -28,7 +28,7 @@ async def three_builds(nodes: Nodes) -> list[str]:
     return digests
 
 
-async def test_a_name_resolves_to_its_newest_build(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_name_resolves_to_its_newest_build(tmp_path: Path, autojump_clock: Clock) -> None:
     """Older builds are found by digest or by an unambiguous prefix."""
     async with running(tmp_path) as nodes:
         digests = await three_builds(nodes)
@@ -47,7 +47,7 @@ async def test_a_name_resolves_to_its_newest_build(tmp_path: Path, jumping_clock
         assert {image["digest"] for image in reads.images()} == set(digests[:2])
 
 
-async def test_tags_are_scoped_to_an_account(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_tags_are_scoped_to_an_account(tmp_path: Path, autojump_clock: Clock) -> None:
     """A tag without an account prefix belongs to the caller."""
     async with running(tmp_path) as nodes:
         digests = await three_builds(nodes)
@@ -83,7 +83,7 @@ async def register(nodes: Nodes, digest: str, *, like: str, name: str = "site") 
     await trio.sleep(5)
 
 
-async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, autojump_clock: Clock) -> None:
     """Others cannot change that by a newer build, by registering an older one again, or by recording the same digests."""
     async with running(tmp_path, voters=4) as nodes:
         old, mine, yours = await three_builds(nodes)
@@ -105,7 +105,7 @@ async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, jumping_
             reads.find(f"{third}/site", account=ME)
 
 
-async def test_a_name_cannot_shadow_a_digest(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_name_cannot_shadow_a_digest(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         digest = await nodes.build()
         reads = ImageQueries(nodes[0].reads)
@@ -116,7 +116,7 @@ async def test_a_name_cannot_shadow_a_digest(tmp_path: Path, jumping_clock: Cloc
             reads.find(digest[7:13], account=ME)
 
 
-async def test_an_unrecorded_image_is_own_only_if_this_node_built_it(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_unrecorded_image_is_own_only_if_this_node_built_it(tmp_path: Path, autojump_clock: Clock) -> None:
     """Version 0.1.0 recorded no builds, so another node's newer image must not replace one without notice."""
     async with running(tmp_path, voters=4) as nodes:
         digest = await nodes.build(name="site")

@@ -19,7 +19,7 @@ from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested,
 Clock = trio.abc.Clock
 
 
-async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         await nodes.boot()
         await eventually(lambda: all(peer.linked for peer in nodes[0].p2p.peers()))
@@ -47,7 +47,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, j
         assert status["warnings"] == []
 
 
-async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4, started=3, hosts=frozenset()) as nodes:
         await eventually(lambda: sum(peer.linked for peer in nodes[0].p2p.peers()) == 2)
         # A witness is configured to have no hypervisor.
@@ -62,7 +62,7 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
         assert lost["hint"] == "restart these voters: n2, n3; if they are lost for good: formation cluster recover"
 
 
-async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_path: Path, autojump_clock: Clock) -> None:
     """An unknown node is shown by a prefix of its id."""
     async with running(tmp_path, voters=4, started=1) as nodes:
         assert nodes[0].reads.node_name(nodes.keys[0].node_id) == "n0"
@@ -70,7 +70,7 @@ async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_pat
         assert nodes[0].reads.node_name(OTHER.node_id) == OTHER.node_id[:12]
 
 
-async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         image = await nodes.build()
         for name in ("one", "two"):
@@ -80,7 +80,7 @@ async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, ju
         assert shown["promised"] == {"vcpus": 2, "memory_mib": 512, "disk_gib": 2, "gpus": {}, "pinned_cpus": 0}
 
 
-async def test_an_unplaced_vm_shows_the_allocators_reason(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_unplaced_vm_shows_the_allocators_reason(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, hosts=frozenset()) as nodes:
         await nodes.create(await nodes.build())
         shown = nodes[0].reads.vm(nodes[0].state.view.vms()[0])
@@ -88,7 +88,7 @@ async def test_an_unplaced_vm_shows_the_allocators_reason(tmp_path: Path, jumpin
         assert shown["reason"]
 
 
-async def test_a_vm_is_unknown_while_its_holder_is_unreachable(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_is_unknown_while_its_holder_is_unreachable(tmp_path: Path, autojump_clock: Clock) -> None:
     """The phase changes after a grace period, and is restored when the holder returns."""
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4)
@@ -114,7 +114,7 @@ async def test_a_vm_is_unknown_while_its_holder_is_unreachable(tmp_path: Path, j
 @pytest.mark.slow
 # This simulates four nodes for minutes, and each clock jump waits for real idle time.
 @pytest.mark.timeout(600)
-async def test_a_vm_whose_lease_expired_is_shown_as_placing(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_whose_lease_expired_is_shown_as_placing(tmp_path: Path, autojump_clock: Clock) -> None:
     """Nodes that observe the holder's report show this even without a quorum. The VM restarts when the quorum returns."""
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4)
@@ -137,7 +137,7 @@ async def test_a_vm_whose_lease_expired_is_shown_as_placing(tmp_path: Path, jump
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stopped_vm_stays_stopped_without_its_holder(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_stopped_vm_stays_stopped_without_its_holder(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         vm_id, _ = await nodes.boot()
         stop = nodes.sign(VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
@@ -148,7 +148,7 @@ async def test_a_stopped_vm_stays_stopped_without_its_holder(tmp_path: Path, jum
         assert nodes[1].reads.vm(nodes[1].state.view.vms()[0])["phase"] == "stopped"
 
 
-async def test_a_start_that_an_offline_holder_missed_makes_the_vm_unknown(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_start_that_an_offline_holder_missed_makes_the_vm_unknown(tmp_path: Path, autojump_clock: Clock) -> None:
     """The holder's last report is for an older generation."""
     async with running(tmp_path, voters=4) as nodes:
         vm_id, _ = await nodes.boot()
@@ -161,7 +161,7 @@ async def test_a_start_that_an_offline_holder_missed_makes_the_vm_unknown(tmp_pa
         await nodes.phase(vm_id, "unknown", 1)
 
 
-async def test_a_vm_claimed_by_a_node_without_a_hypervisor_names_that_node(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_claimed_by_a_node_without_a_hypervisor_names_that_node(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4, hosts=frozenset()) as nodes:
         token = await nodes[0].state.append_intent(nodes.sign(requested(NO_IMAGE)))
         await nodes[0].state.wait_certified(token)

@@ -15,7 +15,7 @@ from formation.vmm.lifecycle.provisioner import Provisioner
 from tests.unit.node.nodes import USER, eventually
 from tests.unit.node.sharing.test_policy import SETTLE_S, Cluster, cluster
 
-pytestmark = pytest.mark.usefixtures("jumping_clock", "instant_threads")
+pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 def pause_before_boot(monkeypatch: pytest.MonkeyPatch) -> trio.Event:

@@ -25,8 +25,6 @@ from formation.node.proxy.attach import AttachRequest
 from formation.vmm import secrets
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
-
 Clock = trio.abc.Clock
 ENTRY, FIRST, SECOND = 0, 1, 2
 ALL = frozenset(range(4))
@@ -68,7 +66,7 @@ def with_secrets(nodes: Nodes) -> set[int]:
     return {index for index in ALL if any((nodes.folder / f"n{index}").rglob(DIGEST[7:]))}
 
 
-async def test_secrets_reach_only_the_named_nodes(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_secrets_reach_only_the_named_nodes(tmp_path: Path, autojump_clock: Clock) -> None:
     """The client's node cannot read them, and another account cannot redirect them by naming their digest."""
     async with upgraded(tmp_path, hosts=ALL) as nodes:
         entry, (first, other) = nodes.client(ENTRY), ids(nodes, FIRST, 3)
@@ -84,7 +82,7 @@ async def test_secrets_reach_only_the_named_nodes(tmp_path: Path, jumping_clock:
             await nodes[3].p2p.request(first, secrets.PROTOCOL, encode([vm_id, DIGEST]), response_size_max_bytes=1024)
 
 
-async def test_an_excluded_node_hands_its_secrets_over_before_it_deletes_them(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_excluded_node_hands_its_secrets_over_before_it_deletes_them(tmp_path: Path, autojump_clock: Clock) -> None:
     async with upgraded(tmp_path, hosts=ALL) as nodes:
         await nodes.client(ENTRY).post("/v1/secrets", DATA)
         vm_id = await create(nodes, secrets=DIGEST, desired=Desired.STOPPED)
@@ -96,7 +94,7 @@ async def test_an_excluded_node_hands_its_secrets_over_before_it_deletes_them(tm
         await eventually(lambda: with_secrets(nodes) == {FIRST})
 
 
-async def test_a_node_that_is_named_again_gets_the_secrets_again(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_node_that_is_named_again_gets_the_secrets_again(tmp_path: Path, autojump_clock: Clock) -> None:
     """It deleted its copy in between, so the other node must not delete the last one."""
     async with upgraded(tmp_path, hosts=ALL) as nodes:
         await nodes.client(ENTRY).post("/v1/secrets", DATA)
@@ -106,7 +104,7 @@ async def test_a_node_that_is_named_again_gets_the_secrets_again(tmp_path: Path,
             await eventually(lambda named=named: with_secrets(nodes) == named)
 
 
-async def test_guest_data_passes_only_through_named_nodes(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_guest_data_passes_only_through_named_nodes(tmp_path: Path, autojump_clock: Clock) -> None:
     """The holder refuses even a node that has the owner's permit and skips its own check."""
     async with upgraded(tmp_path, hosts=frozenset({FIRST})) as nodes:
         vm_id, (holder,) = await create(nodes, FIRST, SECOND), ids(nodes, FIRST)
@@ -120,7 +118,7 @@ async def test_guest_data_passes_only_through_named_nodes(tmp_path: Path, jumpin
         assert (await nodes.client(SECOND).get(path, formation_permit=permit)).status == 200
 
 
-async def test_a_vm_moves_only_to_named_nodes_and_says_why_it_stays(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_moves_only_to_named_nodes_and_says_why_it_stays(tmp_path: Path, autojump_clock: Clock) -> None:
     async with upgraded(tmp_path, hosts=ALL) as nodes:
         vm_id, vmm = await create(nodes, FIRST), nodes[FIRST].vmm
         await nodes.phase(vm_id, "running", FIRST)
@@ -137,7 +135,7 @@ async def test_a_vm_moves_only_to_named_nodes_and_says_why_it_stays(tmp_path: Pa
         assert (await submit(nodes, VmRestricted(only_on=ids(nodes, SECOND)), vm_id)).status == 202
 
 
-async def test_a_vm_waits_for_its_named_nodes_and_says_so(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_waits_for_its_named_nodes_and_says_so(tmp_path: Path, autojump_clock: Clock) -> None:
     async with upgraded(tmp_path, observers=1, hosts=ALL) as nodes:
         await nodes.stop(FIRST)
         vm_id = await create(nodes, FIRST, 4)
@@ -148,7 +146,7 @@ async def test_a_vm_waits_for_its_named_nodes_and_says_so(tmp_path: Path, jumpin
         assert {one["why"] for one in why["nodes"]} == {"is not one of the nodes that the VM is restricted to"}
 
 
-async def test_restrictions_wait_until_all_members_are_upgraded(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_restrictions_wait_until_all_members_are_upgraded(tmp_path: Path, autojump_clock: Clock) -> None:
     async with upgraded(tmp_path) as nodes:
         vm_id, (first,) = await nodes.create(await nodes.build()), ids(nodes, FIRST)
         await advertise(nodes, FIRST, "0.1.0")

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import pytest
 import trio
 
 from formation.client.keystore import Signer
@@ -21,8 +20,6 @@ from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateC
 from formation.core.spec import VolumeSpec
 from tests.unit.node.nodes import OTHER, USER, Nodes, eventually, requested
 from tests.unit.node.sharing.test_restriction import ALL, ENTRY, FIRST, SECOND, create, ids, submit, upgraded
-
-pytestmark = pytest.mark.usefixtures("instant_threads")
 
 CONFIG = PrivateConfig(
     env={"db.password": "hunter2"}, files=(PrivateFile(path="/big", content=random.Random(1).randbytes(FILES_SIZE_MAX_BYTES)),)
@@ -45,7 +42,7 @@ async def request(
     return await nodes.client(ENTRY).post(f"/v1/secrets/{node_id}/changes", sealed)
 
 
-async def test_only_the_owner_can_have_secrets_merged(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_only_the_owner_can_have_secrets_merged(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The largest secrets also pass the API and all three protocols."""
     async with upgraded(tmp_path, hosts=frozenset({SECOND})) as nodes:
         (first,) = ids(nodes, FIRST)
@@ -68,7 +65,7 @@ async def test_only_the_owner_can_have_secrets_merged(tmp_path: Path, jumping_cl
         assert merged.salt not in (change.key, parse_secrets(DATA).salt)
 
 
-async def test_a_migrated_vm_does_not_depend_on_its_first_node(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_migrated_vm_does_not_depend_on_its_first_node(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A running guest takes its secrets along only in its memory."""
     async with upgraded(tmp_path, hosts=frozenset({FIRST, SECOND})) as nodes:
         vm_id = await create(nodes, secrets=DIGEST, failover_s=0)
@@ -83,7 +80,7 @@ async def test_a_migrated_vm_does_not_depend_on_its_first_node(tmp_path: Path, j
         assert target in copies(nodes, DIGEST)
 
 
-async def test_new_volume_paths_need_events_that_old_nodes_never_see(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_new_volume_paths_need_events_that_old_nodes_never_see(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     volume = VolumeSpec(name="socket", size_gib=1, path="/run/mysqld")
     async with upgraded(tmp_path) as nodes:
         assert (await submit(nodes, requested(await nodes.build(), volumes=(volume,)))).status == 400

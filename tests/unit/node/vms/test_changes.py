@@ -34,7 +34,7 @@ async def settled(nodes: Nodes, vm_id: str, *, index: int = 0) -> VmRecord:
     return vm
 
 
-async def test_a_vm_grows_while_it_runs(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_vm_grows_while_it_runs(tmp_path: Path, autojump_clock: Clock) -> None:
     """Any node accepts the change, and the reported size follows."""
     async with running(tmp_path, voters=4) as nodes:
         vm_id, guest = await nodes.boot()
@@ -61,7 +61,7 @@ async def test_a_vm_grows_while_it_runs(tmp_path: Path, jumping_clock: Clock) ->
     ],
 )
 async def test_an_impossible_change_is_rejected_with_a_hint(
-    event: Event, expected: tuple[int, str], text: str, tmp_path: Path, jumping_clock: Clock
+    event: Event, expected: tuple[int, str], text: str, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
@@ -72,7 +72,7 @@ async def test_an_impossible_change_is_rejected_with_a_hint(
         assert answer.json()["hint"]
 
 
-async def test_an_update_reboots_the_guest(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_an_update_reboots_the_guest(tmp_path: Path, autojump_clock: Clock) -> None:
     """One intent changes the image, environment and ports. A port that another VM publishes is a conflict."""
     async with running(tmp_path) as nodes:
         vm_id, guest = await nodes.boot()
@@ -93,7 +93,7 @@ async def test_an_update_reboots_the_guest(tmp_path: Path, jumping_clock: Clock)
         assert "another VM on the same node already publishes port 8080/tcp" in refused.json()["detail"]
 
 
-async def test_a_change_sent_twice_is_applied_once(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_change_sent_twice_is_applied_once(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         intent = nodes.sign(VolumeAdded(volume=DATA), vm_id).signed.raw
@@ -101,14 +101,14 @@ async def test_a_change_sent_twice_is_applied_once(tmp_path: Path, jumping_clock
         assert (await settled(nodes, vm_id)).spec.revision == 1
 
 
-async def test_another_account_cannot_change_a_vm(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_another_account_cannot_change_a_vm(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         answer = await nodes.client().post("/v1/intents", nodes.sign(VmResized(vcpus=2), vm_id, key=OTHER).signed.raw)
         assert answer.error() == (403, "denied")
 
 
-async def test_pause_and_resume_and_restart(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_pause_and_resume_and_restart(tmp_path: Path, autojump_clock: Clock) -> None:
     """Each is one intent. A paused VM cannot be paused again."""
     async with running(tmp_path) as nodes:
         vm_id, guest = await nodes.boot()

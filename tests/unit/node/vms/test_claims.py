@@ -23,7 +23,7 @@ async def unplaced(nodes: Nodes) -> str:
     return vm_id_of(intent.digest)
 
 
-async def test_a_lease_cannot_exceed_the_owners_failover_time(tmp_path: Path, jumping_clock: trio.abc.Clock) -> None:
+async def test_a_lease_cannot_exceed_the_owners_failover_time(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path) as nodes:
         vm_id, state = await unplaced(nodes), nodes[0].state
         with pytest.raises(ConflictError, match="lease is longer"):
@@ -33,7 +33,7 @@ async def test_a_lease_cannot_exceed_the_owners_failover_time(tmp_path: Path, ju
 
 
 async def test_a_holder_reports_a_deleted_vm_gone_even_if_it_never_started(
-    tmp_path: Path, jumping_clock: trio.abc.Clock
+    tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """`vm delete` waits for that report, and the state keeps the VM until it arrives."""
     async with running(tmp_path) as nodes:

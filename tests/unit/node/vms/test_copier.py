@@ -25,18 +25,13 @@ from formation.state.change_feed import Level
 from formation.vmm import ledger
 from formation.vmm.copies.runner.progress import NO_OTHER_NODE, STRETCHED
 from formation.vmm.hypervisor.capture import Capture
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.backup.points import file_of
 from tests.unit.node.nodes import NO_IMAGE, eventually, now_ms
 from tests.unit.node.vms.test_durability import PAST_LEASE_S
 
 EVERY_S = 5
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 @dataclass(frozen=True)

@@ -1,13 +1,12 @@
 """The API, `doctor` and the metrics follow the copies of complete nodes in virtual time."""
 
-import pytest
 import trio
 
 from formation.core.event import VmCopiesSet, VmDeleted, VmSubmitted
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import VolumeSpec
 from formation.node.api.doctor import node_checks
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, eventually
 from tests.unit.node.observability.test_metrics import parse
 
@@ -16,12 +15,7 @@ DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 REQUEST = VmSubmitted(name="db", volumes=(DATA,), copies=CopyPolicy(every_s=5), **FIELDS)
 
 
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
-
-
-async def test_dead_holder_is_reported_until_it_returns(tmp_path, jumping_clock):
+async def test_dead_holder_is_reported_until_it_returns(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=3) as nodes:
         vm_id = await nodes.submit(REQUEST)
         await nodes.settle(vm_id)
@@ -51,7 +45,7 @@ async def test_dead_holder_is_reported_until_it_returns(tmp_path, jumping_clock)
         await eventually(lambda: shown()["state"] == "current", 120)
 
 
-async def test_cluster_of_one_warns_until_the_owner_accepts_it(tmp_path, jumping_clock):
+async def test_cluster_of_one_warns_until_the_owner_accepts_it(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.submit(REQUEST)
         await eventually(lambda: (backups := nodes[0].state.view.backup_set(vm_id)) and backups.points)

@@ -15,7 +15,7 @@ from formation.pack.guest import AGENT_PROGRAM
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.disks.catalog import DiskCatalog
 from formation.vmm.start_order import BRIEF_WAIT_S_MAX
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually
 from tests.unit.state.machine.test_apps import service
 
@@ -40,7 +40,6 @@ def sick(monkeypatch):
         vm.guest.programs[AGENT_PROGRAM] = check
         return vm
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
     monkeypatch.setattr(FakeHypervisor, "boot_vm", boot_with_check)
     return vm_ids
 

@@ -38,7 +38,7 @@ from formation.core.spec import Cordon, Desired, FailoverPolicy, VolumeSpec, Whe
 from formation.node.api.doctor import node_checks
 from formation.state.change_feed import Level
 from formation.vmm.guest.exit_reason import POWERED_OFF
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, OTHER, USER, eventually, requested
 
 pytestmark = pytest.mark.slow
@@ -49,11 +49,6 @@ PAST_LEASE_S = 320
 STOP = FailoverPolicy(failover_s=AFTER_S, when_cut_off=WhenCutOff.STOP)
 RUN = FailoverPolicy(failover_s=AFTER_S, when_cut_off=WhenCutOff.RUN)
 OFF = FailoverPolicy(failover_s=0, when_cut_off=WhenCutOff.RUN)
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 def others(index):

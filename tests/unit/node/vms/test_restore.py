@@ -41,7 +41,7 @@ from formation.core.spec import FailoverPolicy, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.vmm.copies.keys import KEEP_UNUSED_S, PROTOCOL, KeyRequest
 from formation.vmm.copies.restorer import UNREACHABLE_S_MAX, WITHHELD_S_MAX
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually, now_ms
 
 pytestmark = pytest.mark.slow
@@ -49,11 +49,6 @@ pytestmark = pytest.mark.slow
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 AFTER_S = 20
 NEW_KEY, PAPER_KEY = KeyPair(b"n" * 32), KeyPair(b"p" * 32)
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 def backups(nodes, vm_id):

@@ -6,16 +6,11 @@ import trio
 from formation.backup.reader import read_manifest
 from formation.core.errors import HostError, UnavailableError
 from formation.vmm.migration.source import STALL_S_MAX
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 from tests.unit.node.vms.test_restore import backups, commit, copied_vm, index_of, key_holders, standby
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 def guest(nodes, index, vm_id):

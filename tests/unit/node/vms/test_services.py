@@ -42,7 +42,7 @@ async def work(nodes: Nodes, load: list[float]) -> None:
 
 
 @pytest.mark.slow
-async def test_a_service_scales_out_and_in_with_its_load(tmp_path: Path, jumping_clock: Clock) -> None:
+async def test_a_service_scales_out_and_in_with_its_load(tmp_path: Path, autojump_clock: Clock) -> None:
     load = [0.0]
     async with running(tmp_path, voters=4, hosts=frozenset({0, 1, 2})) as nodes, trio.open_nursery() as nursery:
         nursery.start_soon(work, nodes, load)

@@ -13,7 +13,7 @@ from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.testing.hypervisor import FakeHypervisor, FakeVm
 from formation.vmm.guest.activity import SILENT_CLIENT_S_MAX
 from formation.vmm.lifecycle.sleeper import SAVE_RETRY_S, WAKE_ATTEMPT_COUNT_MAX
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually, requested
 from tests.unit.node.vms.test_restore import commit, copied_vm, desire, reason
 from tests.unit.node.vms.test_volumes import run
@@ -23,11 +23,6 @@ pytestmark = pytest.mark.slow
 AFTER_S = 20
 LISTENER = "   0: 00000000:0050 00000000:0000 0A 00000000:00000000\n"
 CLIENT = "   1: 0F02000A:0050 0202000A:C350 01 00000000:00000000\n"
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 class Guest:

@@ -10,16 +10,11 @@ from formation.core.event import (
 from formation.core.failover import EMPTY_DISKS, RESTORED
 from formation.core.spec import Cordon, Desired
 from formation.vmm.copies.keys import SWEEP_S
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 from tests.unit.node.vms.test_restore import DATA, commit, copied_vm, desire, reason, standby
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 async def test_a_stopped_vm_moves_there_and_back_and_its_original_outlives_a_stalled_restore(tmp_path, autojump_clock):

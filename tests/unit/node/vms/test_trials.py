@@ -11,7 +11,7 @@ from formation.core.model.workload.trial import STABLE_S
 from formation.core.spec import Desired, PortMap, definition_of
 from formation.state.change_feed import Level
 from formation.testing.hypervisor import FakeVm
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 
 NEW_IMAGE = "sha256:" + "1" * 64
@@ -30,7 +30,6 @@ def _guests(monkeypatch):
         elif b"MODE=silent" not in vm.request.config_cpio:
             report_ready(vm)
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
     monkeypatch.setattr(FakeVm, "report_ready", boot)
 
 
@@ -58,7 +57,7 @@ async def next_guest(nodes, vm_id, old):
     return guest(nodes, vm_id)
 
 
-async def test_a_working_definition_is_confirmed_and_can_be_rolled_back(tmp_path, jumping_clock):
+async def test_a_working_definition_is_confirmed_and_can_be_rolled_back(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         first = definition_of(nodes.record(vm_id).spec)
@@ -78,7 +77,7 @@ async def test_a_working_definition_is_confirmed_and_can_be_rolled_back(tmp_path
         ({"health": HealthCheck(command=("missing",), interval_s=1, start_period_s=0)}, "the health check failed"),
     ],
 )
-async def test_a_definition_that_does_not_start_is_reverted(changes, reason, tmp_path, jumping_clock):
+async def test_a_definition_that_does_not_start_is_reverted(changes, reason, tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         before = nodes.record(vm_id).spec
@@ -89,7 +88,7 @@ async def test_a_definition_that_does_not_start_is_reverted(changes, reason, tmp
         assert after.reverted.booted_ms
 
 
-async def test_a_crash_after_readiness_reverts_only_during_the_trial(tmp_path, jumping_clock):
+async def test_a_crash_after_readiness_reverts_only_during_the_trial(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         for crash_after_s, reason in ((STABLE_S / 2, "the guest's kernel panicked"), (STABLE_S * 2, "")):
@@ -110,7 +109,7 @@ async def test_a_crash_after_readiness_reverts_only_during_the_trial(tmp_path, j
         ({"memory_mib": 100_000}, None, "lacks the capacity"),
     ],
 )
-async def test_the_old_guest_keeps_running_if_the_new_one_cannot_be_prepared(changes, error, reason, tmp_path, jumping_clock):
+async def test_the_old_guest_keeps_running_if_the_new_one_cannot_be_prepared(changes, error, reason, tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         nodes.protect(vm_id)
@@ -124,7 +123,7 @@ async def test_the_old_guest_keeps_running_if_the_new_one_cannot_be_prepared(cha
         assert reason in await verdict(nodes, vm_id)
 
 
-async def test_a_second_redefinition_keeps_the_last_good_one(tmp_path, jumping_clock):
+async def test_a_second_redefinition_keeps_the_last_good_one(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm(env={"A": "good"})
         old = guest(nodes, vm_id)
@@ -140,7 +139,7 @@ async def test_a_second_redefinition_keeps_the_last_good_one(tmp_path, jumping_c
         assert (nodes.record(vm_id).spec.env, nodes.record(vm_id).spec.root_revision) == ({"A": "good"}, 0)
 
 
-async def test_a_trial_waits_for_a_start_and_survives_a_node_restart(tmp_path, jumping_clock):
+async def test_a_trial_waits_for_a_start_and_survives_a_node_restart(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         await nodes.submit(VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
@@ -155,7 +154,7 @@ async def test_a_trial_waits_for_a_start_and_survives_a_node_restart(tmp_path, j
         assert "not ready and healthy" in await verdict(nodes, vm_id)
 
 
-async def test_a_failed_vm_starts_with_its_new_definition(tmp_path, jumping_clock):
+async def test_a_failed_vm_starts_with_its_new_definition(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         await redefine(nodes, vm_id, env=BROKEN, timeout_s=0)
@@ -164,7 +163,7 @@ async def test_a_failed_vm_starts_with_its_new_definition(tmp_path, jumping_cloc
         assert await verdict(nodes, vm_id) == ""
 
 
-async def test_disks_that_the_owner_chooses_get_neither_a_fresh_root_nor_an_older_one(tmp_path, jumping_clock):
+async def test_disks_that_the_owner_chooses_get_neither_a_fresh_root_nor_an_older_one(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         await redefine(nodes, vm_id, fresh=True)
@@ -183,7 +182,7 @@ async def test_disks_that_the_owner_chooses_get_neither_a_fresh_root_nor_an_olde
 
 
 @pytest.mark.slow
-async def test_a_trial_survives_a_lost_quorum_and_a_failover(tmp_path, jumping_clock):
+async def test_a_trial_survives_a_lost_quorum_and_a_failover(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await nodes.run_vm(failover_s=15)
         first, old = nodes.holder(vm_id), guest(nodes, vm_id)
@@ -198,7 +197,7 @@ async def test_a_trial_survives_a_lost_quorum_and_a_failover(tmp_path, jumping_c
         assert nodes.holder(vm_id) != first
 
 
-async def test_local_ports_listen_on_loopback_and_are_not_announced(tmp_path, jumping_clock):
+async def test_local_ports_listen_on_loopback_and_are_not_announced(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
         await redefine(nodes, vm_id, local_ports=(PortMap(80, "tcp", 0),), timeout_s=0)

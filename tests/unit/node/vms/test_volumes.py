@@ -25,18 +25,13 @@ from formation.core.spec import Desired, VolumeSpec
 from formation.node.api.disks import DiskPermit
 from formation.node.api.doctor import node_checks
 from formation.pack.guest import AGENT_PROGRAM
-from tests.sim.machines import cluster, run_inline
+from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, advertised, eventually
 
 pytestmark = pytest.mark.slow
 
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 COPIES = CopyPolicy(every_s=5, keep_deleted_s=0)
-
-
-@pytest.fixture(autouse=True)
-def _inline_threads(monkeypatch):
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 def volume(nodes):

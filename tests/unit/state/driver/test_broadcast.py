@@ -12,7 +12,6 @@ from formation.core.event import NodeAdmitted
 from formation.core.ids import node_id_of
 from formation.state.driver.broadcast import Broadcaster
 from formation.state.service import Level
-from tests.unit.node.conftest import jumping_clock  # noqa: F401 - a fixture
 from tests.unit.node.nodes import advertised, eventually, running
 from tests.unit.state.replicas import key_of, make_replica, node_id, seats
 
@@ -29,7 +28,7 @@ def test_links_follow_an_admission_and_a_dismissal_in_one_batch() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("jumping_clock")
+@pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize("is_gossip_lost", [False, True])
 async def test_admitted_node_learns_of_a_vm_by_gossip_or_else_by_sync(is_gossip_lost: bool, tmp_path: Path) -> None:
     async with running(tmp_path, voters=3, observers=1, hosts=frozenset({3})) as nodes:

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from bench.micro import sparse
-from bench.micro.sparse import GRAPHS, Setting, SparseNetwork, edges_of, inline_threads, measure
+from bench.micro.sparse import GRAPHS, Setting, SparseNetwork, edges_of, measure
 from formation.core.codec import encode
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
@@ -58,19 +58,18 @@ async def test_unreachable_node_gets_nothing(autojump_clock: trio.abc.Clock, mon
 async def test_neighbours_of_one_voter_get_certificates_by_gossip(autojump_clock: trio.abc.Clock) -> None:
     """One voter's acks certify nothing, so it must relay the other voters' acks on request."""
     network = SparseNetwork(setting("ring", node_count=8, loss=0.0))
-    with inline_threads():
-        async with trio.open_nursery() as nursery:
-            await network.start(nursery)
-            await trio.sleep(sparse.SETTLE_S)
-            takes_part = [service._broadcaster._takes_part for service in network.services]
-            # Only the two voters at the ends of the ring's arc of followers join gossip.
-            assert takes_part == [True, False, False, True, True, True, True, True]
-            for service in network.services:
-                nursery.start_soon(stop_sync, service._syncer)
-            await network.write(0)
-            await trio.sleep(10)
-            assert network.record.delivered_count() == 8
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        await network.start(nursery)
+        await trio.sleep(sparse.SETTLE_S)
+        takes_part = [service._broadcaster._takes_part for service in network.services]
+        # Only the two voters at the ends of the ring's arc of followers join gossip.
+        assert takes_part == [True, False, False, True, True, True, True, True]
+        for service in network.services:
+            nursery.start_soon(stop_sync, service._syncer)
+        await network.write(0)
+        await trio.sleep(10)
+        assert network.record.delivered_count() == 8
+        nursery.cancel_scope.cancel()
 
 
 async def stop_sync(syncer: object) -> None:
@@ -117,20 +116,19 @@ async def test_byzantine_neighbour_delays_sync_but_does_not_corrupt_it(autojump_
     edges = [(network.keys[a].node_id, network.keys[b].node_id) for a, b in network.edges if (a, b) != (5, 6)]
     network.network.allow_only([*edges, (victim, liar_key.node_id)])
     liar = Liar(network, liar_key, victim)
-    with inline_threads():
-        async with trio.open_nursery() as nursery:
-            await nursery.start(liar.p2p.run)
-            await network.start(nursery)
-            # Disable gossip.
-            network.network.gossip_loss = 1.0
-            await trio.sleep(sparse.SETTLE_S)
-            for number in range(3):
-                await network.write(number)
-            with trio.fail_after(200):
-                while network.record.delivered_count() < 3 * 7:  # noqa: ASYNC110 - a count has no event
-                    await trio.sleep(1)
-            await trio.sleep(30)
-            honest, theirs = network.services[4].status(), network.services[5].status()
-            assert (theirs.height, theirs.certified_count) == (honest.height, honest.certified_count)
-            assert liar.asked_count > 3
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        await nursery.start(liar.p2p.run)
+        await network.start(nursery)
+        # Disable gossip.
+        network.network.gossip_loss = 1.0
+        await trio.sleep(sparse.SETTLE_S)
+        for number in range(3):
+            await network.write(number)
+        with trio.fail_after(200):
+            while network.record.delivered_count() < 3 * 7:  # noqa: ASYNC110 - a count has no event
+                await trio.sleep(1)
+        await trio.sleep(30)
+        honest, theirs = network.services[4].status(), network.services[5].status()
+        assert (theirs.height, theirs.certified_count) == (honest.height, honest.certified_count)
+        assert liar.asked_count > 3
+        nursery.cancel_scope.cancel()

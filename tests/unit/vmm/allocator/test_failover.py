@@ -23,8 +23,6 @@ from formation.vmm.lifecycle.image_prefetch import PREFETCH_PAUSE_S
 from formation.vmm.service import SWEEP_S_MAX
 from tests.unit.vmm.fakes import BIG, DIGEST, VM, FakeClock, FakeView, Rig, make_rig, record
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 NODES = ("n1", "n2", "n3")
 AFTER_S = 20
 # Time until a lost VM runs again: its lease, the margin, a sweep, and retries of premature claims.

@@ -7,15 +7,12 @@ from collections import Counter
 from pathlib import Path
 
 import msgspec
-import pytest
 import trio
 import trio.testing
 
 from formation.core.spec import PortMap, Resources, VmRecord
 from formation.testing.hypervisor import FakeHost, FakeHypervisor
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
-
-pytestmark = pytest.mark.usefixtures("inline_threads")
 
 NODES = ("n1", "n2", "n3", "n4")
 

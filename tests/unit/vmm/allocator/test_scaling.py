@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import pytest
 import trio
 import trio.testing
 
@@ -18,8 +17,6 @@ from formation.core.spec import FAILOVER_S_DEFAULT, Desired, Placement, Resource
 from formation.testing.hypervisor import FakeHost, FakeHypervisor
 from formation.vmm.hypervisor.interface import Hypervisor
 from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record
-
-pytestmark = pytest.mark.usefixtures("inline_threads")
 
 NODES = ("n1", "n2", "n3", "n4")
 POLICY = Scaling(service="web", replicas_min=1, replicas_max=4, cooldown_out_s=60, cooldown_in_s=120)

@@ -16,8 +16,6 @@ from tests.unit.vmm.devices.test_passthrough import devices
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, two_cards
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 A, B, C = ("vm-" + letter * 16 for letter in "abc")
 
 

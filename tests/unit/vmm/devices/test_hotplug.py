@@ -16,8 +16,6 @@ from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record
 from tests.unit.vmm.lifecycle.test_pause import process, transition
 from tests.unit.vmm.test_service import fake_hypervisor, running, until_phase
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 DATA = VolumeSpec(name="data", size_gib=10, path="/data")
 
 

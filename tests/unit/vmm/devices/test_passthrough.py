@@ -19,8 +19,6 @@ from formation.vmm.hypervisor.interface import MissingHypervisor
 from tests.unit.vmm.fakes import spec
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, NodeKilledError, two_cards
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 CPUS = tuple(Cpu(number=n, siblings=(n & ~1, n | 1), node=n // 4) for n in range(8))
 NAMES = {"10de:2b85": "GB202 [GeForce RTX 5090]", "10de:20b0": "GA100 [A100 SXM4 40GB]"}
 BOTH = ("10de:2b85", "10de:20b0")

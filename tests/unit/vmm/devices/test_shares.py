@@ -83,7 +83,6 @@ def node(folder: Path, view: FakeView, node_id: str, *shares: Share) -> Rig:
     return rig
 
 
-@pytest.mark.usefixtures("inline_threads")
 async def test_vm_is_placed_on_the_node_that_offers_its_shares(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """`vm why` reports what the other nodes lack. The VM can neither migrate nor snapshot its memory."""
     view = FakeView()
@@ -117,7 +116,6 @@ async def test_vm_is_placed_on_the_node_that_offers_its_shares(tmp_path: Path, a
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.usefixtures("inline_threads")
 async def test_vm_waits_if_no_node_offers_its_share(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     view = FakeView()
     view.vm_records = {VM: record(shares=(ShareSpec(name="scratch", path="/scratch", is_read_only=False),))}

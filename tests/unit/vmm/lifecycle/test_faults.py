@@ -21,8 +21,6 @@ from tests.unit.vmm.cluster import AFTER_S, MEMORY, NODES, open_cluster, other_t
 from tests.unit.vmm.fakes import VM, record
 from tests.unit.vmm.lifecycle.faults import FAULT, FaultyCluster, How, Point
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 # Covers retries, a node restart, and waiting for another node's lease to expire.
 SETTLED_S = AFTER_S + 60
 # Time until a killed node is back.

@@ -13,8 +13,6 @@ from tests.unit.vmm.fakes import VM, Rig, make_rig, record
 from tests.unit.vmm.lifecycle.test_pause import process
 from tests.unit.vmm.test_service import fake_hypervisor, running, until_phase
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 CHECK = HealthCheck(command=("check",), interval_s=10, timeout_s=2, retries=3, start_period_s=60)
 
 

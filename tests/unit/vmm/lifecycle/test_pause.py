@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 import trio.testing
 
@@ -12,8 +11,6 @@ from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record
 from tests.unit.vmm.test_service import fake_hypervisor, running, set_desired, until_phase
-
-pytestmark = pytest.mark.usefixtures("inline_threads")
 
 
 async def transition(rig: Rig, desired: Desired, phase: VmPhase, *, is_restart: bool = False) -> None:

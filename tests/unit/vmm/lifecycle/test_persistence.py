@@ -20,8 +20,6 @@ from tests.unit.vmm.fakes import VM, spec
 from tests.unit.vmm.host.fake_sysfs import FakeKernel
 from tests.unit.vmm.lifecycle.faults import one_card
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 Store = tuple[Callable[[], Awaitable[Any]], Callable[[], Awaitable[Any]], Callable[[], bool]]
 """Functions that acquire a resource for a VM, release it, and return whether the VM has it."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 from trio.testing import MockClock
 
@@ -14,8 +13,6 @@ from formation.pack.guest import OVERDUE_PROGRAM
 from formation.testing.guest_agent import FakeProgram
 from tests.unit.vmm.fakes import VM, Rig, make_rig, record
 from tests.unit.vmm.test_service import fake_hypervisor, running, until_phase
-
-pytestmark = pytest.mark.usefixtures("inline_threads")
 
 CRASH_LOOP = "crash loop: the service ended with status 3"
 

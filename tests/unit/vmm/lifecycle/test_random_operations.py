@@ -26,8 +26,6 @@ from formation.vmm.lifecycle.transitions import LEGAL, Verb
 from tests.unit.vmm.cluster import NODES, Cluster, Wire, open_cluster
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 VM_COUNT = 8
 VERB_COUNT = 50
 AFTER_S = 20

@@ -27,8 +27,6 @@ from formation.vmm.migration.wire import DATA_PROTOCOL, PROTOCOL, Channel, Offer
 from tests.unit.vmm.cluster import AFTER_S, DONE, MEMORY, NODES, Cluster, cluster, other_than, want
 from tests.unit.vmm.fakes import VM
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 
 async def test_vm_migrates_live_with_its_memory(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """It takes one ordered operation and a few messages, and leaves nothing on the source."""

@@ -41,8 +41,8 @@ class Site:
             "mounts": [line for line in Path("/proc/self/mounts").read_text().splitlines() if self._folder in line],
             "files": sorted(str(path) for path in Path(self._folder).rglob("*")),
             "our descriptors": sorted(target for _, target in _descriptors() - self._inherited),
-            # Other tests' nodes add and remove their mesh interfaces meanwhile. These VMs are on no mesh.
-            "interfaces": sorted(name for name in os.listdir("/sys/class/net") if not name.startswith(("fm", "fp"))),
+            # On the host's network, other tests' nodes add and remove mesh interfaces. These VMs are on no mesh.
+            "interfaces": sorted(name for _, name in socket.if_nameindex() if not name.startswith(("fm", "fp"))),
         }
 
     def _is_ours(self, pid: str) -> bool:

@@ -26,8 +26,6 @@ from tests.unit.vmm.fakes import VM, Rig, make_rig, record
 from tests.unit.vmm.lifecycle.test_pause import process, transition
 from tests.unit.vmm.test_service import fake_hypervisor, running, until_phase
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
-
 
 @asynccontextmanager
 async def running_vm(folder: Path) -> AsyncIterator[Rig]:

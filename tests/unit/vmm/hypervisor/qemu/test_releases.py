@@ -27,6 +27,7 @@ ROOT = Path(__file__).parents[5]
 CONTRACT = [f"tests/unit/vmm/hypervisor/test_{name}.py" for name in ("interface", "operations", "migrate", "capture")]
 
 pytestmark = [
+    pytest.mark.deep("qemu"),
     pytest.mark.vm,
     pytest.mark.slow,
     pytest.mark.timeout(900),

@@ -50,7 +50,6 @@ def make_vm(folder: VmDirectory, qmp: FakeQmp) -> QemuVm:
     return vm
 
 
-@pytest.mark.usefixtures("inline_threads")
 async def test_guest_paused_by_a_full_disk_is_resumed(tmp_path: Path, autojump_clock: MockClock) -> None:
     """QEMU pauses a guest whose disk cannot grow. The node logs that and retries until the write succeeds."""
     folder = VmDirectory(tmp_path, VM)
