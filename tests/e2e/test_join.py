@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,11 +19,10 @@ from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.manifest import TrustedCommittee, read_manifest
 from formation.core.model.join_token import Member, format_token, parse_token
-from tests.e2e.conftest import run_when_caught_up, wait_for
+from tests.e2e.conftest import PROGRAM, run_when_caught_up, wait_for
 from tests.e2e.nat_lab import HARD, NatLab, public_ip, why_not
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
-PROGRAM = (sys.executable, "-m", "formation")
 NETWORK_KEY = f"/key/swarm/psk/1.0.0/\n/base16/\n{'5a' * 32}\n"
 # A port is unbound until its node starts, so it could be chosen twice.
 _used_addresses: set[str] = set()

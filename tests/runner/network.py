@@ -4,7 +4,6 @@ The namespace has loopback and `eth0`. Only TCP and DNS leave it, through slirp4
 Without root or these tools, or with `--host-network`, tests use the host's network.
 """
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -15,12 +14,12 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from trio._core import _thread_cache
 
+from formation.core.linux.syscalls import CLONE_NEWNET, CLONE_NEWNS, call
 from tests.runner.schedule import unit_of
 
 SUBNET, RESOLVER = "192.168.250.0/24", "192.168.250.3"
 # Nodes register their namespaces and tunnels here, and `doctor` reports those of other nodes.
 PRIVATE_DIRECTORIES = ("/run/netns", "/run/wireguard")
-_CLONE_NEWNS, _CLONE_NEWNET = 0x00020000, 0x40000000
 _FILTER = "table inet tests { chain out { type filter hook postrouting priority 0; oifname eth0 udp dport != 53 drop; }; }"
 
 
@@ -30,7 +29,7 @@ class Isolation:
         self._host = ThreadPoolExecutor(1)
         self._host.submit(lambda: None).result()
         self._unit, self._uplink = None, ExitStack()
-        _unshare(_CLONE_NEWNS)
+        call("unshare", CLONE_NEWNS)
         _run("mount", "--make-rslave", "/")
         for directory in PRIVATE_DIRECTORIES:
             os.makedirs(directory, exist_ok=True)
@@ -45,7 +44,7 @@ class Isolation:
     def pytest_runtest_setup(self, item):
         if (unit := unit_of(item.nodeid)) != self._unit:
             self._uplink.close()
-            _unshare(_CLONE_NEWNET)
+            call("unshare", CLONE_NEWNET)
             # trio would reuse idle threads of the previous namespace.
             _thread_cache.THREAD_CACHE = _thread_cache.ThreadCache()
             _run("nft", _FILTER)
@@ -71,11 +70,6 @@ def _uplink():
             yield
         finally:
             slirp.kill()
-
-
-def _unshare(flags):
-    if ctypes.CDLL(None, use_errno=True).unshare(flags):
-        raise OSError(ctypes.get_errno(), "cannot create a namespace")
 
 
 def _run(*command):

@@ -37,6 +37,6 @@ def tiers_of(item: pytest.Item) -> tuple[str, ...]:
     return ("full",) if is_full_only and "quick" not in markers else ("full", "quick")
 
 
-def sweep(values, *, in_full=1, part="seeds"):
-    """Arguments for `parametrize`, of which the first `in_full` are in the full tier and the others in the deep tier."""
-    return [pytest.param(value, marks=[pytest.mark.deep(part)] * (index >= in_full)) for index, value in enumerate(values)]
+def sweep(values):
+    """Arguments for `parametrize`, of which the first is in the full tier and the others in the deep tier."""
+    return [pytest.param(value, marks=pytest.mark.deep("seeds") if index else ()) for index, value in enumerate(values)]
