@@ -206,7 +206,7 @@ class Transport(Protocol):
         ...
 
     async def close_peer(self, node_id: NodeId) -> None:
-        """Close all connections to a peer immediately. Never raises."""
+        """Close all connections to a peer immediately, and report it as down before returning. Never raises."""
         ...
 
     def block_peers(self, is_refused: Callable[[NodeId], bool]) -> None:

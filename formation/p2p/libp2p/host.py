@@ -326,6 +326,10 @@ class Libp2pTransport:
             await _close_socket(connection)
             if self._nursery is not None:
                 self._nursery.start_soon(_close_connection, connection)
+                with trio.move_on_after(CLOSE_TIMEOUT_S):
+                    await connection.event_closed.wait()
+        if node_id not in self.connected():
+            self.note_connection(node_id, False)
 
     def block_peers(self, is_refused: Callable[[NodeId], bool]) -> None:
         """Implements `Transport`."""
@@ -555,16 +559,24 @@ class _Notifee(INotifee):  # type: ignore[misc] # the library is untyped here
 
     async def connected(self, network: Any, conn: Any) -> None:
         if conn.is_closed:
-            # `disconnected` may have been called already.
             return
         self._transport.note_connection(NodeId(conn.muxed_conn.peer_id.to_base58()), True)
         self._transport.routes.note_route(conn, True)
+        network.manager.run_task(self._report_closing, network, conn)
+
+    async def _report_closing(self, network: Any, conn: Any) -> None:
+        """The library calls `disconnected` 0.1 s late. Until then, requests would fail instead of dialling the peer."""
+        await conn.event_closed.wait()
+        peer_id = conn.muxed_conn.peer_id
+        try:
+            if all(other.is_closed for other in network.get_connections(peer_id)):
+                self._transport.note_connection(NodeId(peer_id.to_base58()), False)
+            self._transport.routes.note_route(conn, False)
+        except Exception as exc:
+            _logger.error("disconnection not reported", exc_info=exc)
 
     async def disconnected(self, network: Any, conn: Any) -> None:
-        peer_id = conn.muxed_conn.peer_id
-        if all(other.is_closed for other in network.get_connections(peer_id)):
-            self._transport.note_connection(NodeId(peer_id.to_base58()), False)
-        self._transport.routes.note_route(conn, False)
+        pass
 
     async def opened_stream(self, network: Any, stream: Any) -> None:
         pass

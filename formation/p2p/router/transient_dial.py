@@ -36,6 +36,7 @@ class TransientDialer:
         self._limiter = trio.CapacityLimiter(VISIT_CONCURRENCY_MAX)
         self._visiting: Counter[NodeId] = Counter()
         self._opened: set[NodeId] = set()
+        self._closing: dict[NodeId, trio.Event] = {}
 
     async def request(
         self, node_id: NodeId, addresses: tuple[str, ...], protocol: str, payload: bytes, *, response_size_max_bytes: int
@@ -59,7 +60,7 @@ class TransientDialer:
         Raises:
           UnavailableError: the peer is unreachable there, or is blocked on this node.
         """
-        if node_id in self._transport.connected() and node_id not in self._visiting:
+        if node_id in self._transport.connected() and node_id not in self._visiting and node_id not in self._closing:
             yield
             return
         async with self._connected(node_id, addresses):
@@ -72,6 +73,8 @@ class TransientDialer:
     async def _connected(self, node_id: NodeId, addresses: tuple[str, ...]) -> AsyncIterator[None]:
         self._visiting[node_id] += 1
         try:
+            if node_id in self._closing:
+                await self._closing[node_id].wait()
             if await self._discovery.connect_at(node_id, addresses):
                 self._opened.add(node_id)
             yield
@@ -86,5 +89,7 @@ class TransientDialer:
         was_opened = node_id in self._opened
         self._opened.discard(node_id)
         if was_opened and not self._table.is_known(node_id) and not self._discovery.is_needed(node_id):
+            self._closing[node_id] = trio.Event()
             with trio.CancelScope(shield=True, deadline=trio.current_time() + CLOSE_TIMEOUT_S):
                 await self._transport.close_peer(node_id)
+            self._closing.pop(node_id).set()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UnavailableError, UsageError
@@ -257,6 +258,51 @@ async def test_each_connect_and_disconnect_is_reported_once(kind: str) -> None:
             nursery.cancel_scope.cancel()
     assert sorted(seen[:2]) == [("a", b.node_id, True), ("b", a.node_id, True)]
     assert sorted(seen[2:4]) == [("a", b.node_id, False), ("b", a.node_id, False)]
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+@pytest.mark.parametrize("closer", ["dialler", "listener"])
+async def test_a_peer_is_reported_down_as_soon_as_its_connection_is_unusable(kind: str, closer: str) -> None:
+    """Discovery does not dial a peer that is reported up, so a request would fail until the report arrives."""
+    a, b = make_transports(kind, 2)
+    reports: list[bool] = []
+    a.on_connection(lambda _, is_up: reports.append(is_up))
+    b.serve_stream("/echo/1", echo)
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(a.run)
+            addresses = await nursery.start(b.run)
+            for count in range(1, 6):
+                await a.dial(b.node_id, addresses)
+                stream = await a.open_stream(b.node_id, "/echo/1")
+                await stream.send_all(b"x")
+                assert await stream.receive_some(1) == b"x"
+                if closer == "dialler":
+                    await a.close_peer(b.node_id)
+                else:
+                    await b.close_peer(a.node_id)
+                    await until(lambda: not a.connected())
+                    await trio.testing.wait_all_tasks_blocked()
+                assert not a.connected()
+                assert reports == [True, False] * count
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.net
+async def test_gossip_continues_after_an_immediate_reconnect() -> None:
+    """The library cleans up the old connection while the new one is in use."""
+    async with running("libp2p") as (a, b):
+        received: set[bytes] = set()
+        for transport in (a, b):
+            transport.subscribe("t", lambda *_: Verdict.ACCEPT, lambda _, data: received.add(data))
+        await until(lambda: bool(a.subscribers("t") and b.subscribers("t")))
+        await a.close_peer(b.node_id)
+        await a.dial(b.node_id, b.own_addresses())
+        await trio.sleep(0.5)
+        while received != {b"a", b"b"}:
+            await a.publish("t", b"a")
+            await b.publish("t", b"b")
+            await trio.sleep(0.1)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -49,3 +49,28 @@ async def test_a_transient_connection_is_closed_after_its_last_request(autojump_
         with pytest.raises(UnavailableError):
             await visit(D, "/nothing/1")
         await until(lambda: not is_up(D))
+
+
+async def test_a_request_does_not_use_a_connection_that_is_closing(autojump_clock, monkeypatch):
+    network = LoopbackNetwork(1)
+    one, outsider = make(network, A, "a", linked="a"), make(network, D, "d", linked="d")
+    close_peer, closing = one._transport.close_peer, trio.Event()
+
+    async def close_slowly(node_id):
+        closing.set()
+        await trio.sleep(0.5)
+        await close_peer(node_id)
+
+    async def answer_slowly(node_id, payload):
+        await trio.sleep(1 if closing.is_set() else 0)
+        return payload
+
+    async def visit():
+        assert await one.request_at(D, (address_of(D),), PROTOCOL, b"x", response_size_max_bytes=100) == b"x"
+
+    monkeypatch.setattr(one._transport, "close_peer", close_slowly)
+    outsider.serve_requests(PROTOCOL, answer_slowly, request_size_max_bytes=100)
+    async with running(one, outsider) as nursery:
+        nursery.start_soon(visit)
+        await until(closing.is_set)
+        await visit()
