@@ -153,6 +153,30 @@ def test_the_last_lines_name_each_failure_and_its_reason(tmp_path: Path) -> None
     assert [n for n in range(120) if f"test_it[{n}]: ValueError: cause {n} " not in tail] == []
 
 
+_HANGING = """
+import pytest, trio
+ended = []
+async def hang():
+    try:
+        await trio.sleep_forever()
+    except trio.Cancelled:
+        ended.append(True)
+        raise
+@pytest.mark.timeout(1, func_only=True)
+def test_hanging(): trio.run(hang)
+def test_next(): assert ended
+"""
+
+
+@pytest.mark.slow
+def test_a_timeout_cancels_the_tasks_of_a_trio_test(tmp_path: Path) -> None:
+    make_project(tmp_path, {"tests/test_a.py": _HANGING})
+    done = run_pytest(tmp_path, "--tier=full", "-p", "tests.runner.timeouts")
+    *_, failure, counts = (done.stdout + done.stderr).splitlines()
+    assert "test_hanging: Failed: Timeout" in failure
+    assert counts.startswith("1 failed, 1 passed")
+
+
 _LEAVING_A_LISTENER = """
 import socket, trio
 kept = []

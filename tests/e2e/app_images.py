@@ -24,12 +24,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from formation.cli.demo.local_network import LocalNode
-from formation.core.config import default_values
 from formation.pack.base.apt import DebianSuite
+from tests.cache import CACHE
 from tests.e2e.conftest import Commands
 from tests.unit.pack.container_images import Layout, LocalRegistry, make_tar, member, plain, running_registry
 
-CACHE = Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"])
 ENTRYPOINTS = Path(__file__).with_name("app_entrypoints")
 BUILD_TIMEOUT_S = 900
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

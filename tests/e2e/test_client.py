@@ -73,6 +73,7 @@ def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remote]:
 
 
 @pytest.mark.vm
+@pytest.mark.deep("vms")
 def test_the_python_client_runs_a_vm_remotely(remote: Remote) -> None:
     """Create, wait, fetch a page, run commands, read logs, stop, start and delete. The trio client sees the same VM."""
     remote.formation("image", "build", str(ROOT / "examples" / "hello"))
@@ -100,6 +101,7 @@ async def _on_trio(remote: Remote) -> list[str]:
 
 
 @pytest.mark.vm
+@pytest.mark.deep("network")
 def test_a_laptop_reaches_a_vm(remote: Remote, tmp_path: Path) -> None:
     """With its invitation's file and wg-quick, the laptop reaches the VM by address and name until it is revoked."""
     formation_ = remote.formation

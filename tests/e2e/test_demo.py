@@ -46,6 +46,7 @@ def environment(home: Path) -> dict[str, str]:
     return {**os.environ, "TMPDIR": str(home)}
 
 
+@pytest.mark.deep("vms")
 def test_demo_completes_and_leaves_nothing(home: Path) -> None:
     """It runs five nodes and two guests, and kills and restarts one node. No process or file remains."""
     result = subprocess.run(

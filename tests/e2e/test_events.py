@@ -76,6 +76,7 @@ def test_a_subscriber_misses_nothing_when_its_node_is_killed(formation: Commands
     assert all(int(str(event["position"])) > seen[-1] for event in read_events(formation, "--since", cursor[1]))
 
 
+@pytest.mark.deep("clusters")
 def test_a_cursor_of_another_feed_is_rejected(formation: Commands) -> None:
     """This applies to another node, and to the same node with a new state directory. A time works everywhere."""
     first, second = formation.network.nodes[:2]
@@ -91,6 +92,7 @@ def test_a_cursor_of_another_feed_is_rejected(formation: Commands) -> None:
     formation("events", "-f", "--since", cursor, status=6)
 
 
+@pytest.mark.deep("clusters")
 def test_event_filters_select_events_and_reject_typos(formation: Commands) -> None:
     put(formation, "a", "1")
     put(formation, "b", "2", node=formation.network.nodes[1])
@@ -106,6 +108,7 @@ def test_event_filters_select_events_and_reject_typos(formation: Commands) -> No
     assert "did you mean vm?" in formation("events", "--topic", "vmm", status=2).stderr
 
 
+@pytest.mark.deep("clusters")
 def test_writes_accepted_without_quorum_survive_sigkill(formation: Commands) -> None:
     """Three of four voters are down. The fourth stores the writes, and they are later certified everywhere in order."""
     first, *others = formation.network.nodes
@@ -132,6 +135,7 @@ def test_writes_accepted_without_quorum_survive_sigkill(formation: Commands) -> 
         wait_for(partial(lambda keys, wanted: keys() == wanted, keys, wanted), what=f"in order at {node.name}")
 
 
+@pytest.mark.deep("clusters")
 def test_a_stalled_subscriber_does_not_harm_the_node(formation: Commands) -> None:
     """It uses bounded memory, does not delay other requests, and is eventually disconnected."""
     first = formation.network.nodes[0]
@@ -164,6 +168,7 @@ def test_a_stalled_subscriber_does_not_harm_the_node(formation: Commands) -> Non
         one.close()
 
 
+@pytest.mark.deep("clusters")
 def test_an_operator_reads_another_nodes_status_through_this_one(formation: Commands) -> None:
     """An unreachable node, an unknown node and a denied account give different errors."""
     _, second, third, _ = formation.network.nodes

@@ -14,13 +14,13 @@ from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import Draft
 from formation.net.host.cleanup import interface_of, list_ends
 from formation.pack.base.rootfs import prepare_base
+from tests.cache import CACHE
 from tests.chaos.link import Harm, Host, Link
 from tests.chaos.run import repeating
 from tests.e2e.conftest import ROOT, Commands
 from tests.e2e.lab_node import wait_for
 from tests.e2e.nat_lab import PORT, public_ip, why_not
 from tests.e2e.test_mesh import reaches
-from tests.unit.net.wireguard.test_kernel import CACHE
 
 pytestmark = [
     pytest.mark.deep("clusters"),

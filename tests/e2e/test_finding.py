@@ -91,6 +91,7 @@ def until(condition: Callable[[], Any], what: str, timeout_s: float = 60.0) -> A
     return found
 
 
+@pytest.mark.deep("network")
 def test_images_and_roles_are_found_through_an_intermediate_peer(start: Callable[..., Process], tmp_path: Path) -> None:
     """The near and far nodes know only the middle one, and the pull names no provider."""
     middle = start(2)
@@ -111,6 +112,7 @@ def test_images_and_roles_are_found_through_an_intermediate_peer(start: Callable
     assert "no node" in near("pull", digest="sha256:" + "1" * 64)["error"]
 
 
+@pytest.mark.deep("network")
 def test_clusters_do_not_share_routing_tables_or_providers(start: Callable[..., Process]) -> None:
     one = start(4)
     other = start(5, known=one.where, network="ff" * 32)
@@ -165,6 +167,7 @@ def lan() -> Iterator[list[str]]:
             subprocess.run(["ip", "netns", "del", name], capture_output=True, check=False, timeout=20)
 
 
+@pytest.mark.deep("network")
 def test_nodes_on_a_lan_find_each_other_by_mdns(start: Callable[..., Process], lan: list[str]) -> None:
     """A node without mDNS and a node of another cluster stay unconnected."""
     alone = start(9, inside=lan[0], listen="/ip4/0.0.0.0/tcp/4709")
@@ -181,6 +184,7 @@ def test_nodes_on_a_lan_find_each_other_by_mdns(start: Callable[..., Process], l
     assert alone("look")["connected"] == outsider("look")["connected"] == []
 
 
+@pytest.mark.deep("network")
 def test_mdns_resists_a_hostile_host(start: Callable[..., Process], lan: list[str]) -> None:
     """Despite floods, costly packets and false answers, nodes find each other, keep few false entries, and limit replies."""
     own, victims = "10.77.0.3", ["10.77.0.1", "10.77.0.2"]
@@ -215,6 +219,7 @@ def test_mdns_resists_a_hostile_host(start: Callable[..., Process], lan: list[st
         assert 1 <= count <= 2 + heard["lasted_s"] / ANSWER_INTERVAL_S
 
 
+@pytest.mark.deep("network")
 def test_a_change_of_kademlia_mode_is_pushed_to_connected_peers(start: Callable[..., Process]) -> None:
     """An unreachable node stops serving Kademlia and announces that by identify push, and likewise when reachable again."""
     one = start(1)

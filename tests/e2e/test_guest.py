@@ -31,6 +31,7 @@ def runs(formation: Commands, node: LocalNode, text: str) -> bool:
     return text in formation("vm", "exec", "web", "--", "ps", node=node).stdout
 
 
+@pytest.mark.deep("guests")
 def test_ssh_works_with_the_users_own_client(formation: Commands, tmp_path: Path) -> None:
     """Only the keys authorised in the image are accepted."""
     key = tmp_path / "key"

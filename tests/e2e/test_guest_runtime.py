@@ -18,7 +18,8 @@ from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
 from formation.pack.base.rootfs import prepare_base
 from formation.pack.fs.cpio import read_cpio
-from tests.e2e.app_images import CACHE, PASSWORD, POSTGRES_FLAGS, build_app, sql
+from tests.cache import CACHE
+from tests.e2e.app_images import PASSWORD, POSTGRES_FLAGS, build_app, sql
 from tests.e2e.conftest import Commands, wait_for
 from tests.unit.pack.container_images import Layout, folder, link, make_tar, member
 
@@ -114,6 +115,7 @@ def restart_node(formation: Commands, *, down_s: float = 0.0) -> None:
     formation.network.wait_until_meshed()
 
 
+@pytest.mark.deep("apps")
 def test_a_container_image_gets_a_container_like_environment(formation: Commands, tmp_path: Path) -> None:
     """The VM's overrides apply, and its stop timeout survives a node restart."""
     base = {entry.name: entry.data for entry in read_cpio(prepare_base(CACHE, report=print).initramfs_path.read_bytes())}
@@ -147,6 +149,7 @@ def test_a_container_image_gets_a_container_like_environment(formation: Commands
     assert b"\nworker finished" in log_of(formation, "app")
 
 
+@pytest.mark.deep("guests")
 def test_the_log_is_exact_and_never_blocks_the_service(formation: Commands, tmp_path: Path) -> None:
     """Arbitrary bytes arrive unchanged, even if printed while the node is down. The power button works without a node."""
     formation("vm", "create", "worker", "app")
@@ -184,6 +187,7 @@ def press_power_button(directory: Path) -> str:
             return next(str(m["data"]["reason"]) for m in map(json.loads, lines) if m.get("event") == "SHUTDOWN")
 
 
+@pytest.mark.deep("guests")
 def test_a_failing_service_is_reported_and_leaves_no_processes(formation: Commands) -> None:
     """An out-of-memory kill and a crash loop appear as reasons and events. Each restart kills the old child processes."""
     formation("vm", "create", "worker", "app")
@@ -199,6 +203,7 @@ def test_a_failing_service_is_reported_and_leaves_no_processes(formation: Comman
     assert "crash loop" in events
 
 
+@pytest.mark.deep("guests")
 def test_a_guest_returns_space_and_keeps_time(formation: Commands) -> None:
     """Deleted files free the host's disk, a pause leaves the clock right, and a restart keeps /etc/hosts and the volume."""
     formation("vm", "create", "worker", "app", "--volume", "data=1GiB:/etc/data")

@@ -11,7 +11,7 @@ from formation.core.crypto.keys import read_key_file
 from formation.core.ids import account_id_of
 from tests.e2e.conftest import ROOT, Commands, wait_for
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("guests"), pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_an_image_is_tagged_pushed_exported_and_imported(formation: Commands, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from formation.net.ingress.haproxy.process import short_path
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, paths_under, wait_for
 from tests.unit.net.ingress.world import free_port, pids_under
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("network"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 HOST = "shop.example.org"
 TIMEOUT_S = 120

@@ -130,6 +130,7 @@ def changed(token: str, **fields: Any) -> str:
     return format_token(msgspec.structs.replace(parse_token(token), **fields))
 
 
+@pytest.mark.deep("clusters")
 def test_a_private_cluster_admits_one_machine_per_token(machines: Machines) -> None:
     a, b, c = map(machines.new, "abc")
     (a.folder / "psk").touch(mode=0o600)
@@ -188,6 +189,7 @@ def test_a_private_cluster_admits_one_machine_per_token(machines: Machines) -> N
     assert not any(secret in stored for secret in (token.encode(), seed, seed.hex().encode()))
 
 
+@pytest.mark.deep("clusters")
 def test_machines_join_after_the_founder_is_gone(machines: Machines) -> None:
     a, b, c, d, misled = map(machines.new, ("a", "b", "c", "d", "misled"))
     a("init")

@@ -38,6 +38,7 @@ def wait_for_voters(*voters: Machine) -> None:
     wait_for(lambda: all(online_on(voter) == names for voter in voters), what=f"the voters {names}", timeout_s=120)
 
 
+@pytest.mark.deep("clusters")
 def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Machines) -> None:
     a, b, w = map(machines.new, "abw")
     make_bare(w)

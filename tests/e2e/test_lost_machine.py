@@ -19,13 +19,13 @@ import pytest
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import Draft
 from formation.pack.base.rootfs import prepare_base
+from tests.cache import CACHE
 from tests.chaos.link import Harm, Host, Link
 from tests.chaos.run import repeating
 from tests.chaos.users import copies_seen_by
 from tests.e2e.app_images import POSTGRES_FLAGS, build_app, sql
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.nat_lab import PORT, public_ip, sh, why_not
-from tests.unit.net.wireguard.test_kernel import CACHE
 
 DESTRUCTION_COUNT = int(os.environ.get("FORMATION_DESTRUCTIONS", "1"))
 pytestmark = [

@@ -22,12 +22,12 @@ from formation.net.host.cleanup import interface_of
 from formation.net.host.rootless import HELPER_SOCKET_FILE
 from formation.net.linux.netns_client import request_helper
 from formation.pack.base.rootfs import prepare_base
+from tests.cache import CACHE
 from tests.e2e.as_user import USER
 from tests.e2e.conftest import ROOT, Commands
 from tests.e2e.lab_node import wait_for
 from tests.e2e.nat_lab import EASY, PORT, NatLab, public_ip, why_not
 from tests.e2e.test_mesh import ipv4_of, reaches
-from tests.unit.net.wireguard.test_kernel import CACHE
 from tests.unit.vmm.machines import processes_in
 
 pytestmark = [

@@ -17,6 +17,7 @@ from tests.e2e.lab_program import Program
 from tests.e2e.nat_lab import EASY, HARD, PORT, NatLab, public_ip, why_not
 
 pytestmark = [
+    pytest.mark.deep("network"),
     pytest.mark.processes,
     pytest.mark.slow,
     pytest.mark.timeout(600),

@@ -30,6 +30,7 @@ TIMEOUT_S = 30
 MANY = [f"192.0.2.{number}" for number in range(1, 41)]
 
 
+@pytest.mark.deep("network")
 def test_a_vm_is_found_by_its_name() -> None:
     """Over UDP and TCP, with its port in an SRV record. The name survives a node restart and disappears with the VM."""
     port = free_port()
@@ -124,6 +125,7 @@ def check_net_why(formation: Commands) -> None:
         assert text in formation("net", "why", "web", "db", *port, status=status).stdout
 
 
+@pytest.mark.deep("network")
 def test_guests_find_each_other_by_short_names(tmp_path: Path, upstream: str) -> None:
     """With the guest's own DNS server on port 53, with the node down, and after the node has restarted without a quorum."""
     with local_network(read_draft(ROOT / "peers" / "demo.toml"), node_settings=(f'dns_forward = ["{upstream}"]',)) as network:

@@ -106,6 +106,7 @@ def test_holes_are_punched_and_a_forwarded_port_makes_a_node_public(world: World
     assert state["is_kad_server"]
 
 
+@pytest.mark.deep("network")
 def test_hard_nats_stay_relayed_and_another_relay_takes_over(world: World) -> None:
     """An address-dependent NAT is detected, and traffic moves to another relay when one is killed.
 
@@ -131,6 +132,7 @@ def test_hard_nats_stay_relayed_and_another_relay_takes_over(world: World) -> No
     wait_for(lambda: (a("publish", text="again"), "again" in b("heard"))[1], "gossip through the other relay")
 
 
+@pytest.mark.deep("network")
 def test_a_relay_enforces_its_limits(world: World) -> None:
     """With one slot, the second node is rejected and reports why. A circuit is closed at its byte limit."""
     limits = {"reservation_count_max": 1, "circuit": {"duration_s": 60, "size_bytes": 2_000_000}}
@@ -150,6 +152,7 @@ def test_a_relay_enforces_its_limits(world: World) -> None:
     assert one("state")["cut_bytes_count"] >= 1
 
 
+@pytest.mark.deep("network")
 def test_net_check_reports_reachability(tmp_path: Path) -> None:
     """Checks the output, exit status and advice for a lone voter, and for a follower behind NAT."""
     with NatLab() as lab:

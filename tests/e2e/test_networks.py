@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.conftest import Commands, wait_for
 from tests.e2e.test_mesh import ipv4_of
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("network"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 BOTH, NEITHER = {"4", "6"}, set[str]()
 
 

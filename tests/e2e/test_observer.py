@@ -43,6 +43,7 @@ def certified_count(node: LocalNode) -> int:
         return -1
 
 
+@pytest.mark.deep("clusters")
 def test_a_follower_catches_up_and_stays_current(formation: Commands) -> None:
     first = formation.network.nodes[0]
     observer = join(formation)
@@ -55,6 +56,7 @@ def test_a_follower_catches_up_and_stays_current(formation: Commands) -> None:
     )
 
 
+@pytest.mark.deep("clusters")
 def test_a_follower_accepts_user_requests(formation: Commands) -> None:
     """A VM that is created and deleted through a follower is seen by the voters."""
     formation("image", "build", str(ROOT / "examples" / "hello"))

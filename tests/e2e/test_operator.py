@@ -96,6 +96,7 @@ def run_remote(run: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> Run
 
 
 @pytest.mark.vm
+@pytest.mark.deep("clusters")
 def test_commands_work_over_tls(run_remote: Run) -> None:
     """They keep working across a key rotation. The commands that docs/api.md restricts are denied."""
     Path("note").write_text("from afar")
@@ -129,6 +130,7 @@ def test_an_admin_may_run_restricted_commands_remotely(run_remote: Run, remote: 
     assert run_remote("dashboard", "--host", address).status == 4
 
 
+@pytest.mark.deep("clusters")
 def test_environment_errors_are_reported_clearly(run_remote: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> None:
     """Name taken, port in use, disk full, wrong clock, no permission: each gives one error, a hint and its exit status."""
 
@@ -168,6 +170,7 @@ def test_the_node_log_can_be_followed(remote: Remote) -> None:
     assert b"p2p.listening" not in seen
 
 
+@pytest.mark.deep("clusters")
 def test_a_backup_restores_account_and_state(remote: Remote, tmp_path: Path) -> None:
     """A one-node cluster has no peer to sync from, and accepts new writes after the restore."""
     formation, network = remote.formation, remote.formation.network

@@ -11,7 +11,7 @@ from bench.macro.p2p_gossip import DIRECT, GOSSIP, edges_of, run, running_mesh
 from bench.macro.p2p_network import OURS, all_do, connect, running_peers
 from bench.sheet import CannotMeasureError
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.deep("bench"), pytest.mark.processes, pytest.mark.slow]
 
 
 def test_graph_of_sixteen_is_a_ring_with_two_dials_each() -> None:

@@ -87,6 +87,7 @@ def wait_for(what: str, check: Callable[[], bool], timeout_s: float, *, why: Cal
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.deep("clusters")
 def test_voters_that_all_moved_are_found_again() -> None:
     """All four restart on ports that are not in the manifest. A follower that restarted meanwhile finds them too."""
     with network(2) as (local, followers):
@@ -130,6 +131,7 @@ def test_voters_that_all_moved_are_found_again() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("security", ["noise", "tls"])
+@pytest.mark.deep("clusters")
 def test_a_private_cluster_admits_only_nodes_with_its_key(tmp_path: Path, security: str) -> None:
     """Voters reach a quorum and a member follows. Nodes with no key or the wrong key see no voters and report it."""
     keys = {name: tmp_path / f"{name}.key" for name in ("own", "other")}

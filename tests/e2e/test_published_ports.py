@@ -21,6 +21,7 @@ from tests.e2e.nat_lab import public_ip
 from tests.unit.net.guests import family_of, run
 
 pytestmark = [
+    pytest.mark.deep("network"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

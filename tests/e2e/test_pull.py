@@ -16,7 +16,7 @@ from bench.macro.image_peer import make_content
 from bench.macro.p2p_network import IMAGES, PeerProcess, connect
 from formation.core.units import MIB
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.processes, pytest.mark.slow]
 
 SIZE_BYTES = 48 * MIB
 # Makes a pull last a few seconds, so that a node can be killed during it.

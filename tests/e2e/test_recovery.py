@@ -13,7 +13,7 @@ from formation.cli.demo.machines import Machines
 from tests.e2e.app_images import PASSWORD, build_app, sql
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PATIENCE_S = 300
 TRUST = ("--trust-inviter",)

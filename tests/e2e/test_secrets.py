@@ -25,7 +25,7 @@ from tests.e2e.test_client import Remote, remote
 
 __all__ = ["remote"]
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.deep("guests"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 # Every private value contains it. It is not in this file's text, which is in the memory of processes with public arguments.
 CANARY = "kanarie"[::-1] + "7f3a"

@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 # Concurrent requests. Each makes the guest fork, which keeps an emulated CPU busy.
 CLIENT_COUNT = 6

@@ -15,6 +15,7 @@ from tests.e2e.test_client import Remote, remote
 __all__ = ["remote"]
 
 pytestmark = [
+    pytest.mark.deep("apps"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.slow,

@@ -158,6 +158,7 @@ def test_no_request_of_a_burst_is_lost(site, way):
         assert list(pool.map(get, range(60))) == ["hello"] * 60
 
 
+@pytest.mark.deep("guests")
 def test_it_sleeps_despite_its_health_check_but_not_during_a_slow_request(site):
     site.get("local")
     site.formation("vm", "update", "site", "--sleep-after", "2s")
@@ -171,6 +172,7 @@ def test_it_sleeps_despite_its_health_check_but_not_during_a_slow_request(site):
         site.formation("vm", "update", "site", "--sleep-after", "1h")
 
 
+@pytest.mark.deep("guests")
 def test_a_backup_after_a_wake_has_the_writes_since_one_that_was_taken_asleep(site):
     site.sleep()
     site.formation("backup", "create", "site")
@@ -197,6 +199,7 @@ def test_it_sleeps_through_a_node_restart(site):
     site.await_path("ingress")
 
 
+@pytest.mark.deep("guests")
 def test_damaged_memory_boots_the_disks_and_a_stop_is_graceful(site):
     boot_id, _, _ = site.facts("local")
     site.formation("vm", "exec", "site", "--", "sh", "-c", "echo unsynced >/www/index.html")

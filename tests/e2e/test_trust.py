@@ -11,7 +11,7 @@ import pytest
 from formation.core.crypto.keys import KeyPair, write_key_file
 from tests.e2e.conftest import ROOT, Commands, paths_under, wait_for
 
-pytestmark = [pytest.mark.processes, pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.processes, pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(900)]
 PASSWORD = "correct-horse-battery"
 
 

@@ -87,6 +87,7 @@ def test_a_duplicate_name_conflicts_and_an_oversized_vm_stays_pending(formation:
     formation("vm", "delete", "huge", "--yes")
 
 
+@pytest.mark.deep("vms")
 def test_a_create_without_quorum_fails_and_takes_effect_later(formation: Commands) -> None:
     """With two of four voters down, a create exits with status 7 and takes effect when the quorum returns."""
     n1, _, n3, n4 = formation.network.nodes
@@ -114,6 +115,7 @@ def test_a_vm_returns_with_its_data_after_a_power_cut_of_all_nodes(formation: Co
     wait_for(lambda: read().stdout == "volume\nroot\n", what="db runs with its rows", timeout_s=CREATE_TIMEOUT_S)
 
 
+@pytest.mark.deep("vms")
 def test_a_vm_is_restored_from_a_snapshot(formation: Commands) -> None:
     """Disk and memory are restored, even if the node was killed in between."""
     formation("vm", "create", "hello", "old")

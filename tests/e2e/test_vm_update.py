@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.test_vm_life import page
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 FORMFILE = """\
 NAME shop

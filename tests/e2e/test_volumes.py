@@ -7,7 +7,7 @@ from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
 from tests.e2e.conftest import ROOT, Commands, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep("vms"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 

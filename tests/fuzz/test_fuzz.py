@@ -23,6 +23,7 @@ from tests.fuzz.folds import live
 from tests.fuzz.mutations import any_value, edit_value, every_edit, mutate
 from tests.fuzz.replicas import honest_frames, play, serve
 from tests.fuzz.servers import CHALLENGE, DOCUMENT, HOST, Answer, ask_authority, ask_registry, certificate_of
+from tests.runner.tiers import sweep
 from tests.wire.state_values import NODE_OP
 
 SMALL = settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
@@ -32,9 +33,10 @@ RANDOMS = st.randoms(use_true_random=True, note_method_calls=False)
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_decoder_raises_only_decode_error(name: str) -> None:
+@pytest.mark.parametrize("example_count", sweep([15, 60]))
+def test_decoder_raises_only_decode_error(name: str, example_count: int) -> None:
 
-    @SMALL
+    @settings(SMALL, max_examples=example_count)
     @given(RANDOMS, st.binary(max_size=64))
     def check(rng: Random, data: bytes) -> None:
         refuses(name, data)
@@ -47,6 +49,7 @@ def test_decoder_raises_only_decode_error(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECODERS)
+@pytest.mark.slow
 def test_edge_value_in_any_position_raises_only_decode_error(name: str) -> None:
     for seed in seeds_of(name):
         for data in every_edit(seed):
@@ -56,6 +59,7 @@ def test_edge_value_in_any_position_raises_only_decode_error(name: str) -> None:
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("name", WITH_SEEDS)
+@pytest.mark.slow
 def test_edge_byte_in_a_text_raises_only_decode_error(name: str) -> None:
     """The bytes are invalid UTF-8, NUL and a minus sign."""
     for text in map(json_of, seeds_of(name)):
@@ -182,11 +186,13 @@ def test_every_operation_gets_a_verdict(rng: Random) -> None:
 
 @settings(SMALL, max_examples=40)
 @given(RANDOMS)
+@pytest.mark.slow
 def test_what_is_judged_can_be_folded_and_shown(rng: Random) -> None:
     """Every event, from every kind of writer, right or nearly: verdicts alike on all replicas, and never an exception."""
     live(rng)
 
 
+@pytest.mark.slow
 def test_fuzzed_operations_are_not_all_void() -> None:
     """Otherwise the fold would not be exercised."""
     verdicts = [verdict for seed in range(10) for verdict in live(Random(seed))]
@@ -195,6 +201,7 @@ def test_fuzzed_operations_are_not_all_void() -> None:
 
 @settings(SMALL, max_examples=60)
 @given(RANDOMS)
+@pytest.mark.slow
 def test_a_replica_among_liars_never_raises(rng: Random) -> None:
     """Honest frames in any order, edited ones, and the lies of one voter: the replica answers, serves and asks."""
     serve(rng, play(rng))

@@ -7,7 +7,7 @@ import pytest
 from bench.macro.p2p_gossip import DIRECT, GOSSIP, run, running_mesh
 from bench.macro.p2p_network import JS, OURS, all_do, connect, running_peers, wait_each
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.deep("bench"), pytest.mark.slow]
 
 
 @pytest.mark.parametrize("way", [GOSSIP, DIRECT])

@@ -20,13 +20,14 @@ from formation.core.ids import NodeId
 from formation.p2p.libp2p.host import Libp2pTransport, make_libp2p_transport
 from formation.p2p.transport import ByteStream
 from tests.interop.conftest import JsPeer
+from tests.runner.tiers import sweep
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 MIB = 1 << 20
 PIECE_BYTES = 64 * 1024
 # The pattern that peer.mjs sends. Its period of 251 is prime, so it never aligns with power-of-two chunks.
 PERIOD = bytes(i * 31 % 251 for i in range(251))
-DIALLERS = pytest.mark.parametrize("dialler", ["js", "formation"])
+DIALLERS = pytest.mark.parametrize("dialler", sweep(["js", "formation"], "network"))
 
 
 def pattern(size: int) -> bytes:
@@ -274,7 +275,7 @@ async def run_random_stream(pair: Pair, rng: random.Random) -> None:
     await stream.aclose()
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", sweep([1, 2], "network"))
 async def test_a_mixed_workload_leaks_no_streams(start_js: Callable[[bytes], JsPeer], seed: int) -> None:
     """Both sides run hundreds of streams of all kinds concurrently, and no byte is wrong."""
     async with connected(start_js, ("js", "formation")[seed % 2]) as pair:

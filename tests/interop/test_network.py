@@ -151,6 +151,7 @@ def test_the_schemas_suffice_for_another_implementation(start_js: Callable[..., 
 
 
 @pytest.mark.timeout(150)
+@pytest.mark.deep("network")
 def test_an_unadmitted_peer_discovers_the_cluster_and_follows(network: LocalCluster, start_js: Callable[..., JsPeer]) -> None:
     """It starts from one address, uses identify, ping and Kademlia, and then subscribes to all topics."""
     js = trusting(start_js(b"s" * 32, network=network.manifest.network_id.hex()), network)
@@ -251,6 +252,7 @@ def test_an_admitted_peers_blocks_become_certified_and_final(network: LocalClust
 
 
 @pytest.mark.timeout(150)
+@pytest.mark.deep("network")
 def test_invalid_messages_are_rejected_and_harm_no_other_peer(network: LocalCluster, start_js: Callable[..., JsPeer]) -> None:
     """An admitted peer that sends bad frames, requests and gossip is penalised and then banned. Nothing is forwarded."""
     bad, good = (

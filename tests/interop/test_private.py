@@ -18,6 +18,7 @@ from formation.p2p.libp2p.swarm_key import parse_network_key
 from formation.p2p.transport import ByteStream
 from tests.interop.conftest import JsError, JsPeer
 from tests.interop.test_muxer import digest, pattern
+from tests.runner.tiers import sweep
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -39,7 +40,7 @@ def key_file(folder: Path, key: bytes) -> Path:
     return file
 
 
-@pytest.mark.parametrize("dialler", ["js", "ours"])
+@pytest.mark.parametrize("dialler", sweep(["ours", "js"], "network"))
 @pytest.mark.parametrize(("security", "is_private"), [("noise", True), ("tls", False), ("tls", True)])
 async def test_streams_work_on_every_kind_of_connection(
     start_js: Callable[..., JsPeer], tmp_path: Path, security: Any, is_private: bool, dialler: str
@@ -73,7 +74,7 @@ async def test_streams_work_on_every_kind_of_connection(
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("dialler", ["js", "ours"])
+@pytest.mark.parametrize("dialler", sweep(["ours", "js"], "network"))
 async def test_peers_with_different_network_keys_cannot_connect(
     start_js: Callable[..., JsPeer], tmp_path: Path, dialler: str
 ) -> None:

@@ -22,7 +22,7 @@ from tests.packaging.booted import BLOCK_TIMEOUT_S, ENVIRONMENT, Booted, booted
 pytestmark = pytest.mark.timeout(2 * BLOCK_TIMEOUT_S)
 
 # Tools that the docs assume.
-_TOOLS = ("systemd", "dbus", "bind9-dnsutils", "curl", "iputils-ping", "openssl", "sudo", "wireguard-tools")
+_TOOLS = ("bind9-dnsutils", "curl", "iputils-ping", "openssl", "sudo", "wireguard-tools")
 # Recommended packages are installed by name, because their own recommendations add a gigabyte of desktop software.
 _APT = 'APT::Get::Assume-Yes "true"; APT::Install-Recommends "false";\n'
 _ANSWERS = "formation status --wait 3m"
@@ -58,7 +58,7 @@ def block(beginning: str, instead: Mapping[str, str] | None = None) -> str:
 
 
 @pytest.fixture(scope="module")
-def debian(base: Path, folder: Path) -> Iterator[Booted]:
+def debian(base: Path, folder: Path, request: pytest.FixtureRequest) -> Iterator[Booted]:
     """A machine on which the package was installed as the docs describe."""
     root = folder / "root"
     root.mkdir()
@@ -66,7 +66,9 @@ def debian(base: Path, folder: Path) -> Iterator[Booted]:
     (root / "etc/apt/apt.conf.d/unattended").write_text(_APT)
     (folder / "dist").rename(root / "root/dist")
     shutil.copytree(ROOT / "examples", root / "root/examples")
-    install = f"apt-get -qq update && apt-get -qq install {' '.join((*_TOOLS, *RECOMMENDS))}"
+    # The full tier runs no guest here, and shows that the package works without what it recommends.
+    extras = () if request.config.getoption("tier") == "full" else (*_TOOLS, *RECOMMENDS)
+    install = f"apt-get -qq update && apt-get -qq install systemd dbus {' '.join(extras)}"
     enter = 'mount -t proc proc "$0/proc" && exec chroot "$0" "$@"'
     inside = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", enter, root)
     subprocess.run((*inside, "sh", "-c", install), env=ENVIRONMENT, check=True, timeout=BLOCK_TIMEOUT_S)
@@ -112,6 +114,7 @@ def test_the_package_runs_a_node(debian: Booted) -> None:
     assert debian.type("systemd-analyze verify /usr/lib/systemd/system/formation*.service") == ""
 
 
+@pytest.mark.deep("packaging")
 def test_a_guest_shuts_down_before_its_machine(debian: Booted) -> None:
     """Unsynced data reaches the guest's disk, and the guest starts again automatically."""
     inside = "formation vm exec diary --"
@@ -129,6 +132,7 @@ def test_a_guest_shuts_down_before_its_machine(debian: Booted) -> None:
     debian.type("formation vm delete diary --yes --force")
 
 
+@pytest.mark.deep("packaging")
 def test_only_root_and_the_formation_group_have_access(debian: Booted) -> None:
     """Only root can read keys and state. The group can operate the node while it owns the socket; file modes grant no more."""
     assert debian.type("stat -c '%a %U %G' /etc/formation /var/lib/formation") == "700 root root\n" * 2
@@ -138,6 +142,7 @@ def test_only_root_and_the_formation_group_have_access(debian: Booted) -> None:
     debian.type("chgrp root /run/formation/node.sock", f"! su - member {ask}")
 
 
+@pytest.mark.deep("packaging")
 def test_prometheus_can_scrape_metrics(debian: Booted) -> None:
     """It uses the certificate and token that the docs name."""
     node, certificate = block("formation node --api-tcp").splitlines()
@@ -148,6 +153,7 @@ def test_prometheus_can_scrape_metrics(debian: Booted) -> None:
     assert "# HELP formation_" in read
 
 
+@pytest.mark.deep("packaging")
 def test_the_api_works_over_tcp(serving: Booted) -> None:
     """`context add` prints the node's id and accepts the node once that id is given. The token allows reads."""
     add = block("formation context add")
@@ -157,10 +163,12 @@ def test_the_api_works_over_tcp(serving: Booted) -> None:
     assert '"web"' in serving.type(block("openssl x509"))
 
 
+@pytest.mark.deep("packaging")
 def test_dig_resolves_a_name(serving: Booted) -> None:
     serving.wait_until(block("dig ") + r" | grep -P '\sA\s+192.0.2.1$'")
 
 
+@pytest.mark.deep("packaging")
 def test_a_vm_with_its_own_cpu_is_reached_on_the_mesh(serving: Booted) -> None:
     """It gets one CPU, because a machine with two cannot dedicate more."""
     serving.type(block("formation vm create db", _OF_HELLO | {"--cpus 4": "--cpus 1"}))
@@ -169,6 +177,7 @@ def test_a_vm_with_its_own_cpu_is_reached_on_the_mesh(serving: Booted) -> None:
     serving.type("formation vm delete db --yes --force")
 
 
+@pytest.mark.deep("packaging")
 def test_guests_read_and_write_shared_directories(serving: Booted) -> None:
     serving.type("echo tune > /srv/media/song", block("formation vm create player", _OF_HELLO))
     assert serving.type("formation vm exec player -- cat /media/song") == "tune\n"
@@ -176,12 +185,14 @@ def test_guests_read_and_write_shared_directories(serving: Booted) -> None:
     serving.type("formation vm delete player worker --yes --force")
 
 
+@pytest.mark.deep("packaging")
 def test_secrets_appear_at_the_documented_paths(serving: Booted) -> None:
     serving.type("printf one > shop.key; printf two > password.txt", block("formation vm create shop", _OF_HELLO))
     assert serving.type("formation vm exec shop -- cat /run/secrets/tls.key /run/secrets/DB_PASSWORD") == "onetwo"
     serving.type("formation vm delete shop --yes --force")
 
 
+@pytest.mark.deep("packaging")
 def test_a_laptop_finds_a_vm_by_its_name(serving: Booted) -> None:
     """The laptop has only the invitation, and uses its own resolver."""
     (invitation,) = re.findall(r"https://\S+", serving.type(block("formation net invite")))
@@ -195,6 +206,7 @@ def test_a_laptop_finds_a_vm_by_its_name(serving: Booted) -> None:
 
 
 @pytest.mark.parametrize("how", ["restart", "kill", "upgrade"])
+@pytest.mark.deep("packaging")
 def test_a_guest_outlives_its_node(serving: Booted, how: str) -> None:
     """The node has a new process afterwards, and the guest has not rebooted."""
     boot_id, pid = serving.type(_BOOT_ID), int(serving.type(_NODE_PID))
@@ -204,6 +216,7 @@ def test_a_guest_outlives_its_node(serving: Booted, how: str) -> None:
     assert serving.type(_BOOT_ID) == boot_id
 
 
+@pytest.mark.deep("packaging")
 def test_state_and_guest_files_can_be_backed_up(serving: Booted) -> None:
     # Retry, because a checkpoint is rejected within seconds of an automatic one.
     serving.wait_until("formation state checkpoint")
@@ -211,11 +224,13 @@ def test_state_and_guest_files_can_be_backed_up(serving: Booted) -> None:
     serving.type("formation state verify last.cborseq", "cmp data/index.html examples/hello/www/index.html")
 
 
+@pytest.mark.deep("packaging")
 def test_the_node_is_active_and_enabled_after_a_reinstall(debian: Booted) -> None:
     debian.type("apt-get remove formation", "! systemctl is-active formation")
     debian.type("apt-get install ./dist/*.deb", "systemctl is-active formation", "systemctl is-enabled formation")
 
 
+@pytest.mark.deep("packaging")
 def test_the_service_recovers_from_a_lost_quorum(serving: Booted) -> None:
     """The node restarts itself within its unit. Its guest keeps running, and its socket stays open to the group."""
     serving.wait_until(_BOOT_ID)
@@ -232,6 +247,7 @@ def test_the_service_recovers_from_a_lost_quorum(serving: Booted) -> None:
     assert serving.type(_BOOT_ID) == boot_id
 
 
+@pytest.mark.deep("packaging")
 def test_the_service_leaves_and_joins_another_cluster(serving: Booted) -> None:
     """No guest remains, and its disks are kept."""
     guests = "grep -s '^qemu' /proc/[0-9]*/comm || true"
@@ -245,6 +261,7 @@ def test_the_service_leaves_and_joins_another_cluster(serving: Booted) -> None:
     serving.wait_until("! systemctl is-active formation")
 
 
+@pytest.mark.deep("packaging")
 def test_a_node_starts_a_private_cluster(serving: Booted) -> None:
     """The package does not start a disabled node, and the node accepts the key that the docs generate."""
     serving.type("systemctl disable formation")
@@ -261,6 +278,7 @@ def test_purge_removes_everything_but_irreplaceable_data(debian: Booted) -> None
 
 
 @pytest.mark.usefixtures("debian")
+@pytest.mark.deep("packaging")
 def test_every_debian_block_of_the_docs_was_run() -> None:
     """A new block needs a test above."""
     assert set(blocks_for("debian")) == _typed

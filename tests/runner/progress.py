@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Generator
 
 import pytest
+import trio
 
 # A full run then prints a line every few seconds.
 SLOW_TEST_S = 10.0
@@ -75,6 +76,8 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, py
     report = yield
     if report.failed and call.excinfo is not None:
         error = call.excinfo.value
+        if isinstance(error, trio.TrioInternalError):
+            error = error.__cause__ or error
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         report.exception_text = f"{type(error).__name__}: {error}"

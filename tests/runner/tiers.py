@@ -12,7 +12,7 @@ import pytest
 FULL_ONLY_DIRECTORIES = ("tests/bench/", "tests/e2e/", "tests/interop/", "tests/packaging/", "tests/web/")
 FULL_ONLY_MARKERS = frozenset({"processes", "slow", "vm"})
 TIERS = ("quick", "full", "deep")
-DEEP_PARTS = ("seeds", "apps", "vms", "clusters", "bench", "packaging", "qemu")
+DEEP_PARTS = ("seeds", "faults", "apps", "guests", "vms", "clusters", "network", "bench", "packaging", "qemu")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -37,6 +37,9 @@ def tiers_of(item: pytest.Item) -> tuple[str, ...]:
     return ("full",) if is_full_only and "quick" not in markers else ("full", "quick")
 
 
-def sweep(values):
-    """Arguments for `parametrize`, of which the first is in the full tier and the others in the deep tier."""
-    return [pytest.param(value, marks=pytest.mark.deep("seeds") if index else ()) for index, value in enumerate(values)]
+def sweep(values, part="seeds", *, full=None):
+    """Arguments for `parametrize`. Those in `full`, by default the first, are in the full tier, and the others in `part`."""
+    values = list(values)
+    full = values[:1] if full is None else full
+    assert all(value in values for value in full)
+    return [pytest.param(value, marks=() if value in full else pytest.mark.deep(part)) for value in values]

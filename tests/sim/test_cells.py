@@ -12,7 +12,6 @@ from formation.state import cell_proof
 from formation.state.checkpoint import Item
 from formation.state.machine.cells import root_link
 from formation.state.machine.cells.root_link import ImportedKeys, RootLink
-from tests.runner.tiers import sweep
 from tests.sim.cells import run
 
 SEED_COUNT = 12
@@ -22,7 +21,12 @@ MUTANT_SEED_COUNT = 12
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first_seed", sweep(range(0, SEED_COUNT, SEEDS_PER_TEST)))
+def test_cell_invariants_hold_for_the_first_seeds() -> None:
+    assert sum(run(seed).by_name.get("accepted", 0) for seed in range(2))
+
+
+@pytest.mark.deep("seeds")
+@pytest.mark.parametrize("first_seed", range(0, SEED_COUNT, SEEDS_PER_TEST))
 def test_cell_invariants_hold(first_seed: int) -> None:
     happened: dict[str, int] = {}
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):

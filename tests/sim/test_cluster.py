@@ -10,6 +10,8 @@ from formation.state.store.interface import Record
 from tests.sim.cluster import Cluster, SimulationError, run
 from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
+pytestmark = pytest.mark.slow
+
 FIRST_SEED_COUNT = 3
 SEED_COUNT = 42
 SEEDS_PER_TEST = 14
@@ -31,10 +33,10 @@ BATCHES = [
 assert sum(len(batch.values[1]) for batch in BATCHES) >= 1_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", MUST_HOLD)
 def test_first_seeds_satisfy_all_invariants(scenario: str) -> None:
-    assert sum(run(scenario, seed).counts.by_name["heights"] for seed in range(FIRST_SEED_COUNT)) >= FIRST_SEED_COUNT
+    count = 1 if scenario in SIZE_SCENARIOS else FIRST_SEED_COUNT
+    assert sum(run(scenario, seed).counts.by_name["heights"] for seed in range(count)) >= count
 
 
 @pytest.mark.deep("seeds")
@@ -85,13 +87,11 @@ def _failure(scenario: str, seed: int) -> SimulationError | None:
     return None
 
 
-@pytest.mark.slow
 def test_checkers_detect_more_than_f_byzantine_voters() -> None:
     found = [exc for seed in range(8) if (exc := _failure("too-many-liars", seed)) is not None]
     assert sum(bool(exc.invariant) for exc in found) >= 4
 
 
-@pytest.mark.slow
 def test_run_is_deterministic() -> None:
 
     def trace(cluster: Cluster) -> tuple[object, ...]:

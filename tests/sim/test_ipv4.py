@@ -118,6 +118,7 @@ async def test_doctor_reports_settings_that_differ(tmp_path, autojump_clock):
         assert "node.vm_reach allows 10.0.0.0/8" in str((await nodes.client().get("/v1/status")).json()["warnings"])
 
 
+@pytest.mark.deep("faults")
 async def test_vm_runs_when_the_range_is_full(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1, started=1) as nodes:
         nodes.vote(SMALL, 0)

@@ -89,16 +89,19 @@ async def run_outages(folder, seed, *, faults=FAULTS):
 
 
 @pytest.mark.parametrize("seed", sweep(SEEDS))
+@pytest.mark.slow
 async def test_outages_lose_no_data_and_stop_no_vm_without_failover(seed, tmp_path, autojump_clock):
     await run_outages(tmp_path, seed)
 
 
+@pytest.mark.slow
 async def test_d1_detects_a_node_that_deletes_disks_after_losing_the_lease(tmp_path, autojump_clock, monkeypatch):
     monkeypatch.setattr("formation.vmm.disks.retention.Retention.must_retain", lambda *_: False)
     with pytest.raises(InvariantError, match="D1"):
         await run_outages(tmp_path, 0, faults=(lose_machine,) * 6)
 
 
+@pytest.mark.slow
 async def test_d2_detects_a_guard_that_stops_every_vm_when_its_lease_expires(tmp_path, autojump_clock, monkeypatch):
     monkeypatch.setattr("formation.vmm.leases.Leases._keeps_running", lambda *_: False)
     with pytest.raises(InvariantError, match="D2"):

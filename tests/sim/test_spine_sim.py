@@ -11,6 +11,8 @@ from formation.state.consensus.simplex import TIMER_MS_MIN, Effect, Journal, Sen
 from formation.state.consensus.votes import Overlay, PendingProposal
 from tests.sim.spine_world import Faults, World, lane_name, run
 
+pytestmark = pytest.mark.slow
+
 LIES = Faults(loss=0.1, duplicate=0.1, liar_count=1, skew_ms=200)
 TROUBLES = {
     "calm": Faults(),
@@ -61,27 +63,23 @@ def test_final_chains_agree_and_all_work_becomes_final(trouble: str) -> None:
     check_seeds(trouble, range(SEED_COUNT))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
 @pytest.mark.deep("seeds")
 def test_invariants_hold_for_more_seeds(trouble: str) -> None:
     check_seeds(trouble, range(SEED_COUNT, SEED_COUNT + SEED_COUNT_SLOW))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_invariants_hold_with_seven_voters_of_which_two_are_byzantine(trouble: str) -> None:
     check_seeds(trouble, range(15), count=7)
 
 
-@pytest.mark.slow
 def test_invariants_hold_with_one_and_thirteen_voters() -> None:
     for count in (1, 13):
         check_seeds("crashes", range(4), count=count)
     check_seeds("liars", range(3), count=13)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_after", [False, True])
 def test_invariants_hold_after_a_crash_at_any_commit(is_after: bool) -> None:
     for number in range(1, 61):
@@ -266,14 +264,21 @@ MUTANTS: dict[str, tuple[str, dict[str, Any], str]] = {
     "uncertified heads": ("liars", {"spine_class": BelievesTheLeader}, "not certified"),
     "regressing cuts": ("liars", {"spine_class": LetsLanesRegress}, "regresses"),
 }
+# The search for a rare failure starts at a seed that is known to show it.
+FIRST_SEEDS = {
+    "second notarize": 97,
+    "any parent": 130,
+    "no proposal kept": 271,
+    "uncertified heads": 82,
+    "regressing cuts": 47,
+}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_each_mutation_is_caught(mutant: str) -> None:
     """The checker of the broken rule must report it. The rarest mutant shows in one seed of 150."""
     trouble, options, reason = MUTANTS[mutant]
-    for seed in range(1000):
+    for seed in range(FIRST_SEEDS.get(mutant, 0), 1000):
         found = failure(seed, TROUBLES[trouble], options)
         if reason in found:
             print(f"{mutant}: seed {seed}: {found}")
@@ -289,7 +294,6 @@ def failure(seed: int, faults: Faults, options: dict[str, Any]) -> str:
     return ""
 
 
-@pytest.mark.slow
 def test_checkers_detect_more_than_f_byzantine_voters() -> None:
     faults = replace(LIES, liar_count=2, partition_count=4, loss=0)
     assert any(failure(seed, faults, {}).startswith("I2") for seed in range(300))

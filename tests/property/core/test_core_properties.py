@@ -128,6 +128,7 @@ BOUNDED = [(cls, each.name) for cls in EVENT_TYPES for each in msgspec.structs.f
 
 
 @pytest.mark.parametrize(("cls", "field"), [(cls, name) for cls, name in BOUNDED])
+@pytest.mark.slow
 def test_field_beyond_its_limit_is_rejected(cls: type[Event], field: str) -> None:
     """Limits are enforced at parsing, so later code need not check them."""
     kind = next(each.type for each in msgspec.structs.fields(cls) if each.name == field)
@@ -202,6 +203,7 @@ INTENTS = st.builds(
 
 
 @pytest.mark.parametrize("cls", EVENT_TYPES)
+@pytest.mark.slow
 def test_every_event_round_trips(cls: type[Event]) -> None:
 
     @settings(max_examples=30, deadline=None)

@@ -114,6 +114,7 @@ def differing(seen: ObservedMesh, wanted: DesiredMesh) -> set[object]:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 async def test_plan_converges_and_changes_only_what_differs(seed: int) -> None:
     world, fabric = World(random.Random(seed)), FakeFabric()
     for _ in range(1_500):

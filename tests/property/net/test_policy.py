@@ -12,6 +12,7 @@ from formation.core.model.vm_networks import Port
 from formation.net.config.firewall import Policy
 from formation.net.config.ipam import vm_address
 from formation.net.wireguard.device import Address
+from tests.runner.tiers import sweep
 from tests.unit.net.mesh_values import NETWORK, ipv4_of
 from tests.unit.net.network_world import NODES, PORTS, World
 
@@ -36,7 +37,8 @@ def connects(policy: Policy, source: Address, to: Address, port: Port) -> bool:
 
 
 @pytest.mark.parametrize("version", [4, 6])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sweep(range(3)))
+@pytest.mark.slow
 def test_filter_allows_exactly_the_open_connections(seed: int, version: int) -> None:
     address_of = ipv4_of if version == 4 else partial(vm_address, NETWORK)
     world = World(random.Random(seed))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from ipaddress import IPv4Address, IPv6Address
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ messages = st.builds(
 
 
 @given(st.lists(messages, max_size=4), st.integers(1, 40))
+@pytest.mark.slow
 def test_messages_round_trip_in_any_chunk_size(sent: list[Message], chunk: int) -> None:
     data = b"".join(map(encode_message, sent))
     decoder = MessageDecoder()

@@ -79,6 +79,7 @@ def test_relay_messages_round_trip(peer: NodeId, limit: Limit | None, reserved: 
 
 
 @given(node_ids, some_addresses, st.text(max_size=20).filter(str.isprintable))
+@pytest.mark.slow
 def test_dial_and_punch_messages_round_trip(peer: NodeId, several: tuple[str, ...], text: str) -> None:
     request = DialRequest(node_id=peer, addresses=several)
     assert decode_dial_request(encode_dial_request(request)) == request

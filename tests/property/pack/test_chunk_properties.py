@@ -46,6 +46,7 @@ def blob_of(sizes: tuple[int, ...], seed: int = 0) -> tuple[bytes, ChunkList]:
 
 
 @given(_sizes)
+@pytest.mark.slow
 def test_chunk_list_round_trips_only_for_its_blob_size(sizes: tuple[int, ...]) -> None:
     chunks = list_of(sizes)
     data = chunk_list_bytes(chunks)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -89,6 +90,7 @@ def listed(part: Directory | None, above: str = "") -> dict[str, str]:
 
 @given(_layers)
 @settings(max_examples=120, deadline=None)
+@pytest.mark.slow
 def test_stacked_layer_trees_equal_the_merged_tree(layers: list[list[Member]]) -> None:
     trees, one = layers_of([_BASE, *layers], is_strict=False)
     assert WHITEOUT not in one.values()
@@ -111,6 +113,7 @@ def test_unpacking_writes_nothing_outside_the_target(layers: list[list[Member]])
 
 @given(st.data())
 @settings(max_examples=300, deadline=None)
+@pytest.mark.slow
 def test_any_bytes_are_a_tar_or_a_usage_error(data: st.DataObject) -> None:
     """The reader also never returns more bytes than the archive has."""
     good = make_tar(

@@ -58,6 +58,7 @@ _lines = st.lists(_words, max_size=6).map(" ".join)
     | st.lists(_lines, max_size=8).map(lambda x: "NAME a\nFROM busybox\n" + "\n".join(x))
 )
 @settings(max_examples=300, deadline=None)
+@pytest.mark.slow
 def test_any_text_parses_or_raises_a_usage_error_with_position_and_hint(text: str) -> None:
     error = mistake_of(lambda: parse_formfile(text, path="F"))
     if error is not None:

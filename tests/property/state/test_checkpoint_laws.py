@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,8 @@ from formation.state.checkpoint import (
     verify_item,
 )
 from formation.state.replica.sync_wire import decode_request
+
+pytestmark = pytest.mark.slow
 
 KEYS = st.tuples(st.sampled_from(["", "vm", "cell.vm", "é"]), st.text(max_size=4))
 # Lengths around the sizes at which a CBOR head grows or a piece is full.

@@ -41,6 +41,8 @@ from formation.state.consensus.simplex import Verdict
 from formation.state.log.block import NO_HASH, Head
 from formation.state.log.committee import Committee
 
+pytestmark = pytest.mark.slow
+
 NETWORK_ID = NetworkId(b"n" * 32)
 LANES = tuple(bytes([n]) * 42 for n in range(1, 5))
 FORKER, CARELESS = LANES[:2]
@@ -403,7 +405,6 @@ def first_violation(seeds: Iterable[int]) -> str:
     return ""
 
 
-@pytest.mark.slow
 def test_correct_rules_pass_the_mutation_seeds_and_permitted_loss_occurs() -> None:
     assert first_violation(range(150)) == ""
     assert any(run(seed, (4, 7, 4)).lost for seed in range(150))
@@ -442,7 +443,6 @@ def test_each_broken_rule_is_detected(
     assert first_violation(range(150)).startswith(expected)
 
 
-@pytest.mark.slow
 def test_blocks_with_uncertified_deps_must_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a Byzantine author could get an uncertified block covered by the handover."""
     monkeypatch.setattr(

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from formation.vmm.allocator.scoring import (
     place,
     verdicts,
 )
+
+pytestmark = pytest.mark.slow
 
 
 def resources(low: int, high: int) -> st.SearchStrategy[Resources]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -117,6 +118,7 @@ class Service:
 
 @settings(deadline=None, max_examples=80)
 @given(policies, st.floats(0, 12), st.floats(0, 12))
+@pytest.mark.slow
 def test_replica_count_settles_under_a_constant_load(policy: Scaling, before: float, load: float) -> None:
     """The final count is enough for the load and within the dead band."""
     service = Service(policy)

@@ -20,6 +20,7 @@ def test_each_listed_topic_has_a_page(run: Run) -> None:
     assert "FORMATION_HOST" in pages["environment"]
 
 
+@pytest.mark.slow
 def test_help_of_a_command_runs_nothing(run: Run) -> None:
     """This includes commands that pass their arguments to a guest."""
     assert run("help", "vm", "exec", "web", "reboot") == run("vm", "exec", "--help")

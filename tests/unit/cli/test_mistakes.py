@@ -128,6 +128,7 @@ def test_a_mistake_gives_one_error_and_one_hint(run: _Run, arguments: str, statu
 
 
 @pytest.mark.usefixtures("surroundings")
+@pytest.mark.slow
 def test_the_errors_page_is_current(run: _Run, home: Path, node: FakeNode) -> None:
     key = home / "config" / "formation" / "account.key"
     rows = [(what, arguments, *_told(run(*arguments.split()), home)) for what, arguments, *_ in _MISTAKES]

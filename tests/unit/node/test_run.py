@@ -96,6 +96,7 @@ with _DirectoryLock(Path(sys.argv[1])):
 """
 
 
+@pytest.mark.slow
 def test_only_one_node_can_lock_a_directory(tmp_path: Path) -> None:
     """The lock of a killed process is released at once."""
     with subprocess.Popen([sys.executable, "-c", HOLD, str(tmp_path)], stdout=subprocess.PIPE, cwd=ROOT) as first:
@@ -127,7 +128,7 @@ def process() -> Iterator[None]:
     signal.setitimer(signal.ITIMER_REAL, 0)
     for number, handler in zip(numbers, handlers, strict=True):
         signal.signal(number, handler)
-    gc.unfreeze()
+    # The frozen objects stay frozen, because they include the collected tests.
     gc.set_threshold(*threshold)
 
 

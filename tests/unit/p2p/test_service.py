@@ -70,6 +70,7 @@ async def test_known_peers_connect_and_voters_link(autojump_clock: MockClock) ->
         assert states[0].addresses == (address_of(B),)
 
 
+@pytest.mark.slow
 async def test_a_returning_node_reconnects_within_two_seconds(autojump_clock: MockClock) -> None:
     """It dials too, so the other nodes' backoff does not matter."""
     network = LoopbackNetwork(1)

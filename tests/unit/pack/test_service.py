@@ -107,6 +107,7 @@ async def test_a_formfile_never_enters_an_image(tmp_path: Path) -> None:
             await build(node.pack, tmp_path / "c", "NAME a\nFROM busybox\n\nCOPY x /x\n")
 
 
+@pytest.mark.slow
 async def test_an_image_can_be_the_base_of_another(tmp_path: Path) -> None:
     """The new image reuses the base's layers and inherits its run configuration."""
     node = make_node(network(), tmp_path, 1)

@@ -306,6 +306,7 @@ def test_no_corruption_changes_the_value_read(at: int, bits: int, cut: bool) -> 
     asked=st.tuples(st.sampled_from(["claim", "account", "cells"]), st.text(max_size=40)),
     size=st.integers(0, 9000),
 )
+@pytest.mark.slow
 def test_proven_value_equals_the_stored_value(keys: list[tuple[str, str]], asked: tuple[str, str], size: int) -> None:
     """Covers absent items and buckets with several pieces."""
     tree = StateTree()

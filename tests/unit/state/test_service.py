@@ -37,6 +37,8 @@ from formation.state.service import StateService
 from formation.testing.store import MemoryDisk, MemoryStore
 from formation.testing.transport import LoopbackNetwork
 
+pytestmark = pytest.mark.slow
+
 START_MS = 1_800_000_000_000
 DAY_NS = 86_400_000 * NS_PER_MS
 USER = KeyPair(b"u" * 32)

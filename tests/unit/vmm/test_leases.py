@@ -19,8 +19,11 @@ from formation.testing.hypervisor import FakeHost, FakeHypervisor, FakeVm
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.leases import CLAIM_DEADLINE_S, LAPSED_REASON, RENEW_INTERVAL_S, Leases
 from formation.vmm.ledger import LedgerEntry
+from tests.runner.tiers import sweep
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record
 from tests.unit.vmm.test_service import HAPPY, delete, fake_hypervisor, running, set_desired, until_phase
+
+pytestmark = pytest.mark.slow
 
 Clock = trio.testing.MockClock
 TTL_S = PLACEMENT_TTL_MS / 1000
@@ -116,7 +119,7 @@ async def test_checker_detects_a_node_that_ignores_the_deadline(
         assert checker.violations
 
 
-@pytest.mark.parametrize("outage_s", [30, TTL_S * 3, 4000])
+@pytest.mark.parametrize("outage_s", sweep([30, TTL_S * 3, 4000], "faults", full=(30, TTL_S * 3)))
 async def test_vm_runs_again_when_the_quorum_returns(outage_s: float, tmp_path: Path, autojump_clock: Clock) -> None:
     """A short outage changes nothing. After a long one, the VM is claimed again and boots from its disk."""
     rig = make_rig(tmp_path, fake_hypervisor())

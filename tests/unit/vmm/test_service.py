@@ -149,6 +149,7 @@ async def test_unexpected_exit_fails_the_generation(tmp_path: Path, autojump_clo
 
 
 @pytest.mark.parametrize("restart", [Restart.ON_FAILURE, Restart.ALWAYS])
+@pytest.mark.slow
 async def test_crashed_vm_is_restarted_with_backoff(
     restart: Restart, tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -178,6 +179,7 @@ async def test_crashed_vm_is_restarted_with_backoff(
         assert ("gave up after 10 restarts" in reason) == (restart is Restart.ON_FAILURE)
 
 
+@pytest.mark.deep("faults")
 async def test_backoff_is_reset_after_a_long_run(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     rig = make_rig(tmp_path, fake_hypervisor())
     rig.view.vm_records[VM] = record()

@@ -30,6 +30,7 @@ def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
     assert loaded & _HEAVY == set()
 
 
+@pytest.mark.slow
 def test_only_the_invoked_command_is_built() -> None:
     """Building all commands takes longer than most commands run. An unknown name still loads them all."""
     called = make_command(["vm", "create", "hello"])

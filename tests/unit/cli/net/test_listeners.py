@@ -39,6 +39,7 @@ def test_a_port_is_reachable_only_at_the_address_that_clients_use(
 
 
 @given(st.lists(st.text().map("listener tcp 80 {}".format) | st.from_regex(r"listener tcp \d+ [\d.:af]+", fullmatch=True)))
+@pytest.mark.slow
 def test_a_guest_cannot_put_its_own_text_into_a_finding(lines: list[str]) -> None:
     finding = check_port(Port(80, "tcp"), parse_listeners(lines), address=ip_address(IPV4), name="db")
     assert finding["text"].isprintable()

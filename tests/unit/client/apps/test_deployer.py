@@ -18,6 +18,8 @@ from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed
 from tests.unit.node.nodes import USER, eventually, now_ms
 
+pytestmark = pytest.mark.slow
+
 IMAGES = ("db:1", "db:2", "web:1", "web:2", "migrate:1", "migrate:2")
 PASSWORD = "correct-horse"
 

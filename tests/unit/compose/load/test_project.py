@@ -340,6 +340,7 @@ REPLACEMENTS = (
 )
 
 
+@pytest.mark.slow
 def test_damaged_files_give_only_compose_errors(tmp_path: Path) -> None:
     rng = random.Random(1)
     write(tmp_path, {"lib.yml": "services: {lib: {image: a}}", "a.env": "A=1"})

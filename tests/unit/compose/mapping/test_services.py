@@ -249,6 +249,7 @@ def values_at(path: str) -> st.SearchStrategy[object]:
 
 @settings(suppress_health_check=list(HypothesisCheck), deadline=None)
 @given(values_at(SERVICE))
+@pytest.mark.slow
 def test_any_service_is_mapped_or_refused_with_a_reason(tmp_path: Path, keys: dict[str, object]) -> None:
     try:
         outcome = [

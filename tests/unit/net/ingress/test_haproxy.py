@@ -371,6 +371,7 @@ async def test_connections_are_limited_per_source_and_in_total(tmp_path: Path) -
 
 
 @BOTH_PATHS
+@pytest.mark.deep("network")
 async def test_idle_visitors_do_not_use_up_a_guests_connections(tmp_path: Path, is_direct: bool) -> None:
     """They also hold no streams between nodes, and stay connected themselves."""
     visitor_count, open_streams = 2_000 if is_direct else 200, set()

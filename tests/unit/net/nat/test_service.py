@@ -8,6 +8,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from itertools import count, permutations
 
+import pytest
 import structlog.testing
 import trio
 from trio.testing import MockClock
@@ -147,6 +148,7 @@ async def wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
             await trio.sleep(0.1)
 
 
+@pytest.mark.slow
 async def test_all_nat_kinds_reach_each_other(autojump_clock: MockClock) -> None:
     """Each node detects its NAT type, and paths recover from a relay failure and an address change."""
     async with lab(KINDS * 2) as net:

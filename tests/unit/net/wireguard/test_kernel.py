@@ -16,16 +16,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from formation.core.config import default_values
 from formation.core.linux.packages import find_program
 from formation.net.host.nftables import LIBRARY
 from formation.pack.base.rootfs import module_depends, prepare_base
+from tests.cache import CACHE
 from tests.unit.net.kernel_guest import joined
 from tests.unit.net.mesh_values import Member, member
 from tests.unit.net.wireguard.contract import free_port
 
 ROOT = Path(__file__).parents[4]
-CACHE = Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"])
 # Modules that are loaded on demand on a host with modprobe.
 MODULES = ("wireguard", "nf_tables", "tun", "virtio_pci", "virtio_net")
 PROGRAM = "tests.unit.net.kernel_guest"
@@ -113,6 +112,7 @@ def outside() -> Iterator[Member]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes the end outside")
+@pytest.mark.deep("network")
 def test_kernel_wireguard_meets_the_contract_and_interoperates(tmp_path: Path, outside: Member) -> None:
     """Packets pass to kernel devices, to the host's endpoint and from a rootless one. A port in use is reported."""
     kernel = prepare_base(CACHE, report=print).kernel_path

@@ -226,6 +226,7 @@ def test_error_json_has_only_code_message_and_hint() -> None:
     }
 
 
+@pytest.mark.slow
 async def test_an_internal_error_leaks_no_details(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
         answer = await client_with(nodes, vmm=Broken(RuntimeError("secret"))).get("/v1/status")

@@ -35,6 +35,8 @@ from formation.testing.transport import LoopbackNetwork
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, USER, Nodes, eventually
 
+pytestmark = pytest.mark.slow
+
 ACCOUNT = USER.account_id
 NEW = KeyPair(b"N" * 32)
 

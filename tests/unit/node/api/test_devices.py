@@ -27,6 +27,7 @@ def _real_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes_.TrioClock, "now_ns", lambda _: time.time_ns())
 
 
+@pytest.mark.deep("network")
 async def test_a_laptop_joins_and_leaves(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """An invitation works once. A device that rejoins keeps its key and address, and the node never sees its secrets."""
     async with served(tmp_path / "node", on_mesh=True) as (nodes, address):

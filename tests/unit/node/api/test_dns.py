@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 from trio.abc import Clock
 
@@ -27,6 +28,7 @@ async def say(nodes: Nodes, event: Event, object_id: str, *, key: KeyPair = USER
     assert answer.status == 202, answer.body
 
 
+@pytest.mark.slow
 async def test_names_follow_state_changes_on_every_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """This covers creating, renaming, transferring and deleting a VM, handles, and custom names."""
     async with running(tmp_path, voters=4) as nodes:

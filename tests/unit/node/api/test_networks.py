@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from trio.abc import Clock
 
 from formation.core.event import Event, NetworkAttached, NetworkDetached, ValuePut, ValueRemoved
@@ -21,6 +22,7 @@ async def say(nodes: Nodes, event: Event, object_id: str, *, is_others: bool = F
     return await nodes.client().post("/v1/intents", nodes.sign(event, object_id, key=key).signed.raw)
 
 
+@pytest.mark.slow
 async def test_networks_follow_their_owners_intents_on_every_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """A VM can attach only to an existing network. An association needs both accounts, and either can end it."""
     async with running(tmp_path, voters=4) as nodes:

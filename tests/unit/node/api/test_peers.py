@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from formation.core.crypto.keys import KeyPair
@@ -13,6 +14,8 @@ from formation.p2p.kad.wire import role_key
 from formation.p2p.service import Offence
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import Nodes, eventually, running
+
+pytestmark = pytest.mark.slow
 
 OUTSIDER = KeyPair(b"\x99" * 32).node_id
 

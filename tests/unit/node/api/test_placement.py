@@ -52,6 +52,7 @@ async def test_a_dry_run_accepts_only_a_vm_request(body: bytes, tmp_path: Path, 
         assert (await nodes.client().get("/v1/vms/nothing/why")).error() == (404, "not_found")
 
 
+@pytest.mark.slow
 async def test_a_cordoned_node_keeps_its_vms_and_takes_no_new_ones(tmp_path: Path, autojump_clock: Clock) -> None:
     """All nodes learn of the cordon, and it can be lifted. An invalid request is rejected."""
     async with running(tmp_path, voters=4, hosts=frozenset({1})) as nodes:

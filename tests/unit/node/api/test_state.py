@@ -37,6 +37,8 @@ from formation.state.proofs.bundles import verify_op, verify_state
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, eventually, now_ms, running
 
+pytestmark = pytest.mark.slow
+
 ACCOUNT = USER.account_id
 
 

@@ -28,6 +28,8 @@ from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, LIFETI
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, now_ms
 
+pytestmark = pytest.mark.slow
+
 
 class Cluster(Nodes):
     """Nodes that advertise the current version."""

@@ -47,6 +47,7 @@ async def test_a_vm_returns_to_a_named_point_on_another_node(tmp_path, autojump_
         await eventually(lambda: mistake in nodes.retained_rows())
 
 
+@pytest.mark.deep("faults")
 async def test_a_recovery_waits_only_once_for_the_keys_of_invented_points(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await copied_vm(nodes, failover_s=0)

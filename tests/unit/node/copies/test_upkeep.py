@@ -11,6 +11,7 @@ from formation.core.event import BackupSetRemoved, ImageBuilt, ImageHeld, PointN
 from formation.core.spec import Cordon, Resources
 from formation.vmm.copies.stores import CATALOG_FILE
 from formation.vmm.copies.upkeep import sampler, scrub
+from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
 from tests.unit.backup.points import blocks_at, file_of, restored, unreadable
 from tests.unit.node.copies.holding import HandRunner, hand_runner, noise
@@ -85,7 +86,7 @@ async def test_scrub_heals_damage_or_reports_exactly_the_affected_points(tmp_pat
         assert vm.content_at(holder, first) == FIRST
 
 
-@pytest.mark.parametrize("part", ["block", "root", "everything"])
+@pytest.mark.parametrize("part", sweep(["everything", "block", "root"], "faults"))
 async def test_the_only_copy_survives_read_errors_that_pass(tmp_path, autojump_clock, monkeypatch, part):
     monkeypatch.setattr(scrub, "SCRUB_EVERY_MS", 10_000)
     monkeypatch.setattr(scrub, "POLL_S", 5)
@@ -194,6 +195,7 @@ async def test_holders_of_a_deleted_vm_replace_one_that_drains(tmp_path, autojum
 
 
 @pytest.mark.parametrize("fault", [corrupt, withhold])
+@pytest.mark.deep("faults")
 async def test_runner_replaces_a_faulty_holder_and_the_other_supplies_the_history(tmp_path, autojump_clock, monkeypatch, fault):
     monkeypatch.setattr(sampler, "SAMPLE_EVERY_S", 10)
     monkeypatch.setattr(sampler, "RESAMPLE_S", 10)

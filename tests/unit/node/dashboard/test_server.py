@@ -169,6 +169,7 @@ async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, aut
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["here", "elsewhere"])
+@pytest.mark.slow
 async def test_console_input_needs_an_unexpired_permit_for_that_vm(tmp_path: Path, autojump_clock: Clock, index: int) -> None:
     """A log permit or another VM's permit is not enough, even while another session has the console open."""
     async with running(tmp_path, observers=1) as nodes:

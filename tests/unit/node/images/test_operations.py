@@ -19,6 +19,8 @@ from formation.node.proxy.images import PERMIT_VERB, PROTOCOL, RECEIVE_TIMEOUT_S
 from formation.p2p.router.framing import send_frame
 from tests.unit.node.nodes import OTHER, Nodes, context, eventually, running
 
+pytestmark = pytest.mark.slow
+
 Clock = trio.abc.Clock
 ASKED, OTHER_NODE = 0, 1
 

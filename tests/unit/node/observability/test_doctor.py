@@ -189,6 +189,7 @@ async def test_examining_a_host_creates_no_files(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 async def test_a_running_node_adds_cluster_checks(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A lost quorum is a failure that names the voters to restart."""
     async with running(tmp_path, voters=4) as nodes:

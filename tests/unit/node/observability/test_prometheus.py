@@ -55,6 +55,7 @@ def test_a_family_without_a_value_is_left_out() -> None:
     assert MetricSnapshot([PLAIN]).text() == ""
 
 
+@pytest.mark.slow
 def test_the_library_is_not_imported_before_the_first_scrape() -> None:
     """Our own modules do not import prometheus-client at start-up."""
     code = "import sys, formation.node.run; sys.exit('prometheus_client' in sys.modules)"

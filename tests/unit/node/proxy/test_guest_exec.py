@@ -29,7 +29,7 @@ from tests.unit.node.nodes import OTHER, Nodes, eventually, running
 Clock = trio.abc.Clock
 HOLDER, FOLLOWER = 0, 1
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
 
 @pytest.fixture(params=[HOLDER, FOLLOWER], ids=["here", "elsewhere"])

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 import trio.testing
 
@@ -90,6 +91,7 @@ async def stage(directory: Path, *, voters: int = 4, hosts: frozenset[int] = fro
         assert watcher.doubles == []
 
 
+@pytest.mark.slow
 async def test_a_vm_moves_while_it_runs(tmp_path: Path, autojump_clock: Clock) -> None:
     """The memory moves with it, the status names the source, and the source is cleaned up."""
     async with stage(tmp_path) as on:
@@ -118,6 +120,7 @@ async def post(on: Stage, asked: int, body: dict[str, str]) -> Answer:
     return await on.nodes.client(asked).post("/v1/vms/web/migrate", json.dumps(body).encode())
 
 
+@pytest.mark.slow
 async def test_an_owner_can_request_a_migration_through_any_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """The permit is forwarded and cannot be reused. A missing permit, or one for another account or verb, is denied."""
     async with stage(tmp_path) as on:

@@ -105,6 +105,7 @@ async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, autojump
             reads.find(f"{third}/site", account=ME)
 
 
+@pytest.mark.slow
 async def test_a_name_cannot_shadow_a_digest(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         digest = await nodes.build()

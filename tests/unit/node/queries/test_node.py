@@ -16,6 +16,8 @@ from formation.state.service import Level
 from formation.vmm.leases import LAPSED_REASON
 from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested, running
 
+pytestmark = pytest.mark.slow
+
 Clock = trio.abc.Clock
 
 
@@ -111,9 +113,9 @@ async def test_a_vm_is_unknown_while_its_holder_is_unreachable(tmp_path: Path, a
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 # This simulates four nodes for minutes, and each clock jump waits for real idle time.
 @pytest.mark.timeout(600)
+@pytest.mark.deep("faults")
 async def test_a_vm_whose_lease_expired_is_shown_as_placing(tmp_path: Path, autojump_clock: Clock) -> None:
     """Nodes that observe the holder's report show this even without a quorum. The VM restarts when the quorum returns."""
     async with trio.open_nursery() as nursery:

@@ -38,7 +38,7 @@ from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.service import SWEEP_S_MAX
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
 THIRD = KeyPair(b"t" * 32)
 # Long enough for a sweep of every node.

@@ -25,6 +25,8 @@ from formation.node.proxy.attach import AttachRequest
 from formation.vmm import secrets
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
 
+pytestmark = pytest.mark.slow
+
 Clock = trio.abc.Clock
 ENTRY, FIRST, SECOND = 0, 1, 2
 ALL = frozenset(range(4))

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 import trio
 
 from formation.client.keystore import Signer
@@ -42,6 +43,7 @@ async def request(
     return await nodes.client(ENTRY).post(f"/v1/secrets/{node_id}/changes", sealed)
 
 
+@pytest.mark.slow
 async def test_only_the_owner_can_have_secrets_merged(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The largest secrets also pass the API and all three protocols."""
     async with upgraded(tmp_path, hosts=frozenset({SECOND})) as nodes:
@@ -65,6 +67,7 @@ async def test_only_the_owner_can_have_secrets_merged(tmp_path: Path, autojump_c
         assert merged.salt not in (change.key, parse_secrets(DATA).salt)
 
 
+@pytest.mark.slow
 async def test_a_migrated_vm_does_not_depend_on_its_first_node(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """A running guest takes its secrets along only in its memory."""
     async with upgraded(tmp_path, hosts=frozenset({FIRST, SECOND})) as nodes:
@@ -80,6 +83,7 @@ async def test_a_migrated_vm_does_not_depend_on_its_first_node(tmp_path: Path, a
         assert target in copies(nodes, DIGEST)
 
 
+@pytest.mark.slow
 async def test_new_volume_paths_need_events_that_old_nodes_never_see(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     volume = VolumeSpec(name="socket", size_gib=1, path="/run/mysqld")
     async with upgraded(tmp_path) as nodes:

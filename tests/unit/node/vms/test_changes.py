@@ -13,6 +13,8 @@ from formation.vmm.hypervisor.hardware import Size
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, Nodes, eventually, running
 
+pytestmark = pytest.mark.slow
+
 Clock = trio.abc.Clock
 DATA = VolumeSpec(name="data", size_gib=10, path="/data")
 

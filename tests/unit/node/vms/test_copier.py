@@ -30,6 +30,8 @@ from tests.unit.backup.points import file_of
 from tests.unit.node.nodes import NO_IMAGE, eventually, now_ms
 from tests.unit.node.vms.test_durability import PAST_LEASE_S
 
+pytestmark = pytest.mark.slow
+
 EVERY_S = 5
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 
@@ -284,6 +286,7 @@ async def test_a_stop_takes_a_point_and_a_request_needs_no_policy(tmp_path, auto
 
 
 @pytest.mark.parametrize("fault", ["runner", "holder", "link"])
+@pytest.mark.deep("faults")
 async def test_a_long_first_copy_shows_progress_and_resumes(tmp_path, autojump_clock, fault):
     async with cluster(tmp_path, voters=3) as nodes:
         disk = Disk(48)
@@ -328,6 +331,7 @@ def count_puts(node, set_id):
     return sizes
 
 
+@pytest.mark.deep("faults")
 async def test_a_slow_holder_does_not_hold_up_the_other(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=4) as nodes:
         disk = Disk(32)
@@ -440,6 +444,7 @@ async def test_an_unreadable_directory_of_vms_is_reported_and_does_not_end_the_n
         await eventually(lambda: vm.status == CopyStatus(), 120)
 
 
+@pytest.mark.deep("faults")
 async def test_a_new_lease_that_cannot_be_written_down_shows_that_copies_have_stopped(tmp_path, autojump_clock, monkeypatch):
     async with cluster(tmp_path, voters=4) as nodes:
         vm = await Copied(nodes).start()

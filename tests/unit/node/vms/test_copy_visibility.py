@@ -1,5 +1,6 @@
 """The API, `doctor` and the metrics follow the copies of complete nodes in virtual time."""
 
+import pytest
 import trio
 
 from formation.core.event import VmCopiesSet, VmDeleted, VmSubmitted
@@ -15,6 +16,7 @@ DATA = VolumeSpec(name="data", size_gib=1, path="/data")
 REQUEST = VmSubmitted(name="db", volumes=(DATA,), copies=CopyPolicy(every_s=5), **FIELDS)
 
 
+@pytest.mark.slow
 async def test_dead_holder_is_reported_until_it_returns(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=3) as nodes:
         vm_id = await nodes.submit(REQUEST)

@@ -194,6 +194,7 @@ async def test_a_returning_voter_does_not_take_a_healthy_nodes_vm(tmp_path, auto
 # --- changing the policy ---
 
 
+@pytest.mark.deep("faults")
 async def test_a_change_from_off_waits_for_the_holder(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await nodes.run_vm(failover_s=0)

@@ -208,6 +208,7 @@ async def test_a_head_that_does_not_decrypt_is_skipped(tmp_path, autojump_clock)
 
 
 @pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.deep("faults")
 async def test_an_older_point_is_used_only_after_the_heads_holder_has_stayed_away(tmp_path, autojump_clock, returns):
     async with cluster(tmp_path, voters=7) as nodes:
         vm_id = await copied_vm(nodes)
@@ -300,6 +301,7 @@ async def test_a_volume_that_was_added_after_the_first_point_is_restored(tmp_pat
         assert {path.name for path in (tmp_path / "disks").iterdir()} == {"disk.raw", "volume-data.raw", "volume-later.raw"}
 
 
+@pytest.mark.deep("faults")
 async def test_a_holder_that_has_just_returned_gets_time_to_deliver_the_head(tmp_path, autojump_clock, monkeypatch):
     async with cluster(tmp_path, voters=7) as nodes:
         vm_id = await copied_vm(nodes)

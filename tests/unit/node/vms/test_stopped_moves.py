@@ -10,6 +10,7 @@ from formation.core.event import (
 from formation.core.failover import EMPTY_DISKS, RESTORED
 from formation.core.spec import Cordon, Desired
 from formation.vmm.copies.keys import SWEEP_S
+from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 from tests.unit.node.vms.test_restore import DATA, commit, copied_vm, desire, reason, standby
@@ -75,7 +76,7 @@ async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(
         assert "snapshots" in nodes[heir].vmm.stay_reason(vm_id)
 
 
-@pytest.mark.parametrize("failover_s", [0, 20])
+@pytest.mark.parametrize("failover_s", sweep([20, 0], "faults"))
 async def test_each_new_runner_keeps_all_earlier_keys(tmp_path, autojump_clock, failover_s):
     """Otherwise its first point would share nothing with the earlier ones."""
     async with cluster(tmp_path) as nodes:

@@ -14,6 +14,8 @@ from formation.testing.hypervisor import FakeVm
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 
+pytestmark = pytest.mark.slow
+
 NEW_IMAGE = "sha256:" + "1" * 64
 BROKEN = {"MODE": "broken"}
 SILENT = {"MODE": "silent"}
@@ -181,7 +183,6 @@ async def test_disks_that_the_owner_chooses_get_neither_a_fresh_root_nor_an_olde
         assert b"keep_root" not in (await next_guest(nodes, vm_id, old)).request.config_cpio
 
 
-@pytest.mark.slow
 async def test_a_trial_survives_a_lost_quorum_and_a_failover(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await nodes.run_vm(failover_s=15)

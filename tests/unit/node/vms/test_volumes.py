@@ -228,6 +228,7 @@ async def test_a_file_that_a_recovery_left_behind_is_never_attached(tmp_path, au
         await eventually(lambda: old_row in nodes.retained_rows())
 
 
+@pytest.mark.deep("faults")
 async def test_the_next_vm_starts_from_the_copy_when_the_node_is_lost(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         first, row = await first_user(nodes, copies=COPIES)

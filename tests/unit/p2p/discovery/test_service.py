@@ -92,6 +92,7 @@ def connected(service: P2pService) -> set[NodeId]:
     return {peer.node_id for peer in service.peers() if peer.connected}
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_rejoins_from_its_address_book(autojump_clock: MockClock) -> None:
     """The node was killed, and its bootstrap node is gone."""
     network, store = LoopbackNetwork(1), MemoryPeerStore()
@@ -137,6 +138,7 @@ async def test_a_corrupt_address_book_is_moved_aside(autojump_clock: MockClock) 
     assert IDS[0].encode() in store.data
 
 
+@pytest.mark.deep("network")
 async def test_peers_are_discovered_up_to_the_low_watermark(autojump_clock: MockClock) -> None:
     """30 nodes start with one bootstrap node, and none of them dials all others."""
     network = LoopbackNetwork(1)
@@ -154,6 +156,7 @@ async def test_peers_are_discovered_up_to_the_low_watermark(autojump_clock: Mock
         assert all(len(connected(service)) < HIGH_WATER for service in services)
 
 
+@pytest.mark.slow
 async def test_false_peer_reports_cost_few_dials_and_hide_no_real_peer(autojump_clock: MockClock) -> None:
     network = LoopbackNetwork(1)
     hub, seeker = make(network, 0), make(network, 1, (0,))
@@ -185,6 +188,7 @@ async def test_dead_address_book_entries_do_not_delay_discovery(autojump_clock: 
         assert trio.current_time() - started_at < 90
 
 
+@pytest.mark.slow
 async def test_connections_are_trimmed_to_the_high_watermark(autojump_clock: MockClock) -> None:
     """Low-scoring peers go first. Known peers, linked peers and voters are never dropped."""
     network = LoopbackNetwork(1)
@@ -247,6 +251,7 @@ async def test_a_manual_ban_survives_a_restart(autojump_clock: MockClock) -> Non
             await until(lambda: connected(second) == {IDS[1]})
 
 
+@pytest.mark.slow
 async def test_a_partition_is_detected_and_heals_quickly(autojump_clock: MockClock) -> None:
     """A node is partitioned when at least half of the other voters are unreachable for PARTITION_AFTER_S."""
     network = LoopbackNetwork(1)

@@ -107,6 +107,7 @@ async def test_clusters_have_separate_routing_tables(autojump_clock: MockClock) 
     assert kad_protocol(b"\xab\xcd\xef\x01" + bytes(28)) == "/formation/abcdef01/kad/1.0.0"
 
 
+@pytest.mark.deep("network")
 async def test_lookups_pass_through_unconnected_peers(autojump_clock: MockClock) -> None:
     """In a ring of 40 nodes, lookups succeed, their connections are closed afterwards, and no peer is penalised."""
     network = LoopbackNetwork(1)
@@ -122,6 +123,7 @@ async def test_lookups_pass_through_unconnected_peers(autojump_clock: MockClock)
         assert not any(service.scores() for service in services)
 
 
+@pytest.mark.deep("network")
 async def test_providers_are_found_until_their_records_expire(autojump_clock: MockClock) -> None:
     network = LoopbackNetwork(1)
     services = [make(network, index, 0) if index else make(network, 0) for index in range(6)]

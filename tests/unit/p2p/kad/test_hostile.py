@@ -88,6 +88,7 @@ async def test_peers_that_stall_on_add_provider_block_nothing(autojump_clock: Mo
 
 
 @pytest.mark.parametrize("count_max", [1, 8])
+@pytest.mark.slow
 async def test_false_providers_do_not_hide_real_ones(autojump_clock: MockClock, count_max: int) -> None:
     """The false ones come from two colluding peers and from the local store."""
     network = LoopbackNetwork(1)
@@ -191,6 +192,7 @@ async def test_repeated_entries_in_a_response_count_once(autojump_clock: MockClo
         assert (await b._kad.find_addresses(IDS[3]))[0] == address_of(IDS[3])
 
 
+@pytest.mark.slow
 async def test_requests_are_rate_limited_per_peer(autojump_clock: MockClock) -> None:
     """The limit covers all streams of the peer and does not delay other peers."""
     network = LoopbackNetwork(1)
@@ -256,6 +258,7 @@ async def test_a_banned_peer_loses_its_table_entry_and_provider_records(autojump
         assert a.kad_statistics().record_count == 0
 
 
+@pytest.mark.slow
 async def test_a_peer_that_becomes_reachable_enters_routing_tables(autojump_clock: MockClock) -> None:
     """This includes the tables of peers that were connected to it all along."""
     network = LoopbackNetwork(1)

@@ -85,6 +85,7 @@ class World:
     ("liar_share", "lie", "found_min"),
     [(0.0, "", 1.0), (0.3, "silence", 0.95), (0.3, "ghosts", 0.95), (0.3, "accomplices", 0.95)],
 )
+@pytest.mark.slow
 def test_lookups_find_the_nearest_peers_despite_dishonest_nodes(liar_share: float, lie: str, found_min: float) -> None:
     world = World(1, liar_share=liar_share, lie=lie)
     honest = [node_id for node_id in world.ids if node_id not in world.liar_set]

@@ -276,6 +276,7 @@ def test_arbitrary_bytes_are_rejected_or_bounded(data: bytes, size: int) -> None
         max_size=30,
     )
 )
+@pytest.mark.slow
 def test_arbitrary_frames_are_rejected_or_bounded(parts: list[bytes]) -> None:
     """The headers are well-formed but in random order, and payloads do not match their lengths."""
     end = End(is_initiator=True)

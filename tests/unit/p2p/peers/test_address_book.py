@@ -145,6 +145,7 @@ CALLS = st.lists(
 
 
 @given(CALLS, st.lists(st.sampled_from(IDS), max_size=4))
+@pytest.mark.slow
 def test_the_book_round_trips(calls: list[Any], banned: list[NodeId]) -> None:
     book = PeerBook(OWN)
     for kind, node_id, addresses, now_ms in calls:

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from formation.core.config import default_values
 from formation.core.health import HealthCheck
 from formation.pack.base.rootfs import prepare_base
 from formation.pack.builder.image import BuildProgress
@@ -23,10 +22,10 @@ from formation.pack.guest import AGENT_PORT_NAME, AGENT_PROGRAM, KERNEL_ARGUMENT
 from formation.pack.service import LocalImage, PackService, PullProgress
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.health import check_program
+from tests.cache import CACHE
 from tests.unit.pack.images import NoPeers
 
 HELLO = Path(__file__).parents[4] / "examples" / "hello"
-CACHE = Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"])
 # Strings that break a shell script unless it treats them as data.
 NASTY = (
     "plain",
@@ -209,6 +208,7 @@ async def image_of(context: Path, data_dir: Path) -> LocalImage:
 CONFIG = VmGuestConfig(vm_id="vm-aaaaaaaaaaaaaaaa", hostname="hello-1")
 
 
+@pytest.mark.deep("guests")
 async def test_hello_serves_its_page_and_keeps_its_disk(tmp_path: Path) -> None:
     """The guest also shuts down on request and boots again from the same disk."""
     image = await image_of(HELLO, tmp_path / "images")
@@ -274,6 +274,7 @@ async def test_arguments_and_environment_are_never_interpreted_by_a_shell(tmp_pa
         assert "OWNED" not in log
 
 
+@pytest.mark.deep("guests")
 async def test_a_service_that_exits_is_reported_and_restarted(tmp_path: Path) -> None:
     # Without a port, the service would count as ready after 200 ms, which can pass on a busy machine.
     tmp_path.joinpath("Formfile").write_text(
@@ -290,6 +291,7 @@ async def test_a_service_that_exits_is_reported_and_restarted(tmp_path: Path) ->
             await guest.shut_down()
 
 
+@pytest.mark.deep("guests")
 async def test_the_console_gives_a_shell_and_a_service_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     """The shell runs as root with the image's ENV. The kill comes after the grace period."""
     tmp_path.joinpath("Formfile").write_text(
@@ -307,6 +309,7 @@ async def test_the_console_gives_a_shell_and_a_service_that_ignores_sigterm_is_k
             assert guest.elapsed_s() - start_s > 9, "the service gets its whole stop timeout"
 
 
+@pytest.mark.deep("guests")
 async def test_a_scratch_image_with_one_static_program_boots(tmp_path: Path) -> None:
     base = await trio.to_thread.run_sync(lambda: prepare_base(CACHE, report=print))
     entries = {entry.name: entry.data for entry in read_cpio(base.initramfs_path.read_bytes())}
@@ -327,6 +330,7 @@ async def test_a_scratch_image_with_one_static_program_boots(tmp_path: Path) -> 
             await guest.shut_down()
 
 
+@pytest.mark.deep("guests")
 async def test_an_image_without_entrypoint_is_ready_and_may_ask_for_a_password(tmp_path: Path) -> None:
     """With `disable_root`, the console shows a login prompt."""
     tmp_path.joinpath("Formfile").write_text(
@@ -342,6 +346,7 @@ async def test_an_image_without_entrypoint_is_ready_and_may_ask_for_a_password(t
             await guest.shut_down()
 
 
+@pytest.mark.deep("guests")
 async def test_volumes_are_mounted_before_the_service_starts_and_grow_with_their_disks(tmp_path: Path) -> None:
     """Volumes are found by name and keep their data. The root file system grows too."""
     tmp_path.joinpath("Formfile").write_text(

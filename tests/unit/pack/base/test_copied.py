@@ -126,6 +126,7 @@ def test_an_interrupted_update_is_finished(driver: Path, tmp_path: Path) -> None
 
 @pytest.mark.vm
 @pytest.mark.skipif(shutil.which("qemu-system-x86_64") is None, reason="needs qemu-system-x86_64")
+@pytest.mark.deep("guests")
 async def test_copied_paths_behave_as_bind_mounts_over_two_releases(tmp_path: Path) -> None:
     source, context = tmp_path / "source", tmp_path / "context"
     write(source, {"app/main": "1", "app/.env": "private", "app/large": "x" * PRIVATE_SIZE_MAX_BYTES, "site/index": "1"})

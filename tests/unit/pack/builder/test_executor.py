@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import stat
 from collections.abc import Callable
@@ -10,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from formation.core.config import default_values
 from formation.core.errors import FormationError, UsageError
 from formation.pack.base.apt import DebianSuite
 from formation.pack.base.rootfs import prepare_base
@@ -25,8 +23,8 @@ from formation.pack.formfile.parser import parse_formfile
 from formation.pack.fs.cpio import CpioEntry
 from formation.pack.fs.erofs_reader import ErofsEntry, read_erofs
 from formation.pack.manifest import HistoryStep
+from tests.cache import CACHE
 
-CACHE = Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"])
 HEAD = "NAME a\nFROM busybox\n"
 
 pytestmark = pytest.mark.slow
@@ -247,6 +245,7 @@ def test_a_cancelled_build_kills_its_processes(builds: BuildDirectory) -> None:
     assert not [command for command in commands if b"543210" in command]
 
 
+@pytest.mark.deep("guests")
 def test_the_cache_evicts_the_least_recently_used_steps(builds: BuildDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     builds.build("RUN dd if=/dev/zero bs=1M count=5 >/old\n")
     layers, _ = builds.build("RUN dd if=/dev/urandom bs=1M count=5 >/new\n")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from formation.core.crypto.keys import KeyPair
@@ -12,7 +13,8 @@ from formation.pack.builder.image import BuildProgress
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.reference import parse_base
 from formation.pack.service import LocalImage, PackService
-from tests.unit.pack.base.test_boot import CACHE, CONFIG, booted, free_port, pytestmark
+from tests.cache import CACHE
+from tests.unit.pack.base.test_boot import CONFIG, booted, free_port, pytestmark
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, folder, link, make_tar, member
 from tests.unit.pack.images import NoPeers
 
@@ -35,6 +37,7 @@ async def take(tmp_path: Path, node: str, text: str) -> tuple[PackService, Local
 
 
 @NEEDS_REGISTRY
+@pytest.mark.deep("guests")
 async def test_a_container_image_boots_after_export_and_import(tmp_path: Path) -> None:
     """Layers, whiteouts, variables, working directory and user behave as in a container."""
     entries = {entry.name: entry.data for entry in read_cpio(prepare_base(CACHE, report=print).initramfs_path.read_bytes())}

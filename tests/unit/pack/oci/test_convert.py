@@ -182,6 +182,7 @@ async def test_the_linux_amd64_image_is_pulled_from_a_registry(tmp_path: Path) -
     assert re.fullmatch("warning: .* is not reachable: .* from the cache, which may be out of date", said[0])
 
 
+@pytest.mark.slow
 async def test_a_rate_limit_fails_only_an_image_that_is_not_cached(tmp_path: Path) -> None:
     """A tag that has moved is followed as soon as the registry serves it."""
     layout = Layout(tmp_path / "image")

@@ -83,6 +83,7 @@ def admit_many(network: Network, count: int) -> None:
         network.step(2)
 
 
+@pytest.mark.slow
 def test_any_final_operation_in_the_log_is_provable_after_a_restart() -> None:
     """A restart loses other voters' acks, but keeps the cut, its certificate and the hash chain, at any age."""
     network = Stored()

@@ -16,6 +16,9 @@ from formation.p2p.service import P2pService
 from formation.p2p.transport import Verdict
 from formation.state.replica import gossip, sync_wire
 from formation.testing.transport import address_of
+from tests.runner.tiers import sweep
+
+pytestmark = pytest.mark.slow
 
 HARSH = (0.1, 0.5)
 
@@ -24,7 +27,7 @@ def setting(graph: str, *, node_count: int = 10, loss: float = 0.2, op_count: in
     return Setting(node_count=node_count, graph=graph, loss=loss, delay_s=HARSH, op_count=op_count, seed=seed)
 
 
-@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.parametrize("graph", sweep(GRAPHS, "network", full=["random"]))
 def test_graphs_are_connected_and_voters_reach_each_other(graph: str) -> None:
     for seed in range(20):
         edges = edges_of(graph, 25, random.Random(seed))

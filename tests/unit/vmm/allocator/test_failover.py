@@ -111,6 +111,7 @@ async def test_vm_of_a_lost_node_starts_on_one_other_node(tmp_path: Path, autoju
         assert nodes.rigs[first].state.verbs()[-1] == "vm.ready"
 
 
+@pytest.mark.slow
 async def test_vm_without_failover_waits_for_its_node(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """It keeps running without a lease, and no other node starts it."""
     async with cluster(tmp_path, failover_s=0) as nodes:

@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import msgspec
+import pytest
 import trio
 import trio.testing
 
@@ -46,6 +47,7 @@ def cluster(folder: Path, vms: list[VmRecord], capacity: Resources) -> tuple[dic
     return rigs, view
 
 
+@pytest.mark.deep("faults")
 async def test_40_of_64_vms_run_with_capacity_for_40(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """The other 24 report the shortfall, and use capacity when it is freed."""
     capacity = Resources(vcpus=10, memory_mib=100_000, disk_gib=1000)

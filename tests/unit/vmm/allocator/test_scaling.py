@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 import trio
 import trio.testing
 
@@ -17,6 +18,8 @@ from formation.core.spec import FAILOVER_S_DEFAULT, Desired, Placement, Resource
 from formation.testing.hypervisor import FakeHost, FakeHypervisor
 from formation.vmm.hypervisor.interface import Hypervisor
 from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record
+
+pytestmark = pytest.mark.slow
 
 NODES = ("n1", "n2", "n3", "n4")
 POLICY = Scaling(service="web", replicas_min=1, replicas_max=4, cooldown_out_s=60, cooldown_in_s=120)
@@ -135,6 +138,7 @@ async def test_standby_replica_uses_no_capacity(tmp_path: Path, autojump_clock: 
         assert len(nodes.running()) == 4
 
 
+@pytest.mark.deep("faults")
 async def test_fluctuating_load_does_not_change_the_replica_count(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:

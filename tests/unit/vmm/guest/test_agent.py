@@ -150,6 +150,7 @@ async def rest_of(program: GuestProgram) -> tuple[bytes, int]:
     return written, frame.data[0]
 
 
+@pytest.mark.slow
 async def test_program_returns_its_status_and_output(connect: Connect) -> None:
     """Arguments are passed unchanged. A missing program exits with 127."""
     async with connect() as host:

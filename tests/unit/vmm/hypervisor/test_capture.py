@@ -46,6 +46,8 @@ from tests.unit.vmm.machines import (
     until_counting,
 )
 
+pytestmark = pytest.mark.slow
+
 DATA = Volume(name="data", size_gib=1)
 # Blocks that mke2fs leaves empty.
 A, B, C, D = 1100, 1200, 1300, 1400
@@ -323,6 +325,7 @@ async def test_writes_to_two_disks_while_the_filters_are_attached_do_not_split_t
 
 
 @qemu_only
+@pytest.mark.deep("guests")
 async def test_vm_with_the_most_volumes_and_a_disk_limit_is_captured(bench: Bench) -> None:
     bench.quota = Quota(disk_mib=100)
     volumes = [Volume(name=f"volume-with-a-name-{index}", size_gib=1) for index in range(DISK_SLOT_COUNT - 1)]

@@ -109,6 +109,7 @@ async def test_emulating_kernel_is_recognised_and_cached(kvm: Path, tmp_path: Pa
     assert (await probe()).why == EMULATED
 
 
+@pytest.mark.slow
 async def test_auto_prefers_cloud_hypervisor_if_its_probe_succeeds(
     kvm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

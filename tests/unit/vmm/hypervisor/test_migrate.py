@@ -36,6 +36,8 @@ from tests.unit.vmm.machines import (
     until_counting,
 )
 
+pytestmark = pytest.mark.slow
+
 DATA = Volume(name="data", size_gib=1)
 
 

@@ -17,6 +17,7 @@ import trio.testing
 
 from formation.core.spec import Desired, VmPhase
 from formation.testing.hypervisor import FakeHypervisor, FakeVm
+from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import AFTER_S, MEMORY, NODES, open_cluster, other_than, want
 from tests.unit.vmm.fakes import VM, record
 from tests.unit.vmm.lifecycle.faults import FAULT, FaultyCluster, How, Point
@@ -177,7 +178,7 @@ async def inject(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", How)
+@pytest.mark.parametrize("how", sweep(How, "faults", full=(How.REFUSED, How.DIES_AFTER)))
 @pytest.mark.parametrize("name", SAGAS)
 async def test_a_fault_at_each_step(
     name: str, how: How, tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
@@ -200,6 +201,7 @@ class _Forgetful(FakeHypervisor):
         return None
 
 
+@pytest.mark.slow
 async def test_checker_detects_an_orphaned_process(
     tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ from formation.state.machine.vm_changes import changed_spec
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Size
 from formation.vmm.lifecycle.transitions import LEGAL, Verb
+from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import NODES, Cluster, Wire, open_cluster
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
 
@@ -201,7 +202,8 @@ def _differences(on: LargeCluster, vm: VmRecord) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", sweep(range(20), full=range(3)))
+@pytest.mark.slow
 async def test_random_operations_converge_and_leak_nothing(
     seed: int, tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -227,6 +229,7 @@ class _Untidy(FakeHypervisor):
 
 
 @pytest.mark.parametrize("broken", [_Forgetful, _Untidy])
+@pytest.mark.slow
 async def test_checker_detects_leftovers_of_a_faulty_hypervisor(
     broken: type[FakeHypervisor], tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:

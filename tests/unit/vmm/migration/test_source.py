@@ -24,8 +24,11 @@ from formation.testing.hypervisor import CAPABILITIES
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.migration.source import STALL_S_MAX, TRY_COUNT_MAX
 from formation.vmm.migration.wire import DATA_PROTOCOL, PROTOCOL, Channel, Offer, PlacementRef
+from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import AFTER_S, DONE, MEMORY, NODES, Cluster, cluster, other_than, want
 from tests.unit.vmm.fakes import VM
+
+pytestmark = pytest.mark.slow
 
 
 async def test_vm_migrates_live_with_its_memory(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
@@ -65,7 +68,7 @@ FAULTS: dict[str, Callable[[Cluster, str, str], None]] = {
 }
 
 
-@pytest.mark.parametrize("heals_after_s", [5.0, AFTER_S * 3.0])
+@pytest.mark.parametrize("heals_after_s", sweep([AFTER_S * 3.0, 5.0], "faults"))
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("moment", MOMENTS)
 async def test_vm_never_runs_twice_whatever_fails(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
 import time
@@ -25,6 +24,7 @@ from formation.p2p.service import P2pService
 from formation.pack.service import PackService
 from formation.vmm.hypervisor.detect import PROGRAM, choose_hypervisor
 from formation.vmm.service import VmmService
+from tests.cache import CACHE
 from tests.unit.vmm.fakes import BIG, VM, FakeState, FakeView, NoStreams, node, record
 
 pytestmark = [
@@ -59,8 +59,7 @@ class Machine:
     @asynccontextmanager
     async def node_life(self) -> AsyncIterator[tuple[VmmService, FakeState]]:
         state = FakeState("n1", self.view, clock=SystemClock())
-        cache = Path(os.environ.get("FORMATION_TEST_CACHE", self.folder / "cache"))
-        pack = PackService(data_dir=self.folder / "images", cache_dir=cache, p2p=cast("P2pService", NoPeers()))
+        pack = PackService(data_dir=self.folder / "images", cache_dir=CACHE, p2p=cast("P2pService", NoPeers()))
         net = NetService(data_dir=self.folder / "net", public_address="127.0.0.1", rng=random.Random())
         hypervisor = await choose_hypervisor("qemu", accelerator="auto", data_dir=self.folder)
         vmm = VmmService(
@@ -110,6 +109,7 @@ class Machine:
         return answer
 
 
+@pytest.mark.deep("guests")
 async def test_guest_lifecycle_across_node_restarts(tmp_path: Path) -> None:
     """Create, serve, adopt, stop through the agent, start with the same ports, and delete without leftovers."""
     view = FakeView()

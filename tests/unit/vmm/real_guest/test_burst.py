@@ -85,6 +85,7 @@ async def node_life(kind: type[QemuHypervisor], root: Path) -> AsyncIterator[Qem
 
 @pytest.mark.usefixtures("open_file_limit")
 @pytest.mark.parametrize("kind", [QemuHypervisor, pytest.param(QemuAtTheTap, marks=needs_root)], ids=["qemu", "slirp4netns"])
+@pytest.mark.deep("guests")
 async def test_a_port_answers_a_thousand_connections_at_once(tmp_path: Path, context: Path, kind: type[QemuHypervisor]) -> None:
     """This holds under a low limit of open files, after adoption from a node of version 0.1.0, and after a restore."""
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -53,6 +53,7 @@ def counters(copy: Copy) -> list[int]:
     return [int(copy.content[name][1].get(COUNTER_BLOCK, b"0")[:16].rstrip(b"\0")) for name in ("a", "b")]
 
 
+@pytest.mark.deep("guests")
 async def test_busy_guest_is_captured_consistently_and_migrates_onto_a_point(tmp_path: Path) -> None:
     target = await choose_hypervisor("qemu", accelerator="auto", data_dir=tmp_path / "target")
     async with running(tmp_path) as (host, image), trio.open_nursery() as nursery:

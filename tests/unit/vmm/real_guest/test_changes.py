@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,6 +19,7 @@ from formation.pack.service import LocalImage, PackService
 from formation.vmm.hypervisor.detect import PROGRAM, choose_hypervisor
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
+from tests.cache import CACHE
 from tests.unit.pack.images import NoPeers
 from tests.unit.vmm.machines import VM
 
@@ -76,8 +76,7 @@ async def test_guest_sees_hot_plug_and_keeps_its_memory_in_a_snapshot(tmp_path: 
 async def running(
     folder: Path, context: Path = HELLO, *, accelerator: str = "auto"
 ) -> AsyncIterator[tuple[Hypervisor, LocalImage]]:
-    cache = Path(os.environ.get("FORMATION_TEST_CACHE", folder / "cache"))
-    pack = PackService(data_dir=folder / "images", cache_dir=cache, p2p=cast("P2pService", NoPeers()))
+    pack = PackService(data_dir=folder / "images", cache_dir=CACHE, p2p=cast("P2pService", NoPeers()))
     hypervisor = await choose_hypervisor("qemu", accelerator=accelerator, data_dir=folder)
     async with trio.open_nursery() as nursery:
         await nursery.start(pack.run)

@@ -37,6 +37,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.deep("guests")
 async def test_killed_node_continues_after_a_restart(site: Site, moment: str) -> None:
     """A VM that should run has exactly one process, and a deleted VM leaves nothing."""
     folder = site.root.parent

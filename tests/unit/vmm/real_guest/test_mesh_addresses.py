@@ -62,6 +62,7 @@ def host() -> Iterator[Path]:
         remove_namespace(name)
 
 
+@pytest.mark.deep("guests")
 async def test_guest_answers_on_the_mesh_and_follows_a_new_address(tmp_path: Path, host: Path) -> None:
     mesh = MeshNic(
         address="fd00::7",

@@ -18,6 +18,7 @@ from formation.p2p.service import P2pService
 from formation.pack.manifest import manifest_bytes
 from formation.pack.service import PackService
 from formation.vmm.hypervisor.detect import PROGRAM
+from tests.cache import CACHE
 from tests.unit.pack.images import NoPeers
 
 log = structlog.get_logger(__name__)
@@ -34,6 +35,7 @@ pytestmark = [
 DOWN_MS_MAX = 3000
 
 
+@pytest.mark.deep("guests")
 async def test_tcp_connection_survives_a_migration(tmp_path: Path) -> None:
     context = tmp_path / "echo"
     context.mkdir()
@@ -43,8 +45,7 @@ async def test_tcp_connection_survives_a_migration(tmp_path: Path) -> None:
         "NAME echo\nFROM busybox\nMEMORY 192\nCOPY answer /bin/answer\nEXPOSE 80/tcp\n"
         'ENTRYPOINT ["nc", "-ll", "-p", "80", "-e", "answer"]\n'
     )
-    cache = Path(os.environ.get("FORMATION_TEST_CACHE", tmp_path / "cache"))
-    pack = PackService(data_dir=tmp_path / "images", cache_dir=cache, p2p=cast("P2pService", NoPeers()))
+    pack = PackService(data_dir=tmp_path / "images", cache_dir=CACHE, p2p=cast("P2pService", NoPeers()))
     async with trio.open_nursery() as nursery:
         await nursery.start(pack.run)
         built = await pack.build_image(context, progress=lambda _: None)

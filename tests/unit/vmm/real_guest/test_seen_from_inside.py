@@ -66,6 +66,7 @@ async def environment(vm: BootedVm, script: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in (await ask(vm, script)).splitlines() if "=" in line)
 
 
+@pytest.mark.deep("guests")
 async def test_each_formfile_instruction_takes_effect_in_the_guest(tmp_path: Path) -> None:
     """Covers vCPUs, memory, disk, user, groups, working directory, scoped variables, secrets, the service and its ports."""
     app = tmp_path / "context" / "app"

@@ -41,6 +41,7 @@ def namespace_of(pid: int) -> str:
         return ""
 
 
+@pytest.mark.deep("guests")
 async def test_guest_can_access_its_shares_and_nothing_else(tmp_path: Path) -> None:
     """It cannot escape through a symlink, or create files that could harm a user of the host."""
     assert why_not_shared(TCG) == ""

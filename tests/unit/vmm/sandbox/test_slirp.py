@@ -44,6 +44,7 @@ class QemuAtTheTap(QemuHypervisor):
         return super()._arguments(folder, replace(request, nic=msgspec.structs.replace(request.nic, tap=slirp.TAP)))
 
 
+@pytest.mark.deep("guests")
 async def test_guest_is_reachable_on_its_published_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """DHCP works too. The hypervisor has no capabilities, cannot publish more ports, and ends with slirp4netns."""
     # A root node needs no change to Ubuntu's policy.

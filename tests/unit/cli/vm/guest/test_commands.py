@@ -83,6 +83,7 @@ def test_large_data_is_piped_in_both_directions(node: FakeNode) -> None:
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_forwarded_to_the_program(node: FakeNode) -> None:
     """A second Ctrl-C ends the command itself."""
     node.add_vm("web", owner=OWN)

@@ -87,6 +87,7 @@ async def test_a_hypervisor_that_exits_is_reported(path: str) -> None:
     assert isinstance(await exchange(path, lambda api: api.get("vm.info"), b""), GoneError)
 
 
+@pytest.mark.slow
 def test_httpx_is_not_imported_until_cloud_hypervisor_is_chosen() -> None:
     code = "import sys, formation.vmm.hypervisor.detect; sys.exit('httpx' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -328,6 +328,7 @@ async def test_vcpus_are_pinned_at_boot_and_after_a_restore(bench: Bench, tmp_pa
         look(vcpus=set(usable), others=set(usable))
 
 
+@pytest.mark.slow
 async def test_migration_copies_disks_and_leaves_no_memory_file(bench: Bench) -> None:
     async with two_nodes(bench) as pair:
         await (await pair.boot()).send(pair.open_channel)

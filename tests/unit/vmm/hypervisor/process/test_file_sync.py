@@ -42,6 +42,7 @@ async def carry(sender: FileSender, target: Path) -> int:
     return count
 
 
+@pytest.mark.slow
 async def test_both_ends_are_equal_after_each_round(tmp_path: Path) -> None:
     """This holds after writes, zeroing, truncation and holes. Unchanged blocks are not sent again."""
     rng, here, there = random.Random(1), tmp_path / "here", tmp_path / "there"
