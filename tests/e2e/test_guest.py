@@ -59,6 +59,7 @@ def test_ssh_works_with_the_users_own_client(formation: Commands, tmp_path: Path
     assert "dropbear" not in formation("vm", "exec", "web", "--", "ps").stdout
 
 
+@pytest.mark.deep("guests")
 def test_exec_cp_and_top_work_through_another_node(formation: Commands, tmp_path: Path) -> None:
     """A client or node that disconnects leaves no process behind in the guest."""
     formation("vm", "create", "hello", "web")

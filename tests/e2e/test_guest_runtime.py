@@ -287,6 +287,7 @@ def test_nginx_logs_its_requests(formation: Commands, is_root: bool) -> None:
     assert "did not stop within" not in log
 
 
+@pytest.mark.deep("guests")
 def test_jobs_report_their_status_and_whole_output(formation: Commands) -> None:
     """The scheduled job is created first, so that its tick comes while the others run."""
     run = ("run", "--rm", "--entrypoint", "", "worker")

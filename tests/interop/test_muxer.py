@@ -153,6 +153,7 @@ async def test_streams_carry_megabytes_both_ways(start_js: Callable[[bytes], JsP
 
 
 @DIALLERS
+@pytest.mark.deep("network")
 async def test_a_slow_reader_slows_its_writer_and_nobody_else(start_js: Callable[[bytes], JsPeer], dialler: str) -> None:
     """Back-pressure works in both directions while other streams on the connection continue."""
     data = pattern(4 * MIB)
@@ -209,6 +210,7 @@ async def test_unread_data_is_bounded_by_the_window(start_js: Callable[[bytes], 
 
 
 @DIALLERS
+@pytest.mark.deep("network")
 async def test_many_concurrent_streams_complete_and_are_released(start_js: Callable[[bytes], JsPeer], dialler: str) -> None:
     """The peer opens three rounds of 100 (we serve 128 per peer at a time), and we open 300."""
     async with connected(start_js, dialler) as pair:
@@ -232,6 +234,7 @@ async def test_many_concurrent_streams_complete_and_are_released(start_js: Calla
         await until(lambda: len(connection.muxed_conn.session.channels) <= 8)
 
 
+@pytest.mark.deep("network")
 async def test_streams_beyond_our_limit_are_reset(start_js: Callable[[bytes], JsPeer]) -> None:
     """The peer loses only the excess streams."""
     async with connected(start_js, "js") as pair:
@@ -304,6 +307,7 @@ async def test_a_mixed_workload_leaks_no_streams(start_js: Callable[[bytes], JsP
 
 
 @DIALLERS
+@pytest.mark.deep("network")
 async def test_a_reset_ends_one_stream_only(start_js: Callable[[bytes], JsPeer], dialler: str) -> None:
     """Whichever side resets, the other side notices and the connection stays open."""
     async with connected(start_js, dialler) as pair:
@@ -341,6 +345,7 @@ async def test_pings_are_answered_both_ways(start_js: Callable[[bytes], JsPeer])
 
 
 @DIALLERS
+@pytest.mark.deep("network")
 async def test_a_disconnect_is_noticed_promptly(start_js: Callable[[bytes], JsPeer], dialler: str) -> None:
     """Either side may close the connection, or the peer may be killed. Reconnecting works each time."""
     async with connected(start_js, dialler) as pair:

@@ -25,6 +25,7 @@ async def echo(_: NodeId, stream: ByteStream) -> None:
     await stream.send_eof()
 
 
+@pytest.mark.deep("network")
 async def test_a_banned_peer_is_disconnected_until_it_is_unbanned(start_js: Callable[[bytes], JsPeer]) -> None:
     """The ban takes several offences and does not affect other peers."""
     transport = make_libp2p_transport(KeyPair(b"o" * 32), ["/ip4/127.0.0.1/tcp/0"])

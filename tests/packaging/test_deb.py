@@ -75,7 +75,8 @@ def debian(base: Path, folder: Path, request: pytest.FixtureRequest) -> Iterator
     # The build that `bootstrap` installed, because this kernel may lack WireGuard.
     shutil.copy(shutil.which("wireguard-go") or "wireguard-go", root / "usr/local/bin")
     with booted(root) as machine:
-        machine.type(block("./bootstrap deb", {"./bootstrap deb": ""}))
+        doctor = "formation doctor" if extras else "{ ! formation doctor; } | grep 'FAIL.*QEMU is not installed'"
+        machine.type(block("./bootstrap deb", {"./bootstrap deb": "", "formation doctor": doctor}))
         yield machine
 
 

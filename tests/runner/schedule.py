@@ -34,7 +34,14 @@ class Queue(StrEnum):
 DURATIONS_FILE = Path(__file__).with_name("durations.json")
 """Tier -> unit -> its wall time and CPU time in seconds. `costs.py` records it."""
 WAITING_LOAD_MAX = 0.35
-BACKGROUND = ("tests/sim/", "tests/property/")
+BACKGROUND = (
+    "tests/sim/",
+    "tests/property/",
+    "tests/wire/",
+    "tests/unit/vmm/allocator/",
+    "tests/unit/vmm/lifecycle/",
+    "tests/unit/node/copies/",
+)
 # The `formation` fixture gives the tests of these files one cluster. They leave its nodes' settings as they are.
 SHARING_A_CLUSTER = tuple(
     f"tests/e2e/test_{name}.py" for name in ("vm_life", "guest", "mesh", "networks", "services", "vm_changes", "vm_update")

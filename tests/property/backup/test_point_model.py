@@ -14,6 +14,8 @@ from formation.backup.store import ObjectStore
 from formation.backup.writer import WrittenPoint
 from tests.unit.backup.points import KEYRING, ZEROS, MemoryDisk, block_of, pull, restored, write
 
+pytestmark = pytest.mark.slow
+
 # The blocks at both sides of the page boundaries of each level.
 EDGES = (0, 1, 2, 63, 64, 65, 4095, 4096, 4097, 64**3 - 1, 64**3, 64**4 - 1, 64**4)
 Model = dict[str, tuple[int, dict[int, bytes]]]

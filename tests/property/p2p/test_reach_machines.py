@@ -43,6 +43,8 @@ from formation.p2p.nat.wire import (
 from formation.p2p.wire.multiaddrs import decode_multiaddr, encode_multiaddr
 from formation.p2p.wire.protobuf import decode_fields, decode_varint, encode_fields, encode_varint
 
+pytestmark = pytest.mark.slow
+
 IDS = [KeyPair(bytes((n,)) * 32).node_id for n in range(12)]
 ips = st.ip_addresses().filter(lambda ip: not (ip.is_unspecified or ip.is_multicast or getattr(ip, "ipv4_mapped", None)))
 direct = st.builds(lambda ip, port: f"/ip{ip.version}/{ip}/tcp/{port}", ips, st.integers(1, 65535))
@@ -79,7 +81,6 @@ def test_relay_messages_round_trip(peer: NodeId, limit: Limit | None, reserved: 
 
 
 @given(node_ids, some_addresses, st.text(max_size=20).filter(str.isprintable))
-@pytest.mark.slow
 def test_dial_and_punch_messages_round_trip(peer: NodeId, several: tuple[str, ...], text: str) -> None:
     request = DialRequest(node_id=peer, addresses=several)
     assert decode_dial_request(encode_dial_request(request)) == request

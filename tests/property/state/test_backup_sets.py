@@ -17,6 +17,8 @@ from tests.unit.state.machine.copied_vm import CLAIM, HOLDER, OTHER, CopiedVm, b
 from tests.unit.state.machine.test_apply import ADA, Chain
 from tests.unit.state.replicas import node_id, verify
 
+pytestmark = pytest.mark.slow
+
 FAULTY = OTHER
 STEP_COUNT = 150
 

@@ -33,6 +33,8 @@ from formation.testing.hypervisor import FakeVm
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, Nodes, eventually, now_ms, running
 
+pytestmark = pytest.mark.slow
+
 Clock = trio.abc.Clock
 HOLDER, FOLLOWER = 0, 1
 
@@ -57,7 +59,6 @@ async def test_any_node_serves_a_log_with_the_owners_permit(tmp_path: Path, auto
         assert (answer.status, answer.body, answer.is_whole) == (200, b"two\n", True)
 
 
-@pytest.mark.slow
 async def test_a_remote_log_supports_since_and_timestamps(tmp_path: Path, autojump_clock: Clock) -> None:
     """A line that arrives in several parts gets one timestamp."""
     async with two_nodes(tmp_path) as (nodes, vm_id, guest):

@@ -349,6 +349,7 @@ async def test_a_slow_holder_does_not_hold_up_the_other(tmp_path, autojump_clock
         assert await vm.content(slow) == disk.content
 
 
+@pytest.mark.deep("faults")
 async def test_a_holder_keeps_its_place_through_a_reboot_but_not_for_ever(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=4) as nodes:
         disk = Disk(4)
@@ -573,6 +574,7 @@ async def test_a_restored_snapshot_is_copied_and_the_disks_that_it_replaces_are_
         assert len(disk.captures) == 3
 
 
+@pytest.mark.deep("faults")
 async def test_a_node_that_is_to_get_the_vm_catches_up_without_delaying_its_points(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=4) as nodes:
         disk = Disk(32)

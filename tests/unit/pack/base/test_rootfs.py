@@ -21,6 +21,8 @@ from formation.pack.base.rootfs import (
 from formation.pack.base.vmlinux import extract_vmlinux
 from formation.pack.fs.cpio import read_cpio
 
+pytestmark = pytest.mark.slow
+
 
 def make_vmlinux(*, note_type: int = 18) -> bytes:
     """A 64-bit ELF file whose only segment is a Xen note."""

@@ -140,6 +140,7 @@ def test_a_failed_run_names_the_working_directory(builds: BuildDirectory) -> Non
     assert caught.value.hint.startswith("RUN starts in /, not in WORKDIR; to run there, write RUN cd /code &&")
 
 
+@pytest.mark.deep("guests")
 def test_merged_top_layers_keep_their_deletions(builds: BuildDirectory) -> None:
     steps = [
         "mkdir -p /d/deep; echo 1 >/d/one; echo 1 >/d/deep/one; echo 1 >/gone",

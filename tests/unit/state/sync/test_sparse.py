@@ -27,7 +27,7 @@ def setting(graph: str, *, node_count: int = 10, loss: float = 0.2, op_count: in
     return Setting(node_count=node_count, graph=graph, loss=loss, delay_s=HARSH, op_count=op_count, seed=seed)
 
 
-@pytest.mark.parametrize("graph", sweep(GRAPHS, "network", full=["random"]))
+@pytest.mark.parametrize("graph", GRAPHS)
 def test_graphs_are_connected_and_voters_reach_each_other(graph: str) -> None:
     for seed in range(20):
         edges = edges_of(graph, 25, random.Random(seed))
@@ -41,7 +41,7 @@ def test_graphs_are_connected_and_voters_reach_each_other(graph: str) -> None:
         assert reached == set(range(25))
 
 
-@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.parametrize("graph", sweep(GRAPHS, "network", full=["random"]))
 async def test_every_operation_reaches_every_node(graph: str, autojump_clock: trio.abc.Clock) -> None:
     """A fifth of all messages is lost, so delivery needs both relayed gossip and sync between followers."""
     result = await measure(setting(graph))

@@ -115,6 +115,7 @@ async def test_service_scales_out_and_in_with_its_load(tmp_path: Path, autojump_
         assert [count for _, count in nodes.counts] == [1, 2, 3, 2, 1]
 
 
+@pytest.mark.deep("faults")
 async def test_standby_replica_uses_no_capacity(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     """Its disk and reservation are released. It can start again, also on the same node."""
     async with cluster(tmp_path) as nodes:

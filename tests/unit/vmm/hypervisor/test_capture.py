@@ -278,6 +278,7 @@ async def test_block_that_changes_back_after_a_partial_point_is_yielded_again(tm
 
 @pytest.mark.parametrize("bench", BENCHES[1:3], indirect=True)
 @pytest.mark.usefixtures("attachment")
+@pytest.mark.deep("guests")
 async def test_operations_take_precedence_and_later_captures_follow_them(bench: Bench, tmp_path: Path) -> None:
     async with booted(bench, LETTING_GO, Volume(name="fixed", size_gib=1, is_read_only=True)) as guest:
         copy, vm = Copy(), guest.vm

@@ -42,6 +42,8 @@ from tests.unit.vmm.hypervisor.cloud_hypervisor.fake_program import install
 from tests.unit.vmm.hypervisor.test_migrate import two_nodes
 from tests.unit.vmm.machines import VM, Bench, processes_in
 
+pytestmark = pytest.mark.slow
+
 VERSIONS = ("52.0", "53.0")
 MAC, MESH_MAC = "02:00:00:00:00:07", "02:00:00:00:00:08"
 GET_MTU = 0x8921
@@ -328,7 +330,6 @@ async def test_vcpus_are_pinned_at_boot_and_after_a_restore(bench: Bench, tmp_pa
         look(vcpus=set(usable), others=set(usable))
 
 
-@pytest.mark.slow
 async def test_migration_copies_disks_and_leaves_no_memory_file(bench: Bench) -> None:
     async with two_nodes(bench) as pair:
         await (await pair.boot()).send(pair.open_channel)
