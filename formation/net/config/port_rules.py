@@ -43,6 +43,14 @@ _NEVER_REACHED = ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3")
 _AFTER_FIREWALL = 1000
 # Zone 0 is the default zone.
 _ZONE_COUNT = 0xFFFF
+_RST = 0x04
+# TCP's usual flags, most frequent first: ACK, with PSH, SYN, and ACK with FIN, FIN and PSH, or RST. Each may have ECN bits.
+_TCP_FLAGS = tuple(ecn | flags for ecn in (0, 0x40, 0x80, 0xC0) for flags in (0x10, 0x18, 0x02, 0x11, 0x19, 0x14))
+# A raw write does not update the checksum, so the host would count an error. The urgent pointer takes up the difference.
+_RESETS_WITH_VALID_CHECKSUM = "; ".join(
+    f"meta l4proto tcp @th,104,8 {flags} @th,144,16 set {(flags - _RST) % 0xFFFF} @th,104,8 set {_RST} accept"
+    for flags in _TCP_FLAGS
+)
 
 Connection = tuple[IPv4Address, int, int]
 """A TCP connection to a published port: the client's address, its port, and the host port."""
@@ -125,7 +133,8 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
     # A dropped packet never confirms its conntrack entry, and a stateful firewall would then reject the connection's later
     # packets. The original therefore continues as a reset, which the host's TCP stack ignores.
     # `tcp flags set` would also write the header length, which newer kernels refuse.
-    meta l4proto tcp @th,104,8 set 0x04 accept
+    {_RESETS_WITH_VALID_CHECKSUM}
+    meta l4proto tcp @th,104,8 set {_RST} accept
     drop
   }}"""
 

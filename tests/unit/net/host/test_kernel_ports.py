@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import fcntl
+import json
 import os
 import pickle
 import secrets
 import socket
+import struct
 import subprocess
 import sys
 import time
+from array import array
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -38,6 +42,7 @@ TCP, UDP = PortMap(80, "tcp", 8080), PortMap(5300, "udp", 8053)
 DEADLINE_S = 60.0
 # How long a packet that must not arrive is waited for.
 SILENCE_S = 0.4
+SIOCETHTOOL, ETHTOOL_STXCSUM = 0x8946, 0x17
 
 # Stands in for the node, whose threads must all be in the host's namespace.
 NODE = """
@@ -110,6 +115,14 @@ class Lab:
         line = self.node.stdout.readline()
         assert line, "the node has crashed"
         return line.decode().strip()
+
+    def host_errors(self) -> dict[str, int]:
+        names = ("TcpInErrs", "TcpExtTCPSYNChallenge", "UdpInErrors", "IpForwDatagrams")
+        counts = json.loads(run(self.host, "nstat", "-aszj", *names).stdout)["kernel"]
+        assert counts.keys() == set(names)
+        # On any path, a client on the host counts a retransmitted SYN-ACK as an error.
+        counts["TcpInErrs"] -= counts.pop("TcpExtTCPSYNChallenge")
+        return {name: count for name, count in counts.items() if count}
 
     def host_configuration(self) -> list[str]:
         shown = ("ip -o addr", "ip route show table all", "ip -6 route show table all", "ip rule", "ip -br link")
@@ -257,11 +270,33 @@ async def test_guest_sees_its_clients_and_the_host_stays_as_it_was(lab: Lab, fir
         for size in (100, 1400, 5000):
             with bound(origin, socket.SOCK_DGRAM, any_address(target)) as client:
                 assert udp_peer(lab, client, target, size=size) == seen
-    counters = run(lab.host, "nstat", "-asz", "TcpInErrs", "UdpInErrors", "IpForwDatagrams").stdout.splitlines()[1:]
-    assert [line.split()[1] for line in counters] == ["0"] * 3
+    assert lab.host_errors() == {}
 
     assert lab.publish(None) == ""
     assert lab.host_configuration() == before
+
+
+@pytest.mark.parametrize("ecn", [0, 1])
+async def test_the_host_counts_no_errors_when_it_verifies_checksums(lab: Lab, ecn: int) -> None:
+    """Behind a veth it otherwise verifies only rare packets, such as an acknowledgement from a socket in TIME_WAIT."""
+    run(lab.client, "sysctl", "-qw", f"net.ipv4.tcp_ecn={ecn}")
+    request = array("I", (ETHTOOL_STXCSUM, 0))
+    with bound(lab.client, socket.SOCK_DGRAM, CLIENT4) as control:
+        fcntl.ioctl(control, SIOCETHTOOL, struct.pack("16sP16x", b"wire", request.buffer_info()[0]))
+    assert lab.publish(replace(EVERYWHERE, guests=(guest_of("a", TCP),))) == ""
+    assert [tcp_peer(lab, lab.client, target) for target in (HOST4, HOST6)] == [CLIENT4, CLIENT6]
+    assert lab.host_errors() == {}
+
+
+@pytest.mark.parametrize("flag", ["syn", "fin"])
+async def test_the_host_counts_no_errors_when_the_guest_repeats_a_packet(lab: Lab, flag: str) -> None:
+    run(lab.host, "nft", FIREWALL)
+    chain = f"chain out {{ type filter hook output priority 0; tcp flags {flag} dup to ip daddr; }}"
+    run(lab.guests["a"], "nft", f"table ip repeat {{ {chain}; }}")
+    assert lab.publish(EVERYWHERE) == ""
+    for target in (HOST4, "127.0.0.1"):
+        tcp_peer(lab, lab.host, target)
+    assert lab.host_errors() == {}
 
 
 async def test_the_hosts_firewall_and_nat_still_apply(lab: Lab) -> None:
