@@ -53,6 +53,7 @@ def test_a_subscriber_misses_nothing_when_its_node_is_killed(formation: Commands
     try:
         for index in range(3):
             put(formation, f"a{index}", "1")
+        wait_for(lambda: bool((tmp_path / "out").read_text()), what="the subscriber is connected")
         formation.network.kill(first)
         put(formation, "while-away", "1", node=formation.network.nodes[1])
         formation.network.start(first)
