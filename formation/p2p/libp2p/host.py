@@ -560,9 +560,9 @@ class _Notifee(INotifee):  # type: ignore[misc] # the library is untyped here
     async def connected(self, network: Any, conn: Any) -> None:
         if conn.is_closed:
             return
+        network.manager.run_task(self._report_closing, network, conn)
         self._transport.note_connection(NodeId(conn.muxed_conn.peer_id.to_base58()), True)
         self._transport.routes.note_route(conn, True)
-        network.manager.run_task(self._report_closing, network, conn)
 
     async def _report_closing(self, network: Any, conn: Any) -> None:
         """The library calls `disconnected` 0.1 s late. Until then, requests would fail instead of dialling the peer."""
