@@ -130,12 +130,12 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
   chain guest {{
     {"; ".join(filter(None, skips))}
     dup to {next_hop} device "{link}"
+    meta l4proto != tcp drop
     # A dropped packet never confirms its conntrack entry, and a stateful firewall would then reject the connection's later
     # packets. The original therefore continues as a reset, which the host's TCP stack ignores.
     # `tcp flags set` would also write the header length, which newer kernels refuse.
     {_RESETS_WITH_VALID_CHECKSUM}
     meta l4proto tcp @th,104,8 set {_RST} accept
-    drop
   }}"""
 
     skips = (
