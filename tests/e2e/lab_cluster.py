@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from formation.cli.demo.local_network import LocalCluster
-from formation.core.config import default_values
 from formation.core.manifest import Draft
 from formation.net.linux.namespace import NETNS_DIRECTORY
 from formation.pack.base.rootfs import prepare_base
+from tests.cache import CACHE
 from tests.e2e.nat_lab import PORT, NatLab, public_ip
 
 CLIENT_NUMBER = 50
@@ -36,7 +35,7 @@ class LabCluster:
 def lab_cluster(node_count: int, *, settings: Mapping[str, Sequence[str]] | None = None) -> Iterator[LabCluster]:
     """Run the nodes n1 to nN as voters. `settings` has further lines for the `[node]` sections, by node name."""
     # The lab cannot reach Debian's mirrors.
-    prepare_base(Path(default_values(os.environ, is_root=True)["node.cache_dir"]), report=lambda _: None)
+    prepare_base(CACHE, report=lambda _: None)
     numbers = range(1, node_count + 1)
     draft = Draft("lab", tuple((f"n{number}", (f"/ip4/{public_ip(number)}/tcp/{PORT}",)) for number in numbers))
     with NatLab() as lab:

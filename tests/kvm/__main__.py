@@ -16,9 +16,9 @@ from pathlib import Path
 import trio
 
 from formation.cli.demo.local_network import local_network
-from formation.core.config import default_values
 from formation.core.errors import FormationError, HostError
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, examine_hypervisor, find_cloud_hypervisor
+from tests.cache import CACHE
 from tests.e2e.conftest import Commands
 from tests.kvm import outer
 from tests.kvm.lab import ONE_VOTER
@@ -50,9 +50,7 @@ def main() -> int:
         host = trio.run(partial(examine_hypervisor, "qemu", accelerator="auto", data_dir=scratch))
         is_direct = options.where == "here" if options.where else host.accelerator == "kvm"
         report(f"running {'on this host' if is_direct else 'inside an emulated machine'} (here: {host.why})")
-        tree = (
-            None if is_direct else outer.prepare(Path(default_values(os.environ, is_root=os.geteuid() == 0)["node.cache_dir"]))
-        )
+        tree = None if is_direct else outer.prepare(CACHE)
         _build_image(scratch / IMAGE_FILE)
         for suite in (suite for suite in options.suites or SUITES if suite not in results):
             out = (options.out or scratch).resolve() / suite
