@@ -10,7 +10,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import disk_errors, sync_file
 from formation.vmm.hypervisor.process.layout import disk_file
-from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory, tool_environment
 
 
 async def copy_disks(names: Sequence[str], *, source: Path, target: Path) -> tuple[Path, ...]:
@@ -23,8 +23,9 @@ async def copy_disks(names: Sequence[str], *, source: Path, target: Path) -> tup
     try:
         for file in files:
             # Use reflinks where the file system supports them, and keep the file sparse.
-            command = ["cp", "--reflink=auto", "--sparse=auto", str(source / file), str(target / f"{file}.tmp")]
-            done = await trio.run_process(command, capture_stderr=True, check=False)
+            command = ["cp", "--reflink=auto", "--sparse=auto", str(source.absolute() / file), f"./{file}.tmp"]
+            # If the node dies, its successor kills what works in a VM's directory before it reuses the temporary file.
+            done = await trio.run_process(command, cwd=target, env=tool_environment(), capture_stderr=True, check=False)
             if done.returncode:
                 text = done.stderr.decode(errors="replace").strip()[-200:]
                 raise HostError(f"cannot copy the snapshot's disks: {text}", hint="check the free space on the node's disk")

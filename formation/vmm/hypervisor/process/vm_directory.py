@@ -164,14 +164,14 @@ class VmDirectory:
         try:
             with temporary.open("wb") as file:
                 file.truncate(disk_gib * GIB)
-            path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-            environment = {**os.environ, "PATH": path}
             done = subprocess.run(
-                [*_MAKE_DISK, "-L", "formation" if name == ROOT_DISK else name[:LABEL_LENGTH_MAX], str(temporary)],
+                [*_MAKE_DISK, "-L", "formation" if name == ROOT_DISK else name[:LABEL_LENGTH_MAX], str(temporary.absolute())],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 timeout=MAKE_DISK_DEADLINE_S,
-                env=environment,
+                # If the node dies, its successor finds and kills the process by this directory.
+                cwd=self.path,
+                env=tool_environment(),
                 check=False,
             )
             if done.returncode:
@@ -410,6 +410,11 @@ class VmDirectory:
             self.sleep_record.unlink(missing_ok=True)
         except OSError as exc:
             raise HostError(f"cannot remove the directory of {self.vm_id}: {exc.strerror}", hint="see the node's log") from exc
+
+
+def tool_environment() -> dict[str, str]:
+    """The environment of a host program that works in a VM's directory, which a relative PATH entry would search."""
+    return {**os.environ, "PATH": os.pathsep.join([*filter(os.path.isabs, os.get_exec_path()), "/usr/sbin", "/sbin"])}
 
 
 def remove_tree(folder: Path) -> None:

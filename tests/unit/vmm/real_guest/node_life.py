@@ -1,6 +1,7 @@
 """A script that boots a VM, and kills itself with SIGKILL at a chosen step of the boot.
 
-Arguments: the VMs' directory, a kernel, a port to publish, and the file in the VM's directory that triggers the kill.
+Arguments: the VMs' directory, a kernel, a port to publish, and the file in the VM's directory that triggers the kill. If
+the last is "cp", it restores a snapshot first.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from formation.core.spec import PortMap
 from formation.net.service import NicLease
 from formation.vmm.hypervisor.detect import PROGRAM
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities
+from formation.vmm.hypervisor.process.snapshots import bring_disks
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
 
 VM = "vm-abcdefghabcdefgh"
@@ -61,6 +64,8 @@ async def main() -> None:
     hypervisor = make_hypervisor(root)
     async with trio.open_nursery() as nursery:
         await nursery.start(lambda *, task_status: hypervisor.run(task_status=task_status))
+        if moment == "cp":
+            await bring_disks(VmDirectory(root, VM), root)
         await hypervisor.boot_vm(make_request(kernel, port))
         print("it runs", flush=True)
         await trio.sleep(60)

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which(PROGRAM) is None, reason="QEMU is not installed: apt install qemu-system-x86"),
 ]
-MOMENTS = ("run", "disk.tmp", "initrd.cpio", "node/lease", "run/qmp.sock", "state.json")
+MOMENTS = ("run", "initrd.cpio", "node/lease", "run/qmp.sock", "state.json")
 
 
 async def test_full_lifecycle_leaves_nothing(site: Site) -> None:
@@ -48,10 +48,24 @@ async def test_full_lifecycle_leaves_nothing(site: Site) -> None:
 
 @pytest.mark.parametrize("moment", MOMENTS)
 async def test_restarted_node_cleans_up_after_a_kill_during_boot(site: Site, moment: str) -> None:
+    await check_cleanup_after_a_kill(site, moment)
+
+
+@pytest.mark.parametrize("program", ["mke2fs", "cp"])
+async def test_restarted_node_kills_a_program_that_still_writes_a_disk(site: Site, program: str, monkeypatch) -> None:
+    """The next boot or restore uses the same temporary file, so that program would write to the new disk."""
+    slow_program = site.root.with_name(program)
+    slow_program.write_text(f"#!{sys.executable}\nimport os, time\nos.kill(os.getppid(), 9)\ntime.sleep(60)\n")
+    slow_program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(slow_program.parent), prepend=os.pathsep)
+    await check_cleanup_after_a_kill(site, program)
+
+
+async def check_cleanup_after_a_kill(site: Site, moment: str) -> None:
     before = site.inventory()
     arguments = [node_life.__file__, str(site.root), str(site.kernel), str(site.port), moment]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    done = await trio.run_process([sys.executable, *arguments], check=False, capture_stdout=True, env=environment)
+    done = await trio.run_process([sys.executable, *arguments], check=False, env=environment)
     assert done.returncode == -9
     assert site.inventory()["files"] != before["files"]
     hypervisor = make_hypervisor(site.root)
