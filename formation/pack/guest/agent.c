@@ -56,6 +56,8 @@ enum {
     HANG_UP_GRACE_MS = 2000,
     /* Poll interval while the host is disconnected or a session is being killed; neither change raises an event. */
     TICK_MS = 100,
+    /* The longest that the agent blocks for a new program's session, in a guest that is short of CPU or memory. */
+    SESSION_TIMEOUT_MS = 1000,
     START_HEAD_SIZE = 7,
     /* The user, the working directory and the program's name. */
     START_STRING_COUNT_MIN = 3,
@@ -254,8 +256,18 @@ static bool is_runtime_tool(const char *payload) {
     return !strncmp(name, RUNTIME "/", strlen(RUNTIME "/"));
 }
 
+/* Signals go to a program's session, and are lost until it has one. The program closes its copy of this pipe then. */
+static void wait_for_session(int ends[2]) {
+    struct pollfd reader = {.fd = ends[0], .events = POLLIN};
+    int64_t until_ms = now_ms() + SESSION_TIMEOUT_MS;
+    shut(&ends[1]);
+    while (ends[0] >= 0 && poll(&reader, 1, TICK_MS) <= 0 && now_ms() < until_ms) continue;
+    shut(&ends[0]);
+    read_reports();
+}
+
 static void start(struct program *program, uint8_t *data, size_t size) {
-    int inner[3] = {-1, -1, -1};
+    int inner[3] = {-1, -1, -1}, session[2] = {-1, -1};
     memset(program, 0, offsetof(struct program, input));
     program->in = program->out = program->err = -1;
     program->is_tty = size && data[0] & 1;
@@ -275,6 +287,7 @@ static void start(struct program *program, uint8_t *data, size_t size) {
         open_pipe(&program->err, &inner[2]);
     }
     for (int i = 0; i < 3; i++) fcntl((int[]){program->in, program->out, program->err}[i], F_SETFL, O_NONBLOCK);
+    open_pipe(&session[0], &session[1]);
     if (inner[0] < 0 || inner[1] < 0 || inner[2] < 0) program->pid = -1;
     else program->pid = program->child = is_runtime_tool((char *)data) ? fork() : fork_beside_service(reports[1]);
     if (!program->pid) {
@@ -283,6 +296,7 @@ static void start(struct program *program, uint8_t *data, size_t size) {
         setsid();
         for (int fd = 0; fd < 3; fd++) dup2(inner[fd], fd);
         if (program->is_tty) ioctl(0, TIOCSCTTY, 0);
+        shut(&session[1]);
         begin_program((char *)data, size);
     }
     if (program->pid < 0) {
@@ -294,6 +308,7 @@ static void start(struct program *program, uint8_t *data, size_t size) {
     if (inner[1] != inner[0]) shut(&inner[1]);
     if (inner[2] != inner[0]) shut(&inner[2]);
     shut(&inner[0]);
+    wait_for_session(session);
 }
 
 /* ---- from the host */
