@@ -10,6 +10,7 @@ Sources: proc(5), pidfd_open(2).
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import select
 import signal
@@ -119,7 +120,8 @@ class ProcessHandle:
     def waited_s(self) -> float:
         """Return the seconds that its threads waited for a CPU; 0 if the kernel does not count that."""
         waited_ns = 0
-        for path in Path(f"/proc/{self.identity.pid}/task").glob("*/schedstat"):
+        # `Path.glob` raises if the process exits meanwhile.
+        for path in map(Path, glob.glob(f"/proc/{self.identity.pid}/task/*/schedstat")):
             try:
                 # The fields are run time, wait time and number of time slices (proc(5)).
                 waited_ns += int(path.read_bytes().split()[1])
