@@ -131,7 +131,8 @@ def test_cells_read_each_other_through_their_root(cells: Cells, tmp_path: Path) 
     )
     berlin("voter", "replace", "berlin-a", f"late={late.key.node_id}@{listen_address(late)}")
     wait_for(lambda: int(late.client.get("/v1/status")["state"]["epoch"]) == 1, what="the handover")
-    wait_for(lambda: (late.client.get("/v1/state")["checkpoint"] or {}).get("height", 0) > 0, what="its checkpoint")
+    old_height = found["proof"]["height"]
+    wait_for(lambda: (late.client.get("/v1/state")["checkpoint"] or {}).get("height", 0) > old_height, what="its checkpoint")
     server = f"late={late.key.node_id}@{listen_address(late)}"
     root("cell", "add", "berlin", manifest_of(berlin.network), "--server", server)
     assert root.json("cell", "show", "berlin")["epoch"] == 1

@@ -12,6 +12,7 @@ import pytest
 
 from formation.cli.demo.local_network import LocalNode
 from formation.core.units import MIB
+from formation.vmm.disks.retention import MOVING_TO
 from formation.vmm.hypervisor.process.layout import DISK_FILE, disk_file
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
@@ -61,7 +62,12 @@ def move(formation: Commands, verb: str) -> str:
     else:
         assert formation("node", "evict", "web", node=source).stdout.startswith("web is evicted, and has moved to ")
     took_s = time.monotonic() - began_s
-    wait_for(lambda: formation.json("vm", "show", "web", node=asked)["phase"] == "running", what="it runs there")
+
+    def has_target_reported() -> bool:
+        shown = formation.json("vm", "show", "web", node=asked)
+        return shown["phase"] == "running" and not shown["reason"].startswith(MOVING_TO)
+
+    wait_for(has_target_reported, what="it runs there")
     vm = formation.json("vm", "show", "web", node=asked)
     assert vm["node"] != source.name
     assert vm["reason"].startswith(f"live-migrated from {source.name} in "), formation.logs()

@@ -84,7 +84,7 @@ def test_holes_are_punched_and_a_forwarded_port_makes_a_node_public(world: World
         assert state["families"][0]["nat"] == "none"
         assert state["is_kad_server"]
     for node in (a, b):
-        state = node.wait(has_relays(2), "two relays")
+        state = node.wait(lambda s: has_relays(2)(s) and s["families"][0]["asked_count"] >= 2, "two relays and two testers")
         assert state["families"][0]["nat"] == "endpoint-independent"
         assert state["families"][0]["addresses"][0]["why"] == "timed out"
         assert not state["is_kad_server"]

@@ -22,6 +22,7 @@ from formation.core.model.workload.private import PrivateConfig, PrivateFile
 from formation.core.spec import PortMap, VolumeSpec
 from tests.e2e.conftest import ROOT, paths_under, wait_for
 from tests.e2e.test_client import Remote, remote
+from tests.processes import command_lines
 
 __all__ = ["remote"]
 
@@ -85,9 +86,7 @@ def places_with(text: str, remote: Remote, cloud: Cloud) -> set[str]:
         found[f"api {route}"] = repr(cloud.api.get(f"/v1/{route}")).encode()
     found["api events"] = repr(list(cloud.events(since="1h", follow=False))).encode()
     found["api log"] = b"".join(cloud.api.stream("/v1/log", {"tail": "2000"}))
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):
-            found["arguments"] = found.get("arguments", b"") + path.read_bytes()
+    found["arguments"] = b"".join(command_lines().values())
     plain = text.encode()
     forms = (plain, plain.hex().encode(), *(base64.b64encode(plain[skip:])[:-4] for skip in range(3)))
     return {name for name, content in found.items() if any(form in content for form in forms)}

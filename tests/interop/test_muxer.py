@@ -202,8 +202,9 @@ async def test_unread_data_is_bounded_by_the_window(start_js: Callable[[bytes], 
         stream = await pair.open("/interop/source/1")
         await stream.send_all(str(3 * MIB).encode())
         await stream.send_eof()
-        await trio.sleep(0.5)
         (connection,) = pair.ours._host.get_network().get_connections()
+        await until(lambda: any(len(each.incoming) for each in connection.muxed_conn.session.channels.values()), timeout_s=30)
+        await trio.sleep(0.5)
         held = [len(channel.incoming) for channel in connection.muxed_conn.session.channels.values()]
         assert 0 < max(held) <= 256 * 1024
         assert await receive_all(stream) == pattern(3 * MIB)

@@ -234,6 +234,7 @@ def test_an_admitted_peers_blocks_become_certified_and_final(network: LocalClust
 
     value = wait_for(lambda: value_at(network.nodes[2], query), what="the value is final")
     assert "from JavaScript" in json.dumps(value), value
+    wait_for(lambda: op_at(network.nodes[1], block)["level"] == "final", what="the block is final on the exporting node")
 
     # The peer verifies the op file as schemas/README.md specifies. Every bit is covered by a hash or a signature.
     file = b"".join(network.nodes[1].client.stream(f"/v1/ops/{block['lane']}-{block['seq']}-0/bundle"))

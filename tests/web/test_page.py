@@ -75,7 +75,7 @@ def check_page(url: str, vm_id: str) -> None:
         )
         assert "sign-in" not in window.run("return location.href")
         window.wait("document.querySelector('.nodes').textContent.includes('<img src')")
-        assert "vm.ready" in window.wait("[...document.querySelectorAll('.events b')].map((b) => b.textContent)")
+        assert window.wait("[...document.querySelectorAll('.events b')].some((b) => b.textContent === 'vm.ready')")
         check_layout(window, "overview")
         navigate_by_keyboard(window)
         window.wait("document.querySelector('.log')?.textContent.includes(arguments[0])", HOSTILE)

@@ -105,12 +105,13 @@ async def test_the_trio_client_is_awaitable_and_cancellable(node: FakeNode) -> N
 
 async def test_a_cancelled_call_releases_its_connection_and_thread(home: Path) -> None:
     """Otherwise 40 calls to a silent node would exhaust trio's thread limiter and block the whole program."""
-    is_left = trio.Event()
+    is_left, call = trio.Event(), trio.CancelScope()
 
     async def serve(listener: trio.SocketListener) -> None:
         async with await listener.accept() as stream:
             await stream.receive_some()
             await stream.send_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+            call.deadline = trio.current_time() + 0.2
             assert await stream.receive_some() == b""
             is_left.set()
 
@@ -120,7 +121,7 @@ async def test_a_cancelled_call_releases_its_connection_and_thread(home: Path) -
         own.listen()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, trio.SocketListener(trio.socket.from_stdlib_socket(own)))
-            with trio.move_on_after(0.2):
+            with trio.fail_after(30), call:
                 async for _ in formation.client.trio.connect(str(path)).events():
                     pass
             with trio.fail_after(30):

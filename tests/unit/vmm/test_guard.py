@@ -49,9 +49,9 @@ async def ended(process: ProcessHandle) -> int | None:
 
 async def test_process_is_killed_when_its_lease_expires(folder: VmDirectory) -> None:
     """The deadline can be moved in both directions."""
-    process = start(folder, left_s=0.8)
+    process = start(folder, left_s=3.0)
     folder.write_lease(600.0)
-    with trio.move_on_after(1.5) as early:
+    with trio.move_on_after(3.7) as early:
         await process.wait()
     assert early.cancelled_caught
     folder.write_lease(0.1)

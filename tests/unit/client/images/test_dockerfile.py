@@ -8,7 +8,6 @@ import sys
 import tarfile
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,6 +19,7 @@ from formation.core.errors import FormationError
 from formation.pack.oci.convert import oci_base
 from formation.pack.reference import parse_base
 from tests.e2e.conftest import wait_for
+from tests.processes import command_lines
 from tests.unit.cli.fake_node import FakeNode
 from tests.unit.client.images.private_builder import NEEDS_BUILDERS, add_shell_image, builder_environment
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, running_registry
@@ -62,14 +62,6 @@ def context(tmp_path: Path, hub: str, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "context"
 
 
-def command_lines() -> list[bytes]:
-    found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):
-            found.append(path.read_bytes())
-    return found
-
-
 @pytest.mark.parametrize("builder", ["buildah", "podman"])
 async def test_a_stage_is_built_with_its_settings(context: Path, tmp_path: Path, builder: str) -> None:
     for name, text in {"Containerfile": DOCKERFILE, ".dockerignore": "*\n!kept", "kept": "", "ignored": ""}.items():
@@ -85,7 +77,7 @@ async def test_a_stage_is_built_with_its_settings(context: Path, tmp_path: Path,
 
     def take(line: ProgressLine) -> None:
         lines.append(str(line))
-        assert not any(b"hello-" in text for text in command_lines() if b"--build-arg" in text)
+        assert not any(b"hello-" in text for text in command_lines().values() if b"--build-arg" in text)
 
     with built_layout(build, builder=builder, on_line=take) as layout:
         base = await oci_base(parse_base("oci:./image"), context_dir=layout.parent, cache_dir=tmp_path, report=lambda _: None)
@@ -114,9 +106,9 @@ def test_a_signal_ends_the_running_step(context: Path, tmp_path: Path, node: Fak
     command = [sys.executable, "-m", "formation", "build", str(context)]
     with subprocess.Popen(command, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)) as process:
         try:
-            wait_for(lambda: step in command_lines(), what="the step")
+            wait_for(lambda: step in command_lines().values(), what="the step")
         finally:
             process.send_signal(number)
     assert process.returncode == (130 if number == signal.SIGINT else -number)
-    wait_for(lambda: step not in command_lines(), what="the end of the step")
+    wait_for(lambda: step not in command_lines().values(), what="the end of the step")
     assert not list((tmp_path / "builder").glob("formation-*"))

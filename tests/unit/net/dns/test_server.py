@@ -155,7 +155,7 @@ async def test_spoofed_upstream_answers_are_ignored() -> None:
 async def test_silent_resolvers_are_retried_and_then_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each resolver gets two attempts. If none answers, the result is SERVFAIL."""
     async with resolver(lambda _: ()) as (silent, asked), resolver(lambda query: (addressed(query),)) as (place, _):
-        monkeypatch.setattr("formation.net.dns.forwarder.ANSWER_TIMEOUT_S", 0.01)
+        monkeypatch.setattr("formation.net.dns.forwarder.ANSWER_TIMEOUT_S", 0.5)
         async with serving(silent) as service:
             assert (await ask(service, "example.org")).rcode() == dns.rcode.SERVFAIL
             assert len(asked) == 2

@@ -33,6 +33,7 @@ from formation.net.ingress.relay import Relay
 from formation.net.ingress.tunnel import IngressStreams
 from formation.p2p.service import P2pService
 from formation.testing.transport import LoopbackNetwork
+from tests.processes import command_lines
 from tests.unit.net.zones import NODES
 
 HOST = "shop.example.org"
@@ -137,12 +138,7 @@ def lone_p2p() -> P2pService:
 
 def pids_under(folder: Path) -> set[int]:
     """Return the running HAProxy processes that have their directory there."""
-    found = set()
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            if f"\0-L\0{folder}/".encode() in path.read_bytes():
-                found.add(int(path.parent.name))
-    return found
+    return {pid for pid, line in command_lines().items() if f"\0-L\0{folder}/".encode() in line}
 
 
 def free_port() -> int:

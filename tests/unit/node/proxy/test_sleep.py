@@ -23,7 +23,7 @@ from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, Nodes, advertised, eventually, running
 from tests.unit.node.proxy.test_guest_exec import session
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
 HOLDER, PEER = 0, 1
 

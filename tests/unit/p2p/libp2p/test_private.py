@@ -101,6 +101,7 @@ async def test_nodes_with_different_keys_or_security_protocols_do_not_connect(
                 await a.dial(b.node_id, addresses)
             assert ("network key" in caught.value.hint) == ("network_key" in ours)
             assert a.connected() == b.connected() == frozenset()
+            monkeypatch.setattr("formation.p2p.libp2p.host.DIAL_TIMEOUT_S", 20.0)
             await like.dial(b.node_id, addresses)
             stream = await like.open_stream(b.node_id, "/echo/1")
             await stream.send_all(b"hello")

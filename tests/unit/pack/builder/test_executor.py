@@ -24,6 +24,7 @@ from formation.pack.fs.cpio import CpioEntry
 from formation.pack.fs.erofs_reader import ErofsEntry, read_erofs
 from formation.pack.manifest import HistoryStep
 from tests.cache import CACHE
+from tests.processes import command_lines
 
 HEAD = "NAME a\nFROM busybox\n"
 
@@ -242,8 +243,7 @@ def test_a_cancelled_build_kills_its_processes(builds: BuildDirectory) -> None:
 
     with pytest.raises(EnoughError):
         builds.build("RUN echo begun; sleep 543210\n", keep_going=stop_when_it_runs)
-    commands = (path.read_bytes() for path in Path("/proc").glob("[0-9]*/cmdline") if path.exists())
-    assert not [command for command in commands if b"543210" in command]
+    assert not [command for command in command_lines().values() if b"543210" in command]
 
 
 @pytest.mark.deep("guests")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable
 from itertools import pairwise
@@ -451,6 +452,7 @@ def test_misplaced_frame_is_damage(folder: Path) -> None:
 def test_failed_open_leaks_no_descriptor(folder: Path) -> None:
     path = folder / "journal" / "0000000003.log"
     overwrite(path, 100, b"!")
+    gc.collect()
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
         damage_of(folder)

@@ -33,6 +33,7 @@ from formation.vmm.guest.agent_wire import (
     AgentDecoder,
     greeting,
 )
+from tests.processes import command_lines
 
 VM = "vm-aaaaaaaaaaaaaaaa"
 # A sleep duration unique to this test run, by which its processes are found.
@@ -209,15 +210,27 @@ async def test_program_slots_are_limited_and_reused(connect: Connect) -> None:
 
 def sessions_of(text: str) -> list[str]:
     """Return the ids of the processes that have `text` as an argument."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        try:
-            line = (entry / "cmdline").read_bytes() if entry.name.isdigit() else b""
-        except OSError:
-            continue
-        if text.encode() in line.split(b"\0"):
-            found.append(entry.name)
-    return found
+    return [str(pid) for pid, line in command_lines().items() if text.encode() in line.split(b"\0")]
+
+
+async def check_ended(text: str) -> None:
+    with trio.fail_after(10):
+        while sessions_of(text):  # noqa: ASYNC110 - processes
+            await trio.sleep(0.05)
+
+
+async def test_signal_that_arrives_with_the_start_reaches_the_program() -> None:
+    with real_guest() as guest:
+        async with host_of(guest) as host:
+            for _ in range(10):
+                assert (await host.agent.run(("true",), timeout_s=20))[0] == 0
+                # The agent then reads both frames at once.
+                os.killpg(guest.process.pid, signal.SIGSTOP)
+                async with host.agent.start(Program(arguments=("sleep", "5"))) as program:
+                    await program.send(Frame(Kind.SIGNAL, bytes([signal.SIGTERM])))
+                    await trio.testing.wait_all_tasks_blocked()
+                    os.killpg(guest.process.pid, signal.SIGCONT)
+                    assert await rest_of(program) == (b"", 128 + signal.SIGTERM)
 
 
 async def test_abandoned_program_is_killed_with_its_children() -> None:
@@ -226,9 +239,7 @@ async def test_abandoned_program_is_killed_with_its_children() -> None:
         script = f"trap '' HUP; sleep {NAP}5 & sleep {NAP}5 & wait"
         with pytest.raises(trio.TooSlowError):
             await host.agent.run(("sh", "-c", script), timeout_s=0.5)
-        with trio.fail_after(10):
-            while sessions_of(f"{NAP}5"):  # noqa: ASYNC110 - processes
-                await trio.sleep(0.05)
+        await check_ended(f"{NAP}5")
         status, pid = await host.agent.run(("sh", "-c", f"sleep {NAP}6 & echo $!"), timeout_s=20)
         assert status == 0
         while sessions_of(f"{NAP}6") != [pid.decode().strip()]:  # noqa: ASYNC110 - it may not have begun yet
@@ -349,7 +360,7 @@ async def test_new_host_starts_cleanly_after_a_disconnect_mid_frame() -> None:
         async with host_of(guest) as second:
             assert await second.agent.run(("echo", "new"), timeout_s=20) == (0, b"new\n")
             assert second.words == [b"ready"]
-            assert sessions_of(f"{NAP}7") == []
+            await check_ended(f"{NAP}7")
 
 
 async def test_newest_connection_replaces_the_previous_one(tmp_path: Path) -> None:
@@ -363,7 +374,7 @@ async def test_newest_connection_replaces_the_previous_one(tmp_path: Path) -> No
         async with connected(tmp_path / "port") as first, first.agent.start(nap) as program:
             async with connected(tmp_path / "port") as second:
                 assert await second.agent.run(("echo", "new"), timeout_s=20) == (0, b"new\n")
-                assert sessions_of(f"{NAP}9") == []
+                await check_ended(f"{NAP}9")
             with pytest.raises(UnavailableError):
                 await rest_of(program)
         async with connected(tmp_path / "port") as third:

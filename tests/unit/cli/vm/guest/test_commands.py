@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import tarfile
-import time
 from base64 import urlsafe_b64decode
 from pathlib import Path
 from typing import Protocol
@@ -92,11 +91,13 @@ def test_ctrl_c_is_forwarded_to_the_program(node: FakeNode) -> None:
     assert process.stdout.readline() == b"on\n"
     process.send_signal(signal.SIGINT)
     assert process.wait() == 9
-    process = formation("vm", "exec", "web", "--", "sh", "-c", "trap '' INT; echo on; sleep 5")
+    process = formation(
+        "vm", "exec", "web", "--", "sh", "-c", "trap 'echo got' INT; echo on; for i in $(seq 100); do sleep 0.1; done"
+    )
     assert process.stdout is not None
     assert process.stdout.readline() == b"on\n"
     process.send_signal(signal.SIGINT)
-    time.sleep(0.3)
+    assert process.stdout.readline() == b"got\n"
     process.send_signal(signal.SIGINT)
     assert process.wait() == 130
 

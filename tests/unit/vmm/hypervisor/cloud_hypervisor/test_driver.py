@@ -118,10 +118,10 @@ async def test_failed_start_reports_stderr(bench: Bench) -> None:
 
 
 async def test_hung_request_times_out_and_the_vm_can_be_stopped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("formation.vmm.hypervisor.cloud_hypervisor.api.COMMAND_DEADLINE_S", 0.2)
     bench.orders["hang"] = "vm.pause"
     async with bench.run() as hypervisor:
         vm = await hypervisor.boot_vm(bench.request())
+        monkeypatch.setattr("formation.vmm.hypervisor.cloud_hypervisor.api.COMMAND_DEADLINE_S", 0.2)
         with trio.fail_after(30):
             with pytest.raises(HostError, match="did not respond"):
                 await vm.pause()
