@@ -83,6 +83,8 @@ def _run_tier(session: nox.Session, tier: str, *arguments: str) -> None:
     # One collection fills the bytecode cache for all workers. The test run reports any error in it.
     _capture(("pytest", "--collect-only"))
     options = (f"--tier={tier}", "-q", "-n", TIER_WORKERS, "--durations=60", "--continue-on-collection-errors")
+    # pytest would otherwise look for its settings beside any argument that exists as a path, such as the file of `--costs`.
+    arguments = ("--config-file=pyproject.toml", *arguments)
     # The order of a set of strings depends on the hash seed.
     env = {"PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0")}
     session.run("pytest", *options, *arguments, *session.posargs, env=env, interrupt_timeout=CLEAN_UP_S)
