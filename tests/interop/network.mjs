@@ -227,6 +227,8 @@ export const commands = {
     const said = formation.verifyOpFile(data, trusted.networkId)
     const believed = []
     for (let i = 0; i < flipCount; i++) {
+      // The whole loop can take longer than a link may be silent, so let the keep-alive timers run.
+      await new Promise(setImmediate)
       const at = Math.floor(i * data.length / flipCount), turned = data.slice()
       turned[at] ^= 1 << (i % 8)
       try {
