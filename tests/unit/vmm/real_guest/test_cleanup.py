@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which(PROGRAM) is None, reason="QEMU is not installed: apt install qemu-system-x86"),
 ]
-MOMENTS = ("run", "initrd.cpio", "node/lease", "run/qmp.sock", "state.json")
+MOMENTS = ("run", "disk.tmp", "initrd.cpio", "node/lease", "run/qmp.sock", "state.json")
 
 
 async def test_full_lifecycle_leaves_nothing(site: Site) -> None:
