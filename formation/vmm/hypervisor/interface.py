@@ -43,6 +43,8 @@ ACPI_STOP_DEADLINE_S = 5.0
 # A killed process exits only when its disk writes have finished.
 KILL_DEADLINE_S = 15.0
 
+DISK_FULL_REASON = "its node's disk is full"
+
 
 class PortLostError(HostError):
     """Another process took a published port between its reservation and the boot; reserve the ports again."""
@@ -224,6 +226,11 @@ class BootedVm(Protocol):
     @property
     def is_paused(self) -> bool:
         """Whether the vCPUs are paused on request."""
+        ...
+
+    @property
+    def stall_reason(self) -> str:
+        """Why the guest is paused without a request, such as `DISK_FULL_REASON`; otherwise empty. It resumes by itself."""
         ...
 
     async def pause(self) -> None:

@@ -50,6 +50,7 @@ class SleepingVm(ABC):
 
     run = 0
     is_paused = False
+    stall_reason = ""
 
     def __init__(self, vm_id: str, saved: SavedGuest, can: Capabilities, log: SerialLog, traffic: HeldTraffic) -> None:
         self.vm_id, self.saved, self.capabilities, self.traffic = vm_id, saved, can, traffic

@@ -40,6 +40,7 @@ class MutableVm(VmProcess, ABC):
     def __init__(self, folder: VmDirectory, process: ProcessHandle, state: VmState, clock: Clock, can: Capabilities) -> None:
         super().__init__(folder, process, state, clock, can)
         self._is_paused = folder.is_marked(PAUSED_FILE)
+        self.stall_reason = ""
         self._lock = trio.Lock()
         self._stop_count = 0
         """The calls of `stop` in progress."""

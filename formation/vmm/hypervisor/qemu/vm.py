@@ -22,7 +22,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
-from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
+from formation.vmm.hypervisor.interface import DISK_FULL_REASON, BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
 from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
@@ -364,6 +364,7 @@ class QemuVm(MutableVm):
             self._shutdown_reason = str(event.data.get("reason", ""))[:40]
         elif event.name == "BLOCK_IO_ERROR" and event.data.get("action") == "stop":
             # QEMU's default (werror=enospc) pauses the guest, so that it sees no error and loses no data.
+            self.stall_reason = DISK_FULL_REASON
             self._disk_full.set()
 
     async def _wait_for_space(self) -> None:
@@ -388,4 +389,5 @@ class QemuVm(MutableVm):
                     self._disk_full.set()
                 # A write that fails again does so within this time, and is not logged again.
                 await trio.sleep(DISK_RETRY_S)
+            self.stall_reason = ""
             log.info("vm.has_space_again", vm_id=self.vm_id)
