@@ -96,6 +96,20 @@ class FakeGuestAgent:
         self.shutdown_requested = False
         self._port: Port | None = None
         self._sending = trio.Lock()
+        self._thawed: trio.Event | None = None
+
+    def set_frozen(self, is_frozen: bool) -> None:
+        """Stop or resume handling and sending frames, as when the hypervisor pauses the guest."""
+        if is_frozen:
+            self._thawed = self._thawed or trio.Event()
+        elif self._thawed is not None:
+            self._thawed.set()
+            self._thawed = None
+
+    async def wait_thawed(self) -> None:
+        """Wait while the guest is frozen."""
+        while self._thawed is not None:
+            await self._thawed.wait()
 
     async def serve(self, port: Port) -> None:
         """Serve the agent protocol until the port closes."""
@@ -103,6 +117,7 @@ class FakeGuestAgent:
         decoder = FrameDecoder()
         async with trio.open_nursery() as nursery:
             while data := await port.receive_some(READ_SIZE_BYTES):
+                await self.wait_thawed()
                 # Skip the zeros before a HELLO. In tests the host never leaves half a frame.
                 for frame in decoder.feed(bytes(data).lstrip(b"\0")):
                     await self._take(frame, nursery)
@@ -112,6 +127,7 @@ class FakeGuestAgent:
         """Send any frame to the host."""
         assert self._port is not None, "serve() first"
         async with self._sending:
+            await self.wait_thawed()
             await self._port.send_all(frame.encode())
 
     async def _take(self, frame: Frame, nursery: trio.Nursery) -> None:

@@ -149,12 +149,22 @@ class FakeVm:
         if self.boot_ms is not None:
             self._settled.set()
         self._exited = trio.Event()
-        self._exit_reason = ""
+        self._exit_reason = self._stall_reason = ""
 
     @property
     def capabilities(self) -> Capabilities:
         """See `BootedVm`."""
         return self._can
+
+    @property
+    def stall_reason(self) -> str:
+        """See `BootedVm`. Tests set it to simulate a full host disk; the guest does not respond until they clear it."""
+        return self._stall_reason
+
+    @stall_reason.setter
+    def stall_reason(self, reason: str) -> None:
+        self._stall_reason = reason
+        self.guest.set_frozen(bool(reason))
 
     @property
     def has_ended(self) -> bool:
@@ -179,12 +189,12 @@ class FakeVm:
         if self.has_ended:
             return StopHow.ALREADY
         how = StopHow.KILL
-        if ask_guest and self.minds_agent:
+        if ask_guest and self.minds_agent and not self.stall_reason:
             how = StopHow.AGENT
         elif ask_guest:
             await trio.sleep(AGENT_STOP_DEADLINE_S)
             how = StopHow.ACPI
-            if not self.minds_acpi:
+            if not self.minds_acpi or self.stall_reason:
                 await trio.sleep(ACPI_STOP_DEADLINE_S)
                 how = StopHow.KILL
         self.crash(POWERED_OFF if how is not StopHow.KILL else "the hypervisor was killed by signal 9 (SIGKILL)")
