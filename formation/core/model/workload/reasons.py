@@ -1,0 +1,93 @@
+"""The one parser of status reasons, guest reports and exit reasons. Code decides by `Reason`, and never by a text.
+
+Released nodes and guests send only these texts, so they are a wire format: `tests/wire/test_reasons.py` pins them. A guest
+chooses its own reports, so no `Reason` may permit the deletion of data.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, auto
+
+from formation.core.failover import CANNOT_RESTORE
+from formation.core.model.workload.member import WAITING_PREFIX
+
+NOT_HEALTHY_YET = "the service is not healthy yet: "
+CHECK_FAILED = "the health check failed "
+STALLED = "the guest is paused: "
+POWERED_OFF = "the guest powered itself off"
+LAPSED_REASON = "its lease could not be renewed: no quorum"
+SPARE_REASON = "its service does not need it now"
+EVICTED_BY = "evicted by the operator of "
+NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
+
+
+class Reason(Enum):
+    """What a text says about a VM."""
+
+    OTHER = auto()
+    """The text is empty, or only informs."""
+    SERVICE_ENDED = auto()
+    """The service has ended, and its guest starts it again."""
+    CRASH_LOOP = auto()
+    WORKER_KILLED = auto()
+    """The guest ran out of memory, and killed a process other than the service's main one."""
+    NOT_LISTENING = auto()
+    STARTING = auto()
+    """The health check has not passed yet, and has retries left."""
+    UNHEALTHY = auto()
+    STALLED = auto()
+    """The hypervisor has paused the guest by itself."""
+    RESTARTING = auto()
+    """The guest has ended or could not be booted, and its node will boot it again."""
+    POWERED_OFF = auto()
+    WAITING = auto()
+    """Dependencies delay the boot."""
+    CANNOT_RESTORE = auto()
+    BARRED = auto()
+    """The node's operator does not let the VM run."""
+    LAPSED = auto()
+    SPARE = auto()
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether a guest runs, but its service keeps ending or is unhealthy."""
+        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.UNHEALTHY)
+
+    @property
+    def is_guest_report(self) -> bool:
+        """Whether the guest has reported this, and will withdraw it."""
+        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.WORKER_KILLED, Reason.NOT_LISTENING)
+
+
+_PREFIXES: dict[Reason, str | tuple[str, ...]] = {
+    Reason.SERVICE_ENDED: ("the service ended", "the service ran out of memory", "the service could not be started"),
+    Reason.CRASH_LOOP: "crash loop: ",
+    Reason.WORKER_KILLED: "out of memory: ",
+    Reason.NOT_LISTENING: "the service does not listen ",
+    Reason.STARTING: NOT_HEALTHY_YET,
+    Reason.UNHEALTHY: CHECK_FAILED,
+    Reason.STALLED: STALLED,
+    Reason.POWERED_OFF: POWERED_OFF,
+    Reason.WAITING: WAITING_PREFIX,
+    Reason.CANNOT_RESTORE: CANNOT_RESTORE,
+    Reason.BARRED: (EVICTED_BY, NO_ROOM_FOR_OWNER),
+    Reason.LAPSED: LAPSED_REASON,
+    Reason.SPARE: SPARE_REASON,
+}
+_RESTARTING = re.compile(r"; restarting in [^;,]+, for the \w+ time$")
+
+
+def parse_reason(text: str | None) -> Reason:
+    """Classify a text. If it has several parts, the first one decides."""
+    if not text:
+        return Reason.OTHER
+    if _RESTARTING.search(text):
+        return Reason.RESTARTING
+    return next((reason for reason, prefix in _PREFIXES.items() if text.startswith(prefix)), Reason.OTHER)
+
+
+def describe_restart(cause: str, *, pause: str, count: int) -> str:
+    """Return the text of `Reason.RESTARTING`."""
+    ending = "th" if count % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(count % 10, "th")
+    return f"{cause}; restarting in {pause}, for the {count}{ending} time"
