@@ -1,0 +1,39 @@
+"""Activities: what a client is doing now, as entries in its account's key-value store.
+
+An entry expires unless its client renews it, so nothing has to clean up after a client that was killed.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+KEY_PREFIX = "activity/"
+ROLLOUT_SINCE = "0.3.0"
+"""The first version whose nodes read `rollout_key`."""
+
+
+class Activity(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry's value, which is stored as JSON."""
+
+    until_ms: int = 0
+    """When it expires, by its client's clock."""
+    command: str = ""
+    """The command that resumes it."""
+
+
+def release_key(app: str) -> str:
+    """Return the key of the activity that applies an app's newest release."""
+    return f"{KEY_PREFIX}release/{app}"
+
+
+def rollout_key(service: str) -> str:
+    """Return the key of a service's rolling update, during which the nodes run at least two replicas."""
+    return f"{KEY_PREFIX}rollout/{service}"
+
+
+def parse_activity(value: bytes | None) -> Activity:
+    """Decode an untrusted value. One that is missing or invalid has expired."""
+    try:
+        return msgspec.json.decode(value or b"{}", type=Activity)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return Activity()
