@@ -11,16 +11,38 @@ Pure. `state.placement_rules` enforces the policy, and `vmm.retention` keeps the
 
 from __future__ import annotations
 
-from formation.core.spec import FAILOVER_S_DEFAULT, PLACEMENT_TTL_MS, FailoverPolicy, VmSpec, WhenCutOff
+from formation.core.spec import FAILOVER_S_DEFAULT, PLACEMENT_TTL_MS, FailoverPolicy, Placement, VmSpec, WhenCutOff
 
 HANDED_OVER = "handed over by its holder"
 """`Placement.why` after a live migration. It is part of the replicated state, so it never changes."""
+FAILED_OVER = "failover from "
+"""Prefix of `Placement.why` when the VM had disks on another node. Nodes of every release read it, so it never changes."""
 EMPTY_DISKS = "started with empty disks"
 """Prefix of the status reason of a VM that had disks before and now has new ones."""
 RESTORED = "restored from point"
 """Prefix of the status reason of a VM whose disks were rebuilt from a point."""
 CANNOT_RESTORE = "cannot restore"
 """Prefix of the status reason of a VM that waits for a point."""
+
+
+def is_handed_over(placement: Placement) -> bool:
+    """Whether the previous holder moved the VM, with its disks, to this placement's node."""
+    return placement.why == HANDED_OVER
+
+
+def failover_source(placement: Placement) -> str:
+    """Return the name of the node on which the VM left its disks when it failed over; empty if it did not."""
+    return placement.why.removeprefix(FAILED_OVER).partition(";")[0] if placement.why.startswith(FAILED_OVER) else ""
+
+
+def failover_why(*, source: str, why: str) -> str:
+    """Return the `Placement.why` from which `failover_source` reads that node's name."""
+    return f"{FAILED_OVER}{source}; {why}"
+
+
+def reports_empty_disks(reason: str) -> bool:
+    """Whether any part of a status reason is the `EMPTY_DISKS` notice. A guest can forge it, so use it only to warn."""
+    return EMPTY_DISKS in reason
 
 
 def is_disposable(spec: VmSpec) -> bool:

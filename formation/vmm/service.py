@@ -74,6 +74,7 @@ from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.trials import Trials
 from formation.vmm.lifecycle.workers import Workers
+from formation.vmm.migration.originals import MovedOriginals
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.stopped import stopped_move_blocker
 from formation.vmm.migration.target import MigrationTarget
@@ -263,6 +264,7 @@ class VmmService:
             is_spare=self._scaler.is_surplus,
             clock=clock,
         )
+        self._originals = MovedOriginals(state=state, streams=streams, retention=self._observer.retention)
         self.disks = DiskSets(
             state=state,
             hypervisor=hypervisor,
@@ -373,7 +375,6 @@ class VmmService:
             sleeper=self._sleeper,
             disk_restore=DiskRestore(
                 node_id=node_id,
-                hypervisor=hypervisor,
                 ledger=self._ledger,
                 restorer=self.copies.restorer,
                 admission=self._admission,
@@ -402,7 +403,7 @@ class VmmService:
                 nursery.start_soon(self._leases.run)
                 nursery.start_soon(self._scaler.run)
                 nursery.start_soon(self._places.watch_holders)
-                nursery.start_soon(self._observer.retention.run)
+                nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
                 task_status.started(None)
@@ -481,7 +482,7 @@ class VmmService:
         record = self._state.view.vm(vm_id)
         if (
             record is not None
-            and self._observer.goal(vm_id) in (Goal.STOPPED, Goal.MOVING)
+            and self._observer.goal(vm_id) in (Goal.STOPPED, Goal.MOVING, Goal.BARRED)
             and self._observer.is_at_rest(record)
         ):
             why_not, hint = stopped_move_blocker(record, self._state.view)

@@ -12,9 +12,9 @@ import pytest
 
 from formation.cli.demo.local_network import LocalNode
 from formation.core.units import MIB
-from formation.vmm.disks.retention import MOVING_TO
 from formation.vmm.hypervisor.process.layout import DISK_FILE, disk_file
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE
+from formation.vmm.migration.wire import MOVING_TO
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -18,6 +18,7 @@ from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.event.copies import Receipt
 from formation.core.ids import digest_of
+from formation.core.model.copies import PointRef
 from formation.core.model.images.builds import with_build
 from formation.core.model.images.tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
@@ -48,6 +49,7 @@ from formation.pack.oci.tar import TarReader
 from formation.pack.pull.protocol import BlobPart, BlobRequest, BlobResponse
 from formation.pack.store.chunks import ChunkList, chunk_list_bytes, parse_chunk_list
 from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open, split_ids
+from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
@@ -216,6 +218,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "hold request": (struct_of(HoldRequest), (encode(HoldRequest("vm-" + "a" * 16, bytes(32), 7, False, (bytes(32),))),)),
     "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),
+    "disk receipt": (struct_of(DiskReceipt), (encode(DiskReceipt(fence=(7, 2), point=PointRef("s", 3), disks=("root",))),)),
     "migration's seed": (struct_of(Seed), (encode(Seed(7)),)),
     "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),
     "migration's wish": (struct_of(MigratePermit), (encode(MigratePermit(from_node="a", to_node="b")),)),

@@ -12,6 +12,7 @@ from formation.core.errors import ConflictError
 from formation.core.event import InvitationRedeemed
 from formation.core.event.copies import Receipt
 from formation.core.manifest import TrustedCommittee
+from formation.core.model.copies import PointRef
 from formation.core.model.join_token import JoinToken, Member
 from formation.core.model.secret import Secret, Secrets, encode_secrets
 from formation.core.model.workload.runs import RunLogChunk
@@ -39,6 +40,7 @@ from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.state.lineage import Question, Report
 from formation.vmm.copies.keys import KeyRequest
 from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open
+from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 
@@ -142,6 +144,10 @@ GOLDEN = {
         "83" + "0102" + "83" + "616e" + "f5" + "5840" + "73" * 64,
     ),
     "migrate_whole": (encode(TransferDone(600, 64)), "82" + "190258" + "1840"),
+    "disk_receipt": (
+        encode(DiskReceipt(fence=(7, 2), point=PointRef("s", 3), disks=("root",))),
+        "a365" + b"disks".hex() + "8164" + b"root".hex() + "65" + b"fence".hex() + "82070265" + b"point".hex() + "82617303",
+    ),
     "migrate_seed": (encode(Seed(7)), "8107"),
     "migrate_channel": (encode(Channel(b"t" * 16, "memory")), "82" + "50" + (b"t" * 16).hex() + "66" + b"memory".hex()),
     "hold": (encode(PlacementRef("vm-" + "a" * 16, 7, 2)), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "07" + "02"),

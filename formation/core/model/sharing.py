@@ -122,3 +122,8 @@ def with_evicted(policy: SharingPolicy, vm_ids: set[str]) -> SharingPolicy:
             hint="deny their accounts with formation node deny, then remove entries with formation node permit",
         )
     return msgspec.structs.replace(policy, evicted=tuple(sorted(vm_ids)))
+
+
+def is_growth_rejected(rest: str) -> bool:
+    """Whether a `VmStatus.rest` reports that the node has rejected the growth that the current revision requests."""
+    return GROWTH_REJECTED in rest

@@ -32,7 +32,7 @@ from formation.p2p.router.framing import receive_frame, request_on, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.disks.retained import DiskSet
-from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, NAMED_VOLUME, LocatedDiskSet
+from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, LocatedDiskSet
 
 log = structlog.get_logger(__name__)
 
@@ -183,7 +183,7 @@ class DiskApi:
             is_allowed = (role := view.role(origin.vm_id, permit.account_id)) is not None and role >= Role.MANAGER
         else:
             is_allowed = origin.owner == permit.account_id
-        if origin.reason == NAMED_VOLUME and intent.verb == REMOVE_VERB:
+        if reads.vmm.disks.is_named_volume(located.id) and intent.verb == REMOVE_VERB:
             raise ConflictError(
                 f"{located.id} is the named volume {origin.name}", hint=f"formation volume remove {origin.name}"
             )

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from formation import __version__
 from formation.core.clock import NS_PER_S
-from formation.core.failover import EMPTY_DISKS, is_disposable
+from formation.core.failover import EMPTY_DISKS, is_disposable, reports_empty_disks
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.model.copies import CopyState, CopySummary, is_automatic
 from formation.core.spec import VmRecord
@@ -20,8 +20,7 @@ from formation.node.observability.doctor import Finding, Mark, examine_host, fin
 from formation.node.queries.ipv4 import ipv4_problems
 from formation.node.queries.node import CLOCK_AHEAD_WARNING_MS, NO_MESH_TEXT, NodeQueries
 from formation.p2p.service import Reach
-from formation.vmm.disks.retained import DiskSet
-from formation.vmm.disks.sets import NAMED_VOLUME
+from formation.vmm.disks.sets import DiskSets
 
 # VMs listed by name in one finding.
 _NAMED_COUNT_MAX = 20
@@ -50,7 +49,7 @@ class DoctorApi:
 
     async def get_doctor(self, _: RouteRequest) -> RouteResponse:
         """Run the node and host checks. Each finding has `name`, `mark` (ok, warn or fail), `text` and `fix`."""
-        checks = node_checks(self._reads) | {"retained disks": _retained(await self._reads.vmm.disks.list())}
+        checks = node_checks(self._reads) | {"retained disks": await _retained(self._reads.vmm.disks)}
         found = [finding_json(name, finding) for name, finding in checks.items()]
         return found + await examine_host(self._reads.settings, self._reads.vmm.capabilities)
 
@@ -115,7 +114,7 @@ def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
 
 
 def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
-    names = [vm.spec.name for vm in vms if EMPTY_DISKS in vm.status.reason and not is_disposable(vm.spec)]
+    names = [vm.spec.name for vm in vms if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
     if not names:
         return ok("no VM has lost its disks")
     fix = f"formation disk list, then formation vm recover {names[0]} --disk ID; to accept it: formation vm restart {names[0]}"
@@ -134,8 +133,8 @@ def _failover(vms: Sequence[VmRecord]) -> Finding:
     )
 
 
-def _retained(sets: Sequence[DiskSet]) -> Finding:
-    sets = [one for one in sets if one.reason != NAMED_VOLUME]
+async def _retained(disks: DiskSets) -> Finding:
+    sets = [one for one in await disks.list() if not disks.is_named_volume(one.id)]
     if not sets:
         return ok("none on this node")
     size = format_size(sum(one.size_bytes for one in sets))

@@ -19,6 +19,7 @@ from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.manifest import Manifest
 from formation.core.model.copies import CopySummary
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.quorum import byzantine_count_max, offline_count_max
@@ -42,8 +43,6 @@ from formation.state.service import Level, StateService
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.hypervisor.process.jail import sandbox_warning
-from formation.vmm.leases import LAPSED_REASON
-from formation.vmm.lifecycle.reconciler import SPARE_REASON
 from formation.vmm.service import VmmService
 
 # A holder that is unreachable for less than this may just be restarting, while its VMs keep running.
@@ -276,7 +275,7 @@ class NodeQueries:
         phase, reason = record.status.phase, record.status.reason
         if record.placement is None:
             reason = self.vmm.pending_reason(record.vm_id) or reason
-            phase = VmPhase.STANDBY if reason == SPARE_REASON else VmPhase.PENDING
+            phase = VmPhase.STANDBY if parse_reason(reason) is Reason.SPARE else VmPhase.PENDING
         elif waiting := self.vmm.dependency_wait(record.vm_id):
             # Without a quorum, the status still shows the time before a power cut.
             phase, reason = VmPhase.BOOTING, waiting
@@ -373,8 +372,8 @@ class NodeQueries:
     def _expiry_reason(self, record: VmRecord) -> str:
         """Return why the holder stopped a VM whose lease expired. Reads uncertified status too, as there may be no quorum."""
         heard = self.state.view.vm(record.vm_id, Level.OBSERVED)
-        if heard is not None and heard.status.reason == LAPSED_REASON:
-            return LAPSED_REASON
+        if heard is not None and parse_reason(heard.status.reason) is Reason.LAPSED:
+            return heard.status.reason
         return self.vmm.expiry_reason(record.vm_id)
 
     def find_vm(self, wanted: str) -> VmRecord:

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from formation.core.model.sharing import Limits, SharingPolicy
+from formation.core.model.workload.reasons import EVICTED_BY
 from formation.core.spec import Resources, VmPhase, VmRecord
 from formation.core.units import GIB, MIB, format_size
 from formation.vmm.allocator.scoring import larger
 
 Resource = Literal["vcpus", "memory", "disk"]
-EVICTED_BY = "evicted by the operator of "
 MIB_PER_GIB = GIB // MIB
 _RESTING = (VmPhase.STOPPED, VmPhase.FAILED)
 

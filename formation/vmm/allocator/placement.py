@@ -17,7 +17,7 @@ import trio
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError
-from formation.core.failover import is_disposable
+from formation.core.failover import failover_source, failover_why, is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.restore_choice import is_lost_with
@@ -38,7 +38,6 @@ from formation.vmm.allocator.scoring import (
 )
 from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, without_stored
 from formation.vmm.dependencies import State, node_name
-from formation.vmm.disks.retention import FAILED_OVER
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.vm_directory import write_durably
@@ -124,12 +123,12 @@ class Placer:
         if record.placement is None:
             had_disks = not is_disposable(record.spec)
         else:
-            had_disks = record.status.has is not None or previous.why.startswith(FAILED_OVER)
+            had_disks = record.status.has is not None or bool(failover_source(previous))
         if not had_disks:
             return decision.why
         # The new placement starts without a status, so this is how the VM's owner learns that it had other disks.
         holder = self._state.view.node(previous.node_id)
-        return f"{FAILED_OVER}{previous.node_id if holder is None else holder.name}; {decision.why}"
+        return failover_why(source=(holder and holder.name) or previous.node_id, why=decision.why)
 
     async def watch_holders(self) -> None:
         """Measure how long lease holders are unreachable, until cancelled."""

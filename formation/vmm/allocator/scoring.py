@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from formation.core.model.gpu import gpus_text
-from formation.core.model.sharing import GROWTH_REJECTED
+from formation.core.model.sharing import is_growth_rejected
 from formation.core.share import ShareSpec, lacking_share
 from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord
 from formation.core.units import MIB, format_size
@@ -264,7 +264,7 @@ def promised(vm: VmRecord, *, has_process: bool = False) -> Resources:
     held, status = vm.spec.resources, vm.status
     if status.has is not None:
         # Accepted growth that waits for the next boot is reserved.
-        is_accepted = status.revision == vm.spec.revision and GROWTH_REJECTED not in status.rest
+        is_accepted = status.revision == vm.spec.revision and not is_growth_rejected(status.rest)
         # The state does not validate a status, so `has` may be negative.
         held = larger(status.has, held if is_accepted else NOTHING)
     return disk_only(held) if status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not has_process else held

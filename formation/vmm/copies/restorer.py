@@ -33,7 +33,7 @@ from formation.backup.reader import PointManifest, read_manifest, restore_disk
 from formation.backup.store import ObjectStore
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.event import CopyReported
-from formation.core.failover import CANNOT_RESTORE, HANDED_OVER
+from formation.core.failover import CANNOT_RESTORE, is_handed_over
 from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.ids import NodeId, digest_of
 from formation.core.model.copies import BackupSet, CopyStatus, Point, PointRef
@@ -179,8 +179,8 @@ class Restorer:
         if source is None or not points:
             raise NotFoundError(f"{CANNOT_RESTORE} point {head.number}: it is no longer kept; {_fix(record)}")
         assert placement is not None
-        if placement.why == HANDED_OVER and points[0].fence < placement.fence:
-            # The previous node deletes the original disks once the VM runs here.
+        if is_handed_over(placement) and points[0].fence < placement.fence:
+            # A move must not lose writes, so an older point is no substitute.
             points = points[:1]
         skipped = ""
         for point in points:

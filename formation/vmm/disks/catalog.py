@@ -15,6 +15,7 @@ import trio
 
 from formation.core.failover import is_disposable
 from formation.core.files.formats import encode_file, read_file
+from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
@@ -37,6 +38,17 @@ class Names(msgspec.Struct, frozen=True, kw_only=True):
     def outside_spec(self, present: Iterable[str]) -> set[str]:
         """Return the names in `present` that the spec lacks although nobody removed them."""
         return set(present) - self.wanted - self.removed
+
+
+class DiskReceipt(msgspec.Struct, frozen=True, kw_only=True):
+    """Records that a VM's disks have arrived on this node and are synced. It is also a message; see `MovedOriginals`."""
+
+    fence: tuple[int, int]
+    """The fence of the placement under which they arrived."""
+    point: PointRef | None
+    """The point from which they were restored; None if a live migration brought them."""
+    disks: tuple[str, ...]
+    """The names of those that have not been lost or replaced since."""
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +75,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     notice_generation: int = 0
     is_restored: bool = False
     """Whether the disks were rebuilt from a point."""
+    receipt: DiskReceipt | None = None
     service: str = ""
     depends_on: tuple[str, ...] = ()
     """For the order in which guests are shut down after the node has stopped, when the state is not loaded."""

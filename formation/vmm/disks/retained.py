@@ -18,6 +18,7 @@ import msgspec
 
 from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
+from formation.core.model.copies import PointRef
 from formation.core.spec import ROOT_DISK
 from formation.core.units import GIB
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -25,6 +26,8 @@ from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import remove_tree, volume_names_in, write_durably
 
 RETAINED_FOLDER = "retained"
+UNKNOWN_VM = "the cluster's state has no such VM"
+"""An `Origin.reason`. Released versions have stored it, so it never changes."""
 _DISK_ID = re.compile(r"disk-[a-z2-7]{10}")
 _REMOVING_SUFFIX = ".removing"
 _BLOCK_SIZE_BYTES = 512
@@ -53,11 +56,16 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     """The fence of the placement under which the VM last used the disks."""
     reason: Text = ""
     moved_at: tuple[Count, Count] | None = None
-    """Fence of the placement that received a copy by migration. The disks are deleted once the VM runs under it."""
-    awaits_restore: bool = False
-    """Whether the VM was stopped when it moved. Its new node may then report it as stopped before it has the disks."""
+    """Fence of the placement that received a copy by migration. The disks are deleted once its holder has confirmed that."""
+    moved_as: PointRef | None = None
+    """The point that carried the disks of a stopped VM; None after a live migration."""
     volume_id: Text = ""
     """The named volume of which the set has the file; `name` is then the volume's."""
+
+    @property
+    def is_of_unknown_vm(self) -> bool:
+        """Whether the disks were retained only because the state lacked their VM."""
+        return self.reason == UNKNOWN_VM
 
 
 class DiskSet(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 A disk, volume or snapshot is deleted only in these cases:
 
 1. Its owner deleted the VM while the disk was the VM's current one, or removed the volume or snapshot (`DiskCatalog`).
-2. The VM was migrated, and its new node has reported that it runs, or that it has restored the disks.
+2. The VM was migrated, and its new node has confirmed that it has synced these very disks (`MovedOriginals`).
 3. It belongs to a replica or job without volumes or snapshots that failed over, was evicted or was scaled in. After the owner's
 `vm recover` it is kept.
 4. It is the incomplete or unused copy of a migration, and the source still has the original.
@@ -16,8 +16,8 @@ Every other disk that a VM leaves behind becomes a retained set.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -25,33 +25,31 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.clock import hlc_ms
-from formation.core.errors import ConflictError, FormationError, NotFoundError
-from formation.core.failover import EMPTY_DISKS, HANDED_OVER, RESTORED, is_disposable
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.failover import EMPTY_DISKS, failover_source, is_disposable, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
-from formation.core.spec import Placement, VmPhase, VmRecord, VmStatus
+from formation.core.spec import ROOT_DISK, Placement, VmRecord
 from formation.vmm.dependencies import State
-from formation.vmm.disks.catalog import DiskCatalog, Entry
-from formation.vmm.disks.retained import Origin, RetainedDirectories, members_of
+from formation.vmm.disks.catalog import DiskCatalog, DiskReceipt, Entry
+from formation.vmm.disks.retained import UNKNOWN_VM, Origin, RetainedDirectories, disk_sizes_gib, members_of
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
 
 log = structlog.get_logger(__name__)
 
-UNKNOWN_VM = "the cluster's state has no such VM"
 NOT_IN_SPEC = "the VM's spec lacked it, but nobody removed it"
-FAILED_OVER = "failover from "
-"""Prefix of `Placement.why` when the VM had disks on another node."""
-MOVING_TO = "it moves to "
-"""Prefix of the source's last status reason, which the target of a migration inherits."""
-# A migration's target usually reports within a second. If the VM moves on before this node has seen that, the disks stay.
-_MOVE_POLL_S_MIN = 0.05
-_MOVE_POLL_S_MAX = 5.0
-_LIVE_PHASES = (VmPhase.RUNNING, VmPhase.PAUSED, VmPhase.STOPPING)
-_TAKEN_OVER_PHASES = (*_LIVE_PHASES, VmPhase.STOPPED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Handover:
+    """Where this node has sent a VM's disks."""
+
+    to: NodeId
+    point: PointRef | None = None
+    """The point that carried the disks of a stopped VM; None for a live migration."""
 
 
 class Retention:
@@ -59,7 +57,7 @@ class Retention:
 
     Args:
       is_unused_copy: whether the VM's files here came by a migration that did not hand the VM over.
-      moved_to: the node to which this process handed the VM over by a live migration; empty if it did not.
+      moved_to: where this process has moved the VM with the disks that are here; None if it has not.
     """
 
     def __init__(
@@ -70,12 +68,14 @@ class Retention:
         hypervisor: Hypervisor,
         ledger: Ledger,
         is_unused_copy: Callable[[str], bool],
-        moved_to: Callable[[str], str],
+        moved_to: Callable[[str], Handover | None],
     ) -> None:
         self.catalog = DiskCatalog(ledger.folder)
         self.folders = RetainedDirectories(ledger.folder)
         self.origins = self.folders.origins()
         """The retained sets, by id."""
+        self.moved = trio.Event()
+        """Set, and replaced, when the originals of a move have been retained."""
         self._node_id = node_id
         self._state = state
         self._hypervisor = hypervisor
@@ -83,7 +83,6 @@ class Retention:
         self._is_unused_copy = is_unused_copy
         self._moved_to = moved_to
         self._lock = trio.Lock()
-        self._moved = trio.Event()
 
     # --- disks that a VM uses ---
 
@@ -130,6 +129,41 @@ class Retention:
         folder = self._ledger.folder / vm_id
         return bool(members_of(folder)) if folder.is_dir() else vm_id in self._hypervisor.inventory()
 
+    def _disk_names(self, vm_id: str) -> set[str]:
+        if (folder := self._ledger.folder / vm_id).is_dir():
+            return set(disk_sizes_gib(folder))
+        return {ROOT_DISK, *self._hypervisor.volumes(vm_id)} if self.has_disks(vm_id) else set()
+
+    async def note_received(self, record: VmRecord, point: PointRef | None = None) -> None:
+        """Record that the VM's synced disks here came from a point, or else by a live migration. Raises `HostError`."""
+        assert record.placement is not None
+        receipt = DiskReceipt(fence=record.placement.fence, point=point, disks=tuple(sorted(self._disk_names(record.vm_id))))
+        await self.catalog.put(record.vm_id, msgspec.structs.replace(self.catalog.get(record.vm_id), receipt=receipt))
+
+    def receipt(self, vm_id: str) -> DiskReceipt | None:
+        """Return the receipt for those of a VM's received disks that are still here."""
+        if (receipt := self.catalog.get(vm_id).receipt) is None:
+            return None
+        return msgspec.structs.replace(receipt, disks=tuple(sorted(self._disk_names(vm_id).intersection(receipt.disks))))
+
+    async def install(self, record: VmRecord, folder: Path, point: PointRef, *, notice: str) -> None:
+        """Make the synced files of a restored point the disks of a VM that has none. Raises `HostError`."""
+        vm_id, spec = record.vm_id, record.spec
+        # The catalog is written first, because nothing would repeat that once the disks are in place.
+        entry = msgspec.structs.replace(
+            self.catalog.get(vm_id),
+            began_at_revision=spec.revision,
+            notice=notice,
+            notice_generation=spec.generation,
+            is_restored=True,
+            receipt=None,
+        )
+        await self.catalog.put(vm_id, entry)
+        if vm_id in self._hypervisor.inventory() and not self.has_disks(vm_id):
+            await self._hypervisor.remove_vm(vm_id)
+        await self._hypervisor.move_in(vm_id, folder)
+        await self.note_received(record, point)
+
     async def prepare_boot(self, record: VmRecord) -> None:
         """Bring back retained disks if the VM is to start from them, or record that it lost its disks.
 
@@ -138,14 +172,15 @@ class Retention:
           HostError: the disk fails.
         """
         vm_id, spec = record.vm_id, record.spec
-        entry = await self.track(record)
+        # The boot creates any disk that is missing, and the receipt must not cover that one.
+        entry = msgspec.structs.replace(await self.track(record), receipt=self.receipt(vm_id))
         if vm_id not in self._hypervisor.inventory():
             disk_id = self._set_to_resume(record)
             cause = "" if disk_id else self._cause_of_loss(record)
             if disk_id or cause:
                 notice = f"{EMPTY_DISKS}: {cause}" if cause else ""
                 entry = msgspec.structs.replace(
-                    entry, began_at_revision=spec.revision, notice=notice, notice_generation=spec.generation
+                    entry, began_at_revision=spec.revision, notice=notice, notice_generation=spec.generation, is_restored=False
                 )
                 await self.catalog.put(vm_id, entry)
             if disk_id:
@@ -165,10 +200,14 @@ class Retention:
         entry = self.catalog.get(record.vm_id)
         return entry.notice if entry.notice_generation == record.spec.generation else ""
 
+    def has_started_empty(self, record: VmRecord) -> bool:
+        """Whether the VM lost its disks and got empty ones in this generation."""
+        return bool(self.notice(record)) and not self.catalog.get(record.vm_id).is_restored
+
     def _set_to_resume(self, record: VmRecord) -> str:
         recovery, placement = record.spec.recovery, record.placement
         assert placement is not None
-        has_moved = placement.why == HANDED_OVER or placement.why.startswith(FAILED_OVER)
+        has_moved = is_handed_over(placement) or failover_source(placement)
         is_recovering = self.is_first_boot(record) and not has_moved
         if recovery is not None and recovery.disk_id and recovery.node_id == self._node_id and is_recovering:
             origin = self.origins.get(recovery.disk_id)
@@ -192,8 +231,8 @@ class Retention:
 
     def _set_from_same_placement(self, vm_id: str, placement: Placement) -> str:
         """Return the disks of a VM that the state lacked for a while, and has again with the same placement."""
-        same = (vm_id, placement.fence, UNKNOWN_VM)
-        return next((disk_id for disk_id, one in self.origins.items() if (one.vm_id, one.fence, one.reason) == same), "")
+        unknown = ((disk_id, one) for disk_id, one in self.origins.items() if one.is_of_unknown_vm)
+        return next((disk_id for disk_id, one in unknown if (one.vm_id, one.fence) == (vm_id, placement.fence)), "")
 
     def restriction_of(self, origin: Origin) -> tuple[str, ...]:
         """Return the nodes to which retained disks are restricted: those of their VM, or its last ones if it is deleted."""
@@ -210,8 +249,8 @@ class Retention:
         assert record.placement is not None
         if record.spec.job is not None and is_disposable(record.spec):
             return ""
-        if record.placement.why.startswith(FAILED_OVER):
-            return f"{record.placement.why.partition(';')[0]}; see formation disk list"
+        if source := failover_source(record.placement):
+            return f"failover from {source}; see formation disk list"
         if is_disposable(record.spec):
             # A replica that its service needs again has new disks by design.
             return ""
@@ -248,7 +287,7 @@ class Retention:
     def is_deleted_here(self, vm_id: str) -> bool:
         """Whether the owner deleted the VM while the disks here were its current ones."""
         placement = self._state.view.claim(vm_id) if self._state.view.vm_is_deleted(vm_id) else None
-        return placement is not None and placement.node_id in (self._node_id, self._moved_to(vm_id))
+        return placement is not None and (placement.node_id == self._node_id or self._moved_to(vm_id) is not None)
 
     def _outside_spec(self, vm_id: str) -> tuple[set[str], set[str]]:
         """The volumes and the snapshots here that the VM's spec lacks although nobody removed them."""
@@ -280,15 +319,10 @@ class Retention:
         """
         volumes, snapshots = self._outside_spec(vm_id)
         placement, is_deleted_here = self._state.view.claim(vm_id), self.is_deleted_here(vm_id)
-        # A migration carries only the disks in the spec.
-        is_copied = self._moved_to(vm_id) and not volumes and not snapshots
         origin = self.origin_of(vm_id, NOT_IN_SPEC if is_deleted_here else self._why_left(vm_id))
-        record = self._state.view.vm(vm_id)
-        origin = msgspec.structs.replace(
-            origin,
-            moved_at=placement.fence if placement and is_copied else None,
-            awaits_restore=record is not None and record.status.phase not in _LIVE_PHASES,
-        )
+        # A migration carries only the disks in the spec.
+        if placement and (handover := self._moved_to(vm_id)) and not volumes and not snapshots:
+            origin = msgspec.structs.replace(origin, moved_at=placement.fence, moved_as=handover.point)
         with trio.CancelScope(shield=True):
             async with self._lock:
                 disk_id = await trio.to_thread.run_sync(self.folders.prepare, origin)
@@ -299,7 +333,8 @@ class Retention:
         if not await trio.to_thread.run_sync(members_of, self.folders.path(disk_id)):
             await self.remove(disk_id)
         elif origin.moved_at is not None:
-            self._moved.set()
+            self.moved.set()
+            self.moved = trio.Event()
         else:
             log.warning("vm.disks_retained", vm_id=vm_id, disk_id=disk_id, reason=origin.reason)
 
@@ -311,7 +346,7 @@ class Retention:
         if record.placement is None or record.placement.node_id == self._node_id:
             return "its owner recovered the VM" if record.spec.recovery is not None else "the VM lost its placement"
         holder = view.node(record.placement.node_id)
-        verb = "moved to" if record.placement.why == HANDED_OVER else "was started on"
+        verb = "moved to" if is_handed_over(record.placement) else "was started on"
         return f"the VM {verb} {record.placement.node_id if holder is None else holder.name}"
 
     async def open_set(self, disk_id: str, origin: Origin) -> Path:
@@ -339,37 +374,11 @@ class Retention:
                 await trio.to_thread.run_sync(self.folders.remove, disk_id)
                 self.origins.pop(disk_id, None)
 
-    async def run(self) -> None:
-        """Delete the originals of migrations as these complete, until cancelled."""
-        pause_s = _MOVE_POLL_S_MIN
-        while True:
-            self._moved = trio.Event()
-            for disk_id, origin in list(self.origins.items()):
-                try:
-                    await self._settle_move(disk_id, origin)
-                except FormationError as exc:
-                    log.warning("vm.moved_disks_not_deleted", vm_id=origin.vm_id, error=exc.message)
-            with trio.move_on_after(pause_s if any(origin.moved_at for origin in self.origins.values()) else math.inf):
-                await self._moved.wait()
-            pause_s = _MOVE_POLL_S_MIN if self._moved.is_set() else min(pause_s * 1.5, _MOVE_POLL_S_MAX)
-
-    async def _settle_move(self, disk_id: str, origin: Origin) -> None:
-        """Delete the original once the target runs the copy. Keep it permanently if that can no longer be confirmed."""
-        if origin.moved_at is None:
-            return
-        record, placement = self._state.view.vm(origin.vm_id), self._state.view.claim(origin.vm_id)
-        if placement is None or placement.fence != origin.moved_at or (record and EMPTY_DISKS in record.status.reason):
-            kept = msgspec.structs.replace(origin, moved_at=None)
-            async with self._lock:
-                if disk_id in self.origins:
-                    self.origins[disk_id] = kept
-                    await trio.to_thread.run_sync(self.folders.write_origin, disk_id, kept)
-        elif record is None or _is_taken_over(record.status, placement, awaits_restore=origin.awaits_restore):
-            await self.remove(disk_id)
-
-
-def _is_taken_over(status: VmStatus, placement: Placement, *, awaits_restore: bool) -> bool:
-    if status.phase is VmPhase.STOPPED and awaits_restore and not status.reason.startswith(RESTORED):
-        return False
-    is_targets_report = status.since_ms >= hlc_ms(placement.hlc) and not status.reason.startswith(MOVING_TO)
-    return is_targets_report and status.phase in _TAKEN_OVER_PHASES
+    async def keep(self, disk_id: str) -> None:
+        """Turn the originals of an unconfirmed move into an ordinary retained set. Raises `HostError`."""
+        async with self._lock:
+            if (origin := self.origins.get(disk_id)) is not None:
+                reason = f"{origin.reason}, which did not confirm that it has these disks"
+                kept = self.origins[disk_id] = msgspec.structs.replace(origin, reason=reason, moved_at=None, moved_as=None)
+                log.warning("vm.disks_retained", vm_id=origin.vm_id, disk_id=disk_id, reason=reason)
+                await trio.to_thread.run_sync(self.folders.write_origin, disk_id, kept)

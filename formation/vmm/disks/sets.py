@@ -21,8 +21,8 @@ from formation.core.model.sharing import UnusedDisk
 from formation.core.spec import VmRecord
 from formation.core.units import MIB
 from formation.vmm.dependencies import State
-from formation.vmm.disks.retained import DiskSet, Origin, describe, disk_id_of, members_of
-from formation.vmm.disks.retention import NOT_IN_SPEC, UNKNOWN_VM, Retention
+from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, disk_id_of, members_of
+from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -46,6 +46,8 @@ class LocatedDiskSet:
     volume: str = ""
     snapshot: str = ""
     """If either is set, only that member of the directory is meant."""
+    is_evicted: bool = False
+    """Whether these are the current disks of an evicted VM."""
 
     def members(self) -> tuple[Path, ...]:
         """Return the set's files and directories. Blocks."""
@@ -122,6 +124,10 @@ class DiskSets:
                 return located
         raise NotFoundError(f"this node has no retained disks {disk_id[:40]!r}", hint="formation disk list")
 
+    def is_named_volume(self, disk_id: str) -> bool:
+        """Whether a set has the current file of a detached named volume."""
+        return self._retention.volume_in(disk_id) is not None
+
     def of_vm(self, record: VmRecord) -> LocatedDiskSet:
         """Locate the disks that a VM uses. Raises `NotFoundError` if they are not on this node."""
         folder = self._data_dir / record.vm_id
@@ -185,7 +191,7 @@ class DiskSets:
             await self._hypervisor.drop_snapshot(located.origin.vm_id, located.snapshot)
         elif located.id in self._retention.origins:
             await self._retention.remove(located.id)
-        elif located.origin.reason == EVICTED:
+        elif located.is_evicted:
             await self._hypervisor.remove_vm(located.origin.vm_id)
             await self._on_discarded(located.origin.vm_id)
         else:
@@ -197,14 +203,15 @@ class DiskSets:
     def _located(self) -> Iterator[LocatedDiskSet]:
         retention, view = self._retention, self._state.view
         for disk_id, origin in retention.origins.items():
-            if retention.volume_in(disk_id) is not None:
+            if self.is_named_volume(disk_id):
                 origin = msgspec.structs.replace(origin, reason=NAMED_VOLUME)
             yield LocatedDiskSet(id=disk_id, origin=origin, folder=retention.folders.path(disk_id))
         for vm_id in vm_ids_in(self._data_dir):
             folder, record = self._data_dir / vm_id, view.vm(vm_id)
             if record is not None and vm_id in self._evicted() and not self._is_running(vm_id):
                 origin = retention.origin_of(vm_id, EVICTED)
-                yield LocatedDiskSet(id=retention.folders.free_id(vm_id, origin.fence), origin=origin, folder=folder)
+                disk_id = retention.folders.free_id(vm_id, origin.fence)
+                yield LocatedDiskSet(id=disk_id, origin=origin, folder=folder, is_evicted=True)
             elif record is not None:
                 yield from self._outside_spec(record, folder)
             elif not view.vm_is_deleted(vm_id):

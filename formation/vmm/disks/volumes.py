@@ -18,7 +18,6 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.event import Event
 from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
-from formation.core.failover import EMPTY_DISKS
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.intent import TIME_MS_MAX
@@ -199,7 +198,7 @@ class NamedVolumes:
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._state.view.volume_point(volume) is not None:
             await self._take_from_point(record, name, volume.point)
-        elif volume.disk_id and not self._retention.notice(record).startswith(EMPTY_DISKS):
+        elif volume.disk_id and not self._retention.has_started_empty(record):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"

@@ -11,14 +11,12 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError
 from formation.core.event import VmScheduled, VmStopped
-from formation.core.failover import HANDED_OVER, RESTORED
+from formation.core.failover import RESTORED, failover_source, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.copies.restorer import Restored, Restorer
-from formation.vmm.disks.retention import FAILED_OVER
-from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.observer import VmObserver
@@ -35,7 +33,6 @@ class DiskRestore:
         self,
         *,
         node_id: NodeId,
-        hypervisor: Hypervisor,
         ledger: Ledger,
         restorer: Restorer,
         admission: Admission,
@@ -44,7 +41,6 @@ class DiskRestore:
         clock: Clock,
     ) -> None:
         self._node_id = node_id
-        self._hypervisor = hypervisor
         self._ledger = ledger
         self._restorer = restorer
         self._admission = admission
@@ -66,18 +62,8 @@ class DiskRestore:
         restored = await self._restorer.restore_head(record, head, reserve=partial(self._reserve, record))
         notice = self._notice(record, restored, is_own=head.set_id == vm_id)
         with trio.CancelScope(shield=True):
-            # The catalog is written first, because nothing would repeat that once the disks are in place.
-            entry = msgspec.structs.replace(
-                retention.catalog.get(vm_id),
-                began_at_revision=spec.revision,
-                notice=notice,
-                notice_generation=spec.generation,
-                is_restored=True,
-            )
-            await retention.catalog.put(vm_id, entry)
-            if vm_id in self._hypervisor.inventory() and not retention.has_disks(vm_id):
-                await self._hypervisor.remove_vm(vm_id)
-            await self._hypervisor.move_in(vm_id, restored.folder)
+            point = msgspec.structs.replace(head, number=restored.point.number)
+            await retention.install(record, restored.folder, point, notice=notice)
             await self._restorer.finish(record)
         log.info("vm.disks_restored", vm_id=vm_id, point=restored.point.number, skipped=restored.skipped)
         if self._observer.reported(vm_id, spec.generation) in (ReportedStatus.STOPPED, ReportedStatus.FAILED):
@@ -94,12 +80,12 @@ class DiskRestore:
         placement, point = record.placement, restored.point
         assert placement is not None
         age = format_duration(max(0, self._clock.now_ns() // NS_PER_MS - point.taken_ms) // 1000)
-        if placement.why == HANDED_OVER and point.fence < placement.fence:
+        if is_handed_over(placement) and point.fence < placement.fence:
             cause = "it was moved while stopped"
         elif record.status.has is not None:
             cause = "its disks were missing on its node"
-        elif placement.why.startswith(FAILED_OVER):
-            cause = placement.why.partition(";")[0]
+        elif source := failover_source(placement):
+            cause = f"failover from {source}"
         else:
             cause = "its owner recovered it" if is_own else "the point is a backup of another VM"
         notes = [f"{RESTORED} {point.number}, which was {age} old: {cause}"]

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.failover import HANDED_OVER
+from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.workload.runs import due_tick
 from formation.core.spec import Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
@@ -139,7 +139,7 @@ class VmObserver:
 
     def _has_been_away(self, held: LedgerEntry, vm_id: str, placement: Placement) -> bool:
         """Whether a stopped VM was moved here from a node that took a point after the local files were last used."""
-        if placement.why != HANDED_OVER or held.comes_from or held.fence == placement.fence:
+        if not is_handed_over(placement) or held.comes_from or held.fence == placement.fence:
             return False
         backup_set = self._state.view.backup_set(vm_id)
         newest = backup_set.points[-1] if backup_set is not None and backup_set.points else None

@@ -434,6 +434,7 @@ class Reconciler:
         runtime.vm, runtime.is_stopping, runtime.granted = came.vm, False, None
         if self._host_devices is not None and came.vm is not None:
             await self._host_devices.welcome(record.vm_id, record.spec, running=self._observer.running().values())
+        await self._observer.retention.note_received(record)
         # Any requested restore has already happened on the source.
         restored = record.spec.boot_generation
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, restored=restored)

@@ -26,7 +26,7 @@ the downtime.
 the holder can start one, and other nodes forward the request to it.
 
 The cause of a failure goes to the requester and into the VM's status. A draining node retries a few times, and then keeps the
-VM unless it is disposable. `Retention` deletes the original disks once the target reports the VM running.
+VM unless it is disposable. `MovedOriginals` deletes the original disks once the target has confirmed its copy.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, FormationError, HostError, QuorumError, UnavailableError
 from formation.core.event import VmMoving
-from formation.core.failover import HANDED_OVER
+from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.restriction import permits
 from formation.core.spec import NodeRecord, VmRecord
@@ -52,7 +52,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.p2p.transport import ByteStream
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import State, Streams
-from formation.vmm.disks.retention import MOVING_TO
+from formation.vmm.disks.retention import Handover
 from formation.vmm.eviction import migration_blocker
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
@@ -65,6 +65,7 @@ from formation.vmm.migration.wire import (
     ASK_PROTOCOL,
     DATA_PROTOCOL,
     FRAME_SIZE_MAX_BYTES,
+    MOVING_TO,
     PROTOCOL,
     Channel,
     Offer,
@@ -140,9 +141,9 @@ class Migration:
         self._sending: set[str] = set()
         self._unseeded: set[str] = set()
         """The VMs whose next attempt sends the disks in full, because a hypervisor failed the last one, which had a seed."""
-        self._promised: dict[str, NodeId] = {}
+        self._promised: dict[str, Handover] = {}
         """VM id -> the target that acknowledged the complete transfer."""
-        self._handed_over: dict[str, tuple[NodeId, tuple[int, int]]] = {}
+        self._handed_over: dict[str, tuple[Handover, tuple[int, int]]] = {}
         """VM id -> (target, fence) of the lease transfer that this process sent."""
         self._failures: dict[str, tuple[int, str]] = {}
         """VM id -> (failure count, last cause). After TRY_COUNT_MAX there are no automatic retries."""
@@ -203,12 +204,13 @@ class Migration:
         held = self._ledger.get(vm_id)
         return held is not None and held.goes_to != "" and vm_id not in self._sending
 
-    def moved_to(self, vm_id: str) -> str:
-        """Return the node to which this process transferred the VM with the disks that are here; empty if none."""
-        to, fence = self._handed_over.get(vm_id, ("", None))
+    def moved_to(self, vm_id: str) -> Handover | None:
+        """Return where this process has transferred the VM with the disks that are here, if that node still holds it."""
+        handover, fence = self._handed_over.get(vm_id, (None, None))
         held, placement = self._ledger.get(vm_id), self._state.view.claim(vm_id)
-        is_same_disks = held is not None and (held.goes_to, held.fence) == (to, fence)
-        return to if is_same_disks and placement and (placement.node_id, placement.why) == (to, HANDED_OVER) else ""
+        if handover is None or held is None or (held.goes_to, held.fence) != (handover.to, fence):
+            return None
+        return handover if placement and placement.node_id == handover.to and is_handed_over(placement) else None
 
     def refuse(self, vm_id: str, why: FormationError) -> None:
         """Fail the VM's pending migration request, if there is one."""
@@ -262,10 +264,10 @@ class Migration:
         held = held or LedgerEntry(name=record.spec.name, trace_id=record.trace_id)
         held = msgspec.structs.replace(held, fence=record.placement.fence)
         await self._ledger.add(vm_id, held)
-        await send_disks(self._copies, record, to)
+        point = await send_disks(self._copies, record, to)
         with trio.CancelScope(shield=True):
             await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
-            self._promised[vm_id] = NodeId(to.node_id)
+            self._promised[vm_id] = Handover(to=NodeId(to.node_id), point=point)
 
     async def _send_to(self, record: VmRecord, vm: BootedVm, to: NodeRecord, began_s: float) -> None:
         vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self._ledger.get(record.vm_id)
@@ -288,7 +290,7 @@ class Migration:
                 raise
             whole = TransferDone(took_ms=int((trio.current_time() - began_s) * 1000), stood_ms=stood_ms)
             await request_on(stream, encode(whole), timeout_s=ACK_TIMEOUT_S)
-            self._promised[vm_id] = to_id
+            self._promised[vm_id] = Handover(to=to_id)
         except BaseException:
             await self._go_on(vm, held)
             raise
@@ -347,9 +349,9 @@ class Migration:
         Raises:
           FormationError: the outcome is not known yet.
         """
-        to = self._promised.pop(vm_id, None)
+        handover = self._promised.pop(vm_id, None)
         try:
-            if to is not None and await self._hand_over(vm_id, to):
+            if handover is not None and await self._hand_over(vm_id, handover):
                 return False
             await self._leases.confirm(vm_id)
             if not self._state.is_settled:
@@ -370,14 +372,15 @@ class Migration:
             return True
         finally:
             # This also runs if the step was cancelled because the state showed the transfer before the call returned.
-            if to is None or not self._note_gone(vm_id, to):
+            if handover is None or not self._note_gone(vm_id, handover.to):
                 not_known = "the outcome of the migration is not known yet"
                 self.refuse(vm_id, QuorumError(not_known, hint="check again later with: formation vm show"))
 
-    async def _hand_over(self, vm_id: str, to: NodeId) -> bool:
+    async def _hand_over(self, vm_id: str, handover: Handover) -> bool:
+        to = handover.to
         self._handed_over = {other: known for other, known in self._handed_over.items() if other in self._ledger}
         if (held := self._ledger.get(vm_id)) is not None:
-            self._handed_over[vm_id] = (to, held.fence)
+            self._handed_over[vm_id] = (handover, held.fence)
         try:
             await self._leases.hand_over(vm_id, to)
         except ConflictError as exc:

@@ -1,7 +1,7 @@
 """Sends the disks of a stopped VM to its next node as a point.
 
 The target fetches only the objects that it lacks, and gets the keys. `Migration` then transfers the lease as for a running VM,
-and the target restores the head like any node that lacks a VM's disks. The original is retained until it has reported that.
+and the target restores the head like any node that lacks a VM's disks. The original is retained until it has confirmed that.
 """
 
 from __future__ import annotations
@@ -9,12 +9,13 @@ from __future__ import annotations
 from formation.core.errors import ConflictError
 from formation.core.event import PointRecorded, VmStopped
 from formation.core.ids import NodeId
+from formation.core.model.copies import PointRef
 from formation.core.spec import NodeRecord, VmRecord
 from formation.state.machine.versions import check_known_to_all
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import StateView
-from formation.vmm.disks.retention import MOVING_TO
 from formation.vmm.eviction import migration_blocker
+from formation.vmm.migration.wire import MOVING_TO
 
 
 def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
@@ -28,12 +29,13 @@ def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
     return migration_blocker(record.spec) if record.spec.snapshots else ("", "")
 
 
-async def send_disks(copies: Copies, record: VmRecord, to: NodeRecord) -> None:
-    """Give a node the present content of a stopped VM's disks, if it has any, and the keys. Raises `FormationError`."""
+async def send_disks(copies: Copies, record: VmRecord, to: NodeRecord) -> PointRef | None:
+    """Give a node a point of a stopped VM's disks, if it has any, and the keys. Returns the point. Raises `FormationError`."""
     vm_id, context = record.vm_id, copies.context
     # This is durable on return, as a lease transfer requires.
     event = VmStopped(trace_id=record.trace_id, generation=record.spec.generation, reason=MOVING_TO + to.name)
     await context.state.append_event(event, vm_id)
-    if vm_id in context.hypervisor.inventory():
-        await copies.copier.copy_now(vm_id, also_to=NodeId(to.node_id))
+    has_files = vm_id in context.hypervisor.inventory()
+    point = await copies.copier.copy_now(vm_id, also_to=NodeId(to.node_id)) if has_files else None
     await copies.keys.hand_over(vm_id, NodeId(to.node_id))
+    return point

@@ -2,7 +2,7 @@
 
 On `/formation/migrate/1` the source sends two requests, each answered by a status byte and a frame. Each
 `/formation/migrate-data/1` stream carries one hypervisor channel: a `Channel` frame, then raw bytes in both directions.
-`/formation/migrated/1` is a single request.
+`/formation/migrated/1` and `/formation/disk-receipt/1` are single requests.
 """
 
 from __future__ import annotations
@@ -17,6 +17,12 @@ from formation.core.spec import VmRecord
 PROTOCOL = "/formation/migrate/1"
 DATA_PROTOCOL = "/formation/migrate-data/1"
 ASK_PROTOCOL = "/formation/migrated/1"
+RECEIPT_PROTOCOL = "/formation/disk-receipt/1"
+RECEIPT_SINCE = "0.3.0"
+# A fence, a point and the names of a VM's disks.
+RECEIPT_SIZE_MAX_BYTES = 4096
+MOVING_TO = "it moves to "
+"""Prefix of the source's last status reason, which the target of a migration inherits."""
 # An id, three numbers and two short strings.
 FRAME_SIZE_MAX_BYTES = 512
 TOKEN_SIZE_BYTES = 16
