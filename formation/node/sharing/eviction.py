@@ -1,4 +1,4 @@
-"""Evicts a VM from this node for its operator: by live migration, or by stopping it and keeping its disks.
+"""Evicts a VM from this node for its operator: by moving it as a drain does, or by stopping it and keeping its disks.
 
 The eviction is stored in the sharing policy, where it keeps the VM from running here until the operator permits it again.
 """
@@ -17,12 +17,13 @@ from formation.core.model.sharing import SharingPolicy, with_evicted
 from formation.core.spec import VmPhase, VmRecord
 from formation.node.queries.node import NodeQueries
 from formation.vmm.allocator.reservations import parked_at
-from formation.vmm.eviction import shall_run
+from formation.vmm.eviction import is_idle, shall_run
 from formation.vmm.migration.source import TRY_COUNT_MAX
 
 log = structlog.get_logger(__name__)
 
-# A VM that is booting can migrate once it is ready, which takes up to a minute under emulation.
+# A VM that is booting can migrate once it is ready, and one that is stopping once it is down. Either takes
+# up to a minute under emulation.
 READY_WAIT_S = 120.0
 # A guest's stop timeout is usually 10 s. After this long the response says that it is still stopping.
 STOP_WAIT_S = 120.0
@@ -70,11 +71,13 @@ async def evict(reads: NodeQueries, vm: VmRecord, *, stop: bool) -> EvictionResu
         )
     # Fail before a migration if the eviction could not be stored afterwards.
     add(policy)
-    if not stop and vm_id not in policy.evicted:
+    is_evicted = vm_id in policy.evicted
+    if not stop and (is_idle(vm) or not is_evicted):
         try:
             holder = await _migrate(reads, vm_id)
         except FormationError as exc:
-            return result("unmovable", holder, exc.message)
+            if not is_evicted:
+                return result("unmovable", holder, exc.message)
     await vmm.update_policy(add)
     log.info("vm.evicted", vm_id=vm_id, holder=holder)
     if holder != reads.node_id:
@@ -94,11 +97,16 @@ async def permit(reads: NodeQueries, vm_id: str, name: str) -> EvictionResult:
 async def _migrate(reads: NodeQueries, vm_id: str) -> str:
     def is_settled() -> bool:
         vm = reads.state.view.vm(vm_id)
-        return vm is None or vm.placement is None or not shall_run(vm) or vm.status.phase is VmPhase.RUNNING
+        if vm is None or vm.placement is None:
+            return True
+        if is_idle(vm):
+            is_down = vm.status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not reads.vmm.uses_disks(vm_id)
+            return is_down and vm.status.revision == vm.spec.revision
+        return not shall_run(vm) or vm.status.phase is VmPhase.RUNNING
 
     await _wait(is_settled, READY_WAIT_S)
-    if not reads.vmm.uses_disks(vm_id):
-        raise ConflictError("only a running VM can be migrated", hint="its owner can start it first")
+    if (vm := reads.state.view.vm(vm_id)) is not None and (blocker := _blocker(vm)):
+        raise ConflictError(blocker, hint=f"formation vm show {vm.spec.name}")
     for _ in range(TRY_COUNT_MAX - 1):
         try:
             return await reads.vmm.move_vm(vm_id)
@@ -110,6 +118,17 @@ async def _migrate(reads: NodeQueries, vm_id: str) -> str:
         if (placement := reads.state.view.claim(vm_id)) is not None and placement.node_id != reads.node_id:
             return placement.node_id
     return await reads.vmm.move_vm(vm_id)
+
+
+def _blocker(vm: VmRecord) -> str:
+    """Return why only its owner can make a VM movable; empty if a move may be tried."""
+    if vm.placement is None:
+        return "it is a standby replica with volumes on this node"
+    if vm.spec.shares:
+        return "it uses a shared directory of its node"
+    if not (shall_run(vm) or is_idle(vm)):
+        return f"it is not running; to move it, its owner must first run: formation vm stop {vm.spec.name}"
+    return ""
 
 
 async def _wait(is_done: Callable[[], bool], timeout_s: float) -> bool:

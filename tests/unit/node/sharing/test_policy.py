@@ -330,6 +330,25 @@ async def test_an_evicted_vm_moves_and_does_not_return(tmp_path: Path) -> None:
         assert (await nodes.client(1).post(f"/v1/vms/{vm_id}/migrate", b"{}")).json()["node"] == "n0"
 
 
+@pytest.mark.parametrize("is_evicted", [False, True])
+async def test_eviction_moves_a_stopped_vm_with_its_data(is_evicted: bool, tmp_path: Path) -> None:
+    async with cluster(tmp_path) as nodes:
+        await nodes.client(1).post("/v1/cordon", b'{"cordon": "cordoned"}')
+        vm_id = await nodes.run_vm("web", require={})
+        nodes.worlds[0].data[vm_id] = ["row"]
+        await nodes.set_desired(vm_id, Desired.STOPPED)
+        if is_evicted:
+            assert [await nodes.evict(vm_id, action) for action in ("move", "stop", "move")] == ["unmovable", *["stopped"] * 2]
+        await nodes.client(1).post("/v1/cordon", b'{"cordon": "open"}')
+        await eventually(lambda: all(node.cordon is Cordon.OPEN for node in nodes[0].state.view.nodes()))
+        assert await nodes.evict(vm_id, "move") == "moved"
+        await trio.sleep(SETTLE_S)
+        assert (nodes.shown(vm_id)["node"], nodes.shown(vm_id)["phase"]) == ("n1", "stopped")
+        assert nodes.worlds[1].data[vm_id] == ["row"]
+        assert not await nodes[0].vmm.disks.list()
+        assert vm_id in nodes[0].vmm.sharing.current.policy.evicted
+
+
 async def test_an_evicted_vm_that_cannot_move_keeps_its_disks_and_stays_down(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes:
         vm_id = await nodes.run_vm("web")
