@@ -16,6 +16,7 @@ import base64
 import hashlib
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import NewType
 
 import base58
@@ -42,13 +43,18 @@ _BASE58_LENGTH_MAX = 64
 # Shorter prefixes are often ambiguous: with 100 VMs, 4 base32 characters collide once in 200 lookups.
 PREFIX_LENGTH_MIN = 4
 
+# Base58 takes tens of microseconds, and a node converts the keys of the same members and accounts all the time.
+_CACHED_ID_COUNT_MAX = 1024
 
+
+@lru_cache(maxsize=_CACHED_ID_COUNT_MAX)
 def node_id_of(public_key: bytes) -> NodeId:
     """The PeerId of a 32-byte Ed25519 public key."""
     assert len(public_key) == PUBLIC_KEY_SIZE_BYTES
     return NodeId(base58.b58encode(_PEER_ID_PREFIX + public_key).decode())
 
 
+@lru_cache(maxsize=_CACHED_ID_COUNT_MAX)
 def public_key_of_node(node_id: str) -> bytes:
     """Extract the 32-byte Ed25519 key from a PeerId, or raise UsageError."""
     raw = _base58(node_id)
@@ -71,6 +77,7 @@ def node_id_from_bytes(raw: bytes) -> NodeId:
     return NodeId(base58.b58encode(raw).decode())
 
 
+@lru_cache(maxsize=_CACHED_ID_COUNT_MAX)
 def account_id_of(public_key: bytes) -> AccountId:
     """The did:key of a 32-byte Ed25519 public key."""
     assert len(public_key) == PUBLIC_KEY_SIZE_BYTES
