@@ -1,7 +1,7 @@
 """Starts and stops a node.
 
 Start-up locks the data directory, then starts the services from the bottom layer up, each after the previous one is ready: p2p,
-state, images, mesh, VMs, DNS, dispatch and the API. The API socket therefore appears only when the node can serve requests.
+state, images, mesh, VMs, dispatch, DNS and the API. The API socket therefore appears only when the node can serve requests.
 
 SIGTERM or SIGINT cancels all services, which must stop within DRAIN_DEADLINE_S. Guests keep running. A second signal exits at
 once, which is safe because the store survives crashes.
@@ -119,7 +119,8 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
             nursery.start_soon(_end_on_departure, departure)
             try:
                 async with trio.open_nursery() as services:
-                    await _start_services(services, node)
+                    await start_services(services, node)
+                    await _start_listeners(services, node)
                     gc.freeze()
                     log.info("node.ready", name=settings.name, node_id=node.key.node_id, api=str(settings.api_socket))
                     supervisor.notify("READY=1")
@@ -153,7 +154,8 @@ async def end_guests(settings: NodeSettings) -> Ends:
         return ends
 
 
-async def _start_services(services: trio.Nursery, node: Node) -> None:
+async def start_services(services: trio.Nursery, node: Node) -> None:
+    """Start the services that do their I/O through the adapters of `assemble`, and so also run in the simulator."""
     addresses: tuple[str, ...] = await services.start(node.p2p.run)
     log.info("p2p.listening", addresses=list(addresses))
     await services.start(node.state.run)
@@ -165,14 +167,17 @@ async def _start_services(services: trio.Nursery, node: Node) -> None:
     await services.start(node.mesh.run)
     await services.start(node.net.run)
     await services.start(node.vmm.run)
-    await services.start(node.dns.run)
-    await services.start(node.host_dns.run, node.dns.places)
-    services.start_soon(_serve_mesh_dns, node)
     services.start_soon(node.dispatch.run)
     services.start_soon(_advertise, node, addresses)
     services.start_soon(advertise_capacity, node.reads)
     services.start_soon(propose_ipv4_range, node.reads)
     services.start_soon(Proposer(node.reads).run)
+
+
+async def _start_listeners(services: trio.Nursery, node: Node) -> None:
+    await services.start(node.dns.run)
+    await services.start(node.host_dns.run, node.dns.places)
+    services.start_soon(_serve_mesh_dns, node)
     bulk = BulkServer(state=node.state, reads=view_reads(lambda: node.state.view), path=node.settings.data_dir / SOCKET_NAME)
     await services.start(bulk.run)
     await _start_api(services, node)

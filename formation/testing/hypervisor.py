@@ -383,11 +383,14 @@ class FakeSleepingVm(SleepingVm):
 class FakeArrival:
     """A fake `Arrival`."""
 
-    def __init__(self, hypervisor: FakeHypervisor, request: BootRequest, clock: Clock) -> None:
+    def __init__(self, hypervisor: FakeHypervisor, request: BootRequest) -> None:
         self._hypervisor = hypervisor
-        self._world = hypervisor.world
-        self._vm = hypervisor.arriving[request.vm_id] = FakeVm(hypervisor.world, request, clock, hypervisor.capabilities)
+        self._vm = hypervisor.arriving[request.vm_id] = hypervisor.make_vm(request)
         self._is_whole = False
+
+    @property
+    def _world(self) -> FakeHost:
+        return self._hypervisor.world
 
     async def seed(self, fill: Callable[[Path], Awaitable[None]]) -> None:
         """See `Arrival`. The seed is only recorded, for tests to check."""
@@ -462,6 +465,10 @@ class FakeHypervisor:
             task_status.started(None)
             await trio.sleep_forever()
 
+    def make_vm(self, request: BootRequest) -> FakeVm:
+        """Create the process for a boot, a wake or an incoming migration."""
+        return FakeVm(self.world, request, self._clock, self.capabilities)
+
     def serve_agent_soon(self, vm: FakeVm) -> None:
         """Connect to the agent of a newly started or adopted VM."""
         if self._nursery is not None:
@@ -474,7 +481,7 @@ class FakeHypervisor:
             raise ConflictError(f"{request.vm_id} is already running")
         self._fault("boot")
         self._disks(request)
-        vm = FakeVm(self.world, request, self._clock, self.capabilities)
+        vm = self.make_vm(request)
         if request.snapshot is not None:
             self._restore(vm, request.snapshot)
         self.world.processes[request.vm_id] = vm
@@ -491,7 +498,7 @@ class FakeHypervisor:
             raise ConflictError(f"this node already has files of {request.vm_id}", hint="see the node's log")
         self._fault("receive")
         self._disks(request)
-        return FakeArrival(self, request, self._clock)
+        return FakeArrival(self, request)
 
     def _restore(self, vm: FakeVm, path: Path) -> None:
         kept = self.world.snapshots[path]
@@ -523,7 +530,7 @@ class FakeHypervisor:
         if (last := self.world.saved.pop(vm_id, None)) is None:
             raise UnusableMemoryError("its files are missing")
         request = replace(last.request, boot_ms=last.boot_ms, runs_until_s=runs_until_s)
-        vm = self.world.processes[vm_id] = FakeVm(self.world, request, self._clock, self.capabilities)
+        vm = self.world.processes[vm_id] = self.make_vm(request)
         vm.started_ms, vm.size, vm.plugged, vm.memory = last.started_ms, last.size, last.plugged, last.memory
         vm.guest.programs = last.guest.programs
         self.serve_agent_soon(vm)

@@ -29,8 +29,8 @@ class InvariantError(AssertionError):
 class Cluster(Nodes):
     """A cluster in which every node runs VMs. One task simulates all guards."""
 
-    def __init__(self, folder, nursery, *, voters, observers):
-        super().__init__(folder, voters=voters, observers=observers, hosts=frozenset(range(voters + observers)))
+    def __init__(self, folder, nursery, *, voters, observers, seed=0):
+        super().__init__(folder, voters=voters, observers=observers, hosts=frozenset(range(voters + observers)), seed=seed)
         self.versions = dict.fromkeys(range(len(self.keys)), __version__)
         self.synced = {}
         """VM id -> rows that its guests wrote."""

@@ -49,10 +49,10 @@ class TrioClock:
     """A wall clock that follows trio's mock clock, optionally with an offset."""
 
     def __init__(self, ahead_s: float = 0.0) -> None:
-        self._ahead_s = ahead_s
+        self.ahead_s = ahead_s
 
     def now_ns(self) -> int:
-        return START_MS * NS_PER_MS + int((trio.current_time() + self._ahead_s) * 1e9)
+        return START_MS * NS_PER_MS + int((trio.current_time() + self.ahead_s) * 1e9)
 
 
 def now_ms() -> int:
@@ -79,12 +79,14 @@ class Nodes:
         first_key: int = 1,
         network: LoopbackNetwork | None = None,
         on_mesh: bool = False,
+        seed: int = 0,
     ) -> None:
+        self.seed = seed
         self.folder = folder
         self.keys = [KeyPair(bytes([first_key + i]) * 32) for i in range(voters + observers)]
         named = [(f"n{i}", key, (f"/memory/{key.node_id}",)) for i, key in enumerate(self.keys[:voters])]
         self.manifest: Manifest = found_network(name, voters=named, founded_ms=START_MS)
-        self.network = network or LoopbackNetwork(7)
+        self.network = network or LoopbackNetwork(7 + seed)
         self.disks = [MemoryDisk() for _ in self.keys]
         self.worlds = [FakeHost() for _ in self.keys]
         self.ahead_s = dict.fromkeys(range(len(self.keys)), 0.0)
@@ -150,11 +152,11 @@ class Nodes:
             transport=self.network.transport(key.node_id),
             known_peers=known,
             linked=linked,
-            rng=random.Random(index),
+            rng=random.Random((self.seed << 16) + index),
             link_suffix=self.manifest.protocol_suffix,
         )
         store = MemoryStore(self.disks[index])
-        rng = random.Random(len(self._scopes) * 100 + index)
+        rng = random.Random((self.seed << 16) + len(self._scopes) * 100 + index)
         return assemble(
             settings,
             key=key,
@@ -165,11 +167,14 @@ class Nodes:
             p2p=p2p,
             store=store,
             pack=PackService(data_dir=folder / "images", cache_dir=folder / "cache", p2p=p2p, prepare=small_base),
-            hypervisor=FakeHypervisor(clock=clock, world=self.worlds[index])
+            hypervisor=self.make_hypervisor(index, clock)
             if index in self._hosts
             else MissingHypervisor("none was asked for", hint="formation node --hypervisor auto"),
             make_fabric=(lambda secret, port: FakeFabric()) if self._on_mesh else None,
         )
+
+    def make_hypervisor(self, index: int, clock: TrioClock) -> FakeHypervisor:
+        return FakeHypervisor(clock=clock, world=self.worlds[index])
 
     def advertisement(self, index: int, node: Node) -> NodeAdvertised:
         return advertised(node)

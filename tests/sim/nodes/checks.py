@@ -1,0 +1,224 @@
+"""The five checks of tests/sim/README.md. They see only the hosts, the replicated state and the API's records."""
+
+import json
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+import trio
+
+from formation.core.failover import policy_of
+from formation.core.spec import Desired, WhenCutOff
+from formation.vmm.devices.boot_request import boot_digest
+
+# The default failover, and the longest restart delay of each of two services.
+RETURN_S_MAX = 900.0
+REPORT_DELAY_S_MAX = 45.0
+# After a machine's fault, nodes reconnect and copying resumes within this time.
+RESUME_S_MAX = 60.0
+# A point is transferred and recorded within this time.
+TRANSFER_S_MAX = 3.0
+
+
+@dataclass
+class Data:
+    """What a service's volume must hold."""
+
+    rows: dict = field(default_factory=dict)
+    """Row -> when it was acknowledged."""
+    copied: set = field(default_factory=set)
+    """The rows that are past the documented window."""
+    home: int | None = None
+    """The machine on which the rows were last seen."""
+    was_home_lost: bool = False
+    chosen: list = field(default_factory=list)
+    """The contents that the owner has asked for."""
+    may_be_empty: bool = False
+
+
+class Checks:
+    def __init__(self, world):
+        self.failure = None
+        self.ended = trio.Event()
+        self.fault_count = 0
+        """The faults of machines that are in force."""
+        self.served_s = {}
+        """Service -> when it last served a request or began a scheduled run."""
+        self.captures = {}
+        """(VM id, time) -> the rows in a point."""
+        self._world = world
+        self._data = defaultdict(Data)
+        self._displaced = {}
+        """Row -> its machine, for the rows that a service has lost with good reason."""
+        self._worked, self._recovered, self._runs = set(), set(), set()
+        self._calm_from_s = 0.0
+        self._skewed_until_s = defaultdict(float)
+        self._false_since_s = {}
+
+    def fail(self, check, text):
+        if self.failure is None:
+            self.failure = (check, text)
+            self._world.trace(f"FAILED {check}: {text}")
+            self.ended.set()
+
+    # --- what happens ---
+
+    def allow_restore(self, service, vm_id, taken_ms):
+        self._recovered.add(vm_id)
+        self._data[service].chosen.append(self.captures[vm_id, taken_ms])
+
+    def allow_recovery(self, service, vm_id, *, is_empty):
+        self._recovered.add(vm_id)
+        self._data[service].may_be_empty |= is_empty
+
+    def note_clock_step(self, index, step_s):
+        """A node whose clock was set back gets nothing certified until the clock has caught up (docs/state.md)."""
+        self._skewed_until_s[index] = max(self._skewed_until_s[index], trio.current_time() - step_s)
+
+    def note_write(self, process, row):
+        if not process.plugged:
+            self.fail("writes", f"{process} acknowledged row {row} without the volume of its service")
+        elif self._is_current(process):
+            self._data[process.model.service].rows[row] = trio.current_time()
+        else:
+            self._displaced[row] = process.index
+
+    def note_boot(self, process, *, has_volume):
+        service = process.model.service
+        if self._data[service].rows and not (has_volume or self._data[service].may_be_empty):
+            self.fail("empty", f"{process} booted empty, but its service has {len(self._data[service].rows)} rows")
+        if process.model.is_job and (record := self._own_record(process)):
+            tick_ms = next((run.tick_ms for run in record.status.job.runs if run.number == process.run), 0)
+            if (run := (process.vm_id, tick_ms or process.run)) in self._runs:
+                self.fail("once", f"{process} repeats run {process.run}, of tick {tick_ms}")
+            self._runs.add(run)
+            self.served_s[service] = trio.current_time()
+
+    def note_stop(self, process):
+        record, guest = self._own_record(process), process.model
+        if record is None or record.spec.failover_s or guest.is_job or guest.has_failed or process.is_paused:
+            return
+        spec = record.spec
+        is_unchanged = process.recipe == boot_digest(spec) and process.generation == spec.generation and spec.trial is None
+        if is_unchanged and spec.desired is Desired.RUNNING and process.vm_id not in self._recovered:
+            self.fail("once", f"{process} has failover off and has not failed, but is being stopped")
+
+    def _own_record(self, process):
+        return self._world.hypervisors[process.index].node.state.view.vm(process.vm_id)
+
+    def _is_current(self, process):
+        """Whether the process has the service's data, and is not an instance that was replaced while its node was away."""
+        holder, data = self._world.holder(process.vm_id), self._data[process.model.service]
+        return process.index == (data.home if holder is None else holder)
+
+    def _is_away(self, index):
+        world = self._world
+        is_skewed = world.ahead_s[index] or trio.current_time() < self._skewed_until_s[index]
+        return bool(index not in world.running or world.cut_off or world.disks[index].is_full or is_skewed)
+
+    # --- at each tick ---
+
+    def check_guests(self):
+        world, seen = self._world, {}
+        if self.fault_count:
+            self._calm_from_s = max(trio.current_time(), 0, *self._skewed_until_s.values()) + RESUME_S_MAX
+        for data in self._data.values():
+            data.was_home_lost |= data.home is not None and self._is_away(data.home)
+        for process in world.processes():
+            if not process.is_active or (record := world.records.get(process.vm_id)) is None:
+                continue
+            may_run_twice = record.spec.failover_s and policy_of(record.spec).when_cut_off is WhenCutOff.RUN
+            if seen.setdefault(process.vm_id, process) is not process and not (
+                may_run_twice or process.vm_id in self._recovered
+            ):
+                self.fail("once", f"{process} runs at the same time as {seen[process.vm_id]}")
+            if process.model.is_healthy and record.status.phase == "running":
+                self._worked.add(process.vm_id)
+            if process.plugged and self._is_current(process):
+                self._check_rows(process, record)
+
+    def _check_rows(self, process, record):
+        data, present, now_s = self._data[process.model.service], set(process.rows), trio.current_time()
+        if lost := data.rows.keys() - present:
+            if present in data.chosen:
+                data.chosen.remove(present)
+            elif data.may_be_empty and not present:
+                data.may_be_empty = False
+            elif not data.was_home_lost:
+                self.fail("writes", f"{process} lacks the rows {sorted(lost)}, although n{data.home} was not lost")
+            elif lost & data.copied:
+                self.fail("writes", f"{process} lacks the rows {sorted(lost & data.copied)}, which are older than the window")
+            self._world.trace(f"{process} has lost {len(lost)} rows")
+            self._displaced |= dict.fromkeys(lost, data.home)
+            data.rows = {row: at_s for row, at_s in data.rows.items() if row in present}
+        if data.home != process.index or now_s > self._calm_from_s:
+            data.home, data.was_home_lost = process.index, False
+        if (before_s := now_s - _window_s(record)) > self._calm_from_s:
+            data.copied = {row for row, at_s in data.rows.items() if at_s < before_s}
+
+    def check_reports(self):
+        """Each node with a quorum must correct a false report in time."""
+        now_s, false_since_s = trio.current_time(), {}
+        for index, node in self._world.running.items():
+            for record in node.state.view.vms() if node.state.status().has_quorum else ():
+                for claim in self._false_claims(record, node.reads.vm(record)):
+                    text = f"n{index} reports that {record.spec.name} {claim}"
+                    false_since_s[text] = self._false_since_s.get(text, now_s)
+                    if now_s - false_since_s[text] > REPORT_DELAY_S_MAX:
+                        self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
+        self._false_since_s = false_since_s
+
+    def _false_claims(self, record, shown):
+        if record.placement is None:
+            return
+        host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
+        process = host.processes.get(record.vm_id)
+        if shown["phase"] == "running" and record.vm_id not in host.saved:
+            if process is None or process.is_paused:
+                yield "is running"
+            elif shown["serving"] and record.spec.health and not (process.is_active and process.model.is_healthy):
+                yield "is serving"
+        if shown["phase"] in ("stopped", "failed") and process is not None and process.is_active:
+            yield "has ended"
+        if shown["copies"]["state"] == "current":
+            copied, before_s = self.captures[record.vm_id, shown["copies"]["taken_ms"]], trio.current_time() - _window_s(record)
+            if any(at_s < before_s and row not in copied for row, at_s in self._data[record.spec.app.service].rows.items()):
+                yield "has a current copy"
+
+    # --- after the faults ---
+
+    async def check_return(self):
+        began_s = trio.current_time()
+        while missing := list(self._not_back(began_s)):
+            if trio.current_time() - began_s > RETURN_S_MAX:
+                self.fail("returns", f"{', '.join(missing)} did not serve within {RETURN_S_MAX:.0f} s after the faults")
+            await trio.sleep(1)
+        while self._false_since_s:  # noqa: ASYNC110 - `check_reports` decides
+            await trio.sleep(1)
+
+    def _not_back(self, since_s):
+        """Yield the services that have worked and do not serve, unless the user left them or their database stopped."""
+        world = self._world
+        for service in ("cron", "db", "web"):
+            vms = [vm for vm in world.vms_of(service) if vm.spec.desired is Desired.RUNNING]
+            vms = [vm for vm in vms if vm.vm_id in self._worked or (service == "cron" and vm.status.job.runs)]
+            if not vms and service == "db":
+                return
+            healthy = {vm.vm_id for vm in world.processes(service) if vm.is_active and vm.model.is_healthy}
+            is_up = all(
+                vm.spec.job or (vm.vm_id in healthy and vm.status.phase == "running" and not vm.spec.trial) for vm in vms
+            )
+            if vms and not (is_up and self.served_s.get(service, -math.inf) > since_s):
+                yield service
+
+    def check_disks(self):
+        """Every row must be on some disk, also one that its service has lost, unless its machine was destroyed."""
+        world = self._world
+        stored = {row for path in world.folder.glob("n*/vms/retained/*/*.raw") for row in json.loads(path.read_bytes())[2]}
+        stored.update(*(rows for host in world.worlds for rows in host.data.values()))
+        if lost := set(self._displaced).union(*(data.rows for data in self._data.values())) - stored:
+            self.fail("writes", f"the rows {sorted(lost)} are on no disk")
+
+
+def _window_s(record):
+    return 2 * record.spec.copies.every_s + TRANSFER_S_MAX

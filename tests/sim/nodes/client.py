@@ -1,0 +1,102 @@
+"""Runs the real, synchronous client in virtual time: in a greenlet whose requests and sleeps its trio task carries out."""
+
+import importlib
+import math
+import pkgutil
+import time
+from functools import cache
+
+import httpx
+import trio
+
+import formation.client
+from formation.client import node
+from formation.client.apps import copied, operations, sources
+from formation.client.cloud import Cloud
+from formation.client.facts import Finished
+from formation.client.keystore import Signer
+from tests.sim.nodes.system import RUNNING_AS
+from tests.sim.nodes.world import IMAGE
+from tests.unit.node.nodes import USER
+
+# Polling is most of what a long wait costs, so the client oversleeps by a share of the time since its last write.
+OVERSLEEP_SHARE, OVERSLEEP_S_MAX = 0.4, 5.0
+
+
+class Interrupted(BaseException):
+    """Ends the client as SIGKILL would."""
+
+
+@cache
+def _modules_with_time():
+    names = (each.name for each in pkgutil.walk_packages(formation.client.__path__, "formation.client."))
+    return [module for module in map(importlib.import_module, names) if getattr(module, "time", None) is time]
+
+
+class Terminal:
+    """Runs one command at a time on a machine. It serves as the client's transport and as its `time` module."""
+
+    gmtime, strftime, monotonic = time.gmtime, time.strftime, staticmethod(trio.current_time)
+
+    def __init__(self, world, patch):
+        self._world, self._index, self._written_s, self._intents_left = world, 0, 0.0, math.inf
+        self._apis = {}
+        for module in _modules_with_time():
+            patch.setattr(module, "time", self)
+        patch.setattr(node, "NodeTransport", lambda _: self)
+        patch.setattr(sources, "pull_image", lambda *_, **__: {"digest": IMAGE})
+        patch.setattr(sources, "describe_image", lambda _, digest: {"digest": digest})
+        patch.setattr(operations, "origin_of", lambda _: "0" * 32)
+        patch.setattr(copied, "run_program", self._run_program)
+
+    async def run(self, command, index, *, intent_count_max=math.inf):
+        """Call `command` with a `Cloud`."""
+        self._index, self._written_s, self._intents_left = index, trio.current_time(), intent_count_max
+        return await trio.to_thread.run_sync(command, Cloud(node.Client("/unused"), lambda: Signer(USER.account_id, USER)))
+
+    def time_ns(self):
+        return self._world.hypervisors[self._index].clock.now_ns()
+
+    def time(self):
+        return self.time_ns() / 1e9
+
+    def sleep(self, duration_s):
+        late_s = min(OVERSLEEP_SHARE * (trio.current_time() - self._written_s), OVERSLEEP_S_MAX)
+        trio.from_thread.run(trio.sleep, duration_s + late_s)
+
+    def handle_request(self, request):
+        if self._intents_left <= 0:
+            raise Interrupted
+        if self._index not in self._world.running:
+            raise ConnectionRefusedError
+        if request.url.path == "/v1/intents" and b"activity/" not in request.read():
+            self._written_s = trio.current_time()
+            self._intents_left -= 1
+        response = trio.from_thread.run(self._send, request)
+        return httpx.Response(response.status, headers=response.headers, stream=httpx.ByteStream(response.body))
+
+    async def _send(self, request):
+        hypervisor, url = self._world.hypervisors[self._index], request.url
+        if hypervisor not in self._apis:
+            self._apis[hypervisor] = self._world.client(self._index)
+        token = RUNNING_AS.set(hypervisor)
+        try:
+            with trio.move_on_after(request.extensions["timeout"]["read"] or math.inf) as hypervisor.request_scope:
+                response = await self._apis[hypervisor].request(
+                    request.method, url.path, query=url.query.decode(), body=request.read(), headers=dict(request.headers)
+                )
+        except trio.TooSlowError:
+            raise TimeoutError from None
+        finally:
+            RUNNING_AS.reset(token)
+        if hypervisor.is_killed:
+            raise ConnectionResetError
+        if hypervisor.request_scope.cancelled_caught:
+            raise TimeoutError
+        if response.raised is not None:
+            raise response.raised
+        return response
+
+    def _run_program(self, _api, vm_id, program, **_):
+        has_written = "written" in program.arguments and any(vm.rows for vm in self._world.processes() if vm.vm_id == vm_id)
+        return Finished(status=int(has_written), output=b"", errors=b"")

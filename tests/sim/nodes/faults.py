@@ -1,0 +1,116 @@
+"""The faults. Each is a generator that begins its fault, yields while the fault lasts, and ends it."""
+
+import trio
+
+from tests.sim.nodes.hypervisor import KILLED
+from tests.sim.nodes.plan import SERVICE_FAULTS
+
+# A fault that waits for events begins after this time without them.
+EVENT_WAIT_S = 8.0
+CLOCK_ERRORS_S = (-90, -20, -2, 2, 20, 90)
+
+
+class Faults:
+    def __init__(self, world):
+        self._world = world
+        self._switching = trio.Lock()
+
+    async def inject(self, fault):
+        world = self._world
+        with trio.move_on_after(EVENT_WAIT_S):
+            for _ in range(fault.after_events):
+                await world.trace.changed.wait()
+        await trio.sleep(world.rng.choice((0.001, 0.02, 0.5)) * world.rng.random())
+        holders = [index for vm in world.vms_of(fault.service) if (index := world.holder(vm.vm_id)) is not None]
+        index = world.rng.choice(holders if holders and not fault.is_elsewhere else range(len(world.keys)))
+        is_of_machine = fault.kind not in SERVICE_FAULTS
+        steps = getattr(self, fault.kind)(index if is_of_machine else fault.service)
+        name = f"{fault.kind} {f'n{index}' if is_of_machine else fault.service}"
+        async with self._switching:
+            world.trace(f"FAULT {name}")
+            world.checks.fault_count += is_of_machine
+            await anext(steps)
+        await trio.sleep(fault.length_s)
+        async with self._switching:
+            world.trace(f"FAULT ENDS {name}")
+            await anext(steps, None)
+            world.checks.fault_count -= is_of_machine
+
+    async def _outage(self, end, indices):
+        world = self._world
+        await end(*indices)
+        yield
+        for index in world.rng.sample(indices, len(indices)):
+            if index not in world.destroyed:
+                await world.boot_machines(index)
+                await trio.sleep(world.rng.choice((0.01, 0.5, 4)))
+
+    def kill(self, index):
+        return self._outage(self._world.kill, [index])
+
+    def kill_others(self, index):
+        return self._outage(self._world.kill, [other for other in range(len(self._world.keys)) if other != index])
+
+    def cut_power(self, index):
+        return self._outage(self._world.cut_power, [index])
+
+    def black_out(self, _):
+        return self._outage(self._world.cut_power, range(len(self._world.keys)))
+
+    def destroy(self, index):
+        """A machine that the quorum needs only loses its power."""
+        world = self._world
+        if not world.destroyed and (world.plan.voter_count >= 3 or index >= world.plan.voter_count):
+            world.destroyed.add(index)
+        return self.cut_power(index)
+
+    async def partition(self, index):
+        world = self._world
+        world.partition(index, *world.rng.sample(range(len(world.keys)), len(world.keys) == 4))
+        yield
+        world.partition()
+
+    async def fill_disk(self, index):
+        self._world.disks[index].is_full = True
+        yield
+        self._world.disks[index].is_full = False
+
+    async def shift_clock(self, index):
+        self._set_clock(index, self._world.rng.choice(CLOCK_ERRORS_S))
+        yield
+        self._set_clock(index, 0)
+
+    def _set_clock(self, index, ahead_s):
+        world = self._world
+        world.trace(f"the clock of n{index} is {ahead_s} s ahead")
+        world.checks.note_clock_step(index, ahead_s - world.ahead_s[index])
+        world.ahead_s[index] = world.hypervisors[index].clock.ahead_s = ahead_s
+
+    async def slow_start(self, service):
+        """The service starts again, and replays its journal for as long as the fault lasts."""
+        self._world.slow[service] += 1
+        self._crash_vms(service)
+        yield
+        self._world.slow[service] -= 1
+
+    async def crash_service(self, service):
+        self._world.crashing[service] += 1
+        yield
+        self._world.crashing[service] -= 1
+
+    async def hang_service(self, service):
+        """Only a restart helps a service whose health check has passed. Any other recovers with the end of the fault."""
+        for process in self._world.processes(service):
+            process.model.is_hung = True
+        yield
+        saved = [vm for host in self._world.worlds for vm in host.saved.values()]
+        for process in (*self._world.processes(service), *saved):
+            process.model.is_hung &= process.model.has_passed_check
+
+    async def crash_vm(self, service):
+        self._crash_vms(service)
+        yield
+
+    def _crash_vms(self, service):
+        for process in self._world.processes(service):
+            process.crash(KILLED)

@@ -1,0 +1,114 @@
+"""A modelled guest: the supervisor of `pack/guest`, and a service that behaves as its environment variables say.
+
+| variable | meaning |
+|---|---|
+| `SERVICE`, `VERSION` | identify it |
+| `START_S` | the time until it listens, or until a job ends |
+| `WITHOUT_DB` | while no database is reachable, it `exits` or is `unhealthy` |
+| `DEFECT` | this version always `exits`, or is always `unhealthy` |
+"""
+
+import msgspec
+
+from formation.pack.fs.cpio import read_cpio
+from formation.pack.guest import AGENT_PROGRAM, OVERDUE_PROGRAM
+from formation.vmm.guest import activity
+
+HEALTH_PROGRAM = "check-health"
+PORT = 80
+KERNEL_S = 1.0
+# As in supervisor.c and ready.c.
+BACKOFF_S_MAX, STEADY_S, RECOVERED_S, CRASH_LOOP_COUNT, NO_PORT_S = 30, 10, 60, 3, 15
+NO_PORT = f"the service does not listen on its exposed port {PORT}"
+
+
+class Guest(msgspec.Struct, kw_only=True):
+    """A guest's memory, which migration and sleep preserve. Times are on its own clock, which stops while it is paused."""
+
+    env: dict[str, str]
+    is_job: bool
+    now_s: float = 0.0
+    started_s: float = KERNEL_S
+    backoff_s: int = 1
+    crash_count: int = 0
+    request_count: int = 0
+    is_listening: bool = False
+    is_ready: bool = False
+    is_overdue: bool = False
+    is_hung: bool = False
+    is_healthy: bool = False
+    has_passed_check: bool = False
+    has_failed: bool = False
+    """Whether it has given its node a reason to stop it."""
+    problem: str = ""
+    exit_status: int | None = None
+
+    @classmethod
+    def boot(cls, request):
+        files = {entry.name: entry.data for entry in read_cpio(request.config_cpio)}
+        env = dict(each.split("=", 1) for each in files["formation/vm/env"].decode().split("\0") if each)
+        return cls(env=env, is_job="formation/vm/job" in files)
+
+    @property
+    def service(self):
+        return self.env["SERVICE"]
+
+    def step(self, elapsed_s, *, has_db, is_slow, is_crashing):
+        """Advance the guest, and yield its status messages."""
+        self.now_s += elapsed_s
+        ran_s = self.now_s - self.started_s
+        if ran_s < 0 or self.exit_status is not None:
+            return
+        defects = {self.env.get("DEFECT"), None if has_db else self.env.get("WITHOUT_DB")}
+        must_exit, has_started = is_crashing or "exits" in defects, ran_s >= float(self.env["START_S"]) and not is_slow
+        if must_exit and not self.is_job:
+            yield from self._restart(ran_s)
+            return
+        self.is_listening |= has_started and not self.is_job
+        self.is_healthy = self.is_listening and not self.is_hung and "unhealthy" not in defects
+        if self.crash_count and ran_s >= RECOVERED_S:
+            self.crash_count = 0
+            yield from self._report("")
+        if self.is_listening and self.problem == NO_PORT:
+            yield from self._report("")
+        if not self.is_ready and (self.is_job or self.is_listening or self.is_overdue):
+            self.is_ready = True
+            yield "ready"
+        elif not self.is_ready and ran_s >= NO_PORT_S:
+            yield from self._report(NO_PORT)
+        elif self.is_job and has_started:
+            self.exit_status = int(must_exit)
+            yield f"exited {self.exit_status}"
+
+    def _restart(self, ran_s):
+        delay_s = 1 if ran_s >= STEADY_S else self.backoff_s
+        self.started_s, self.backoff_s = self.now_s + delay_s, min(2 * delay_s, BACKOFF_S_MAX)
+        self.is_listening = self.is_healthy = self.is_hung = False
+        self.has_failed = True
+        self.crash_count += 1
+        cause = "the service ended with status 1"
+        yield f"failed {cause}"
+        yield from self._report(f"{cause} and was restarted" if self.crash_count < CRASH_LOOP_COUNT else f"crash loop: {cause}")
+
+    def _report(self, problem):
+        if problem != self.problem:
+            self.problem = problem
+            yield f"problem {problem}"
+
+    def greeting(self):
+        """Return the messages that each new connection of the host gets."""
+        exits = [] if self.exit_status is None else [f"exited {self.exit_status}"]
+        return [f"problem {self.problem}", "ready" if self.is_ready else "starting", *exits]
+
+    def run(self, arguments):
+        """Return a program's exit status and output."""
+        if HEALTH_PROGRAM in arguments:
+            self.has_failed |= self.has_passed_check and not self.is_healthy
+            self.has_passed_check |= self.is_healthy
+            return (0, b"") if self.is_healthy else (1, b"no response")
+        if arguments[:2] == (AGENT_PROGRAM, "connect"):
+            return int(not self.is_listening), b""
+        if arguments == activity.PROGRAM:
+            return 0, b"eth0: 0 %d\nIp: 1 64 %d\n" % (self.request_count, self.request_count)
+        self.is_overdue |= arguments == OVERDUE_PROGRAM
+        return 0, b""

@@ -1,0 +1,133 @@
+"""Draws a run from a seed: the cluster, the app and the episodes. The product has no influence on what is drawn."""
+
+import random
+from dataclasses import dataclass
+
+from tests.sim.nodes.guest import HEALTH_PROGRAM, PORT
+
+APP = "shop"
+# (nodes, voters) -> weight. Most users have one or two machines.
+SIZES = {(1, 1): 7, (2, 1): 5, (2, 2): 1, (3, 3): 5, (4, 3): 1, (4, 4): 1}
+ACTIONS = ("", "update", "update", "break_update", "interrupt_up", "roll_back", "sleep", "run_job", "restore", "redeploy")
+CLUSTER_ACTIONS = ("move", "move", "move_stopped", "drain", "recover")
+SERVICE_FAULTS = ("slow_start", "crash_service", "hang_service", "crash_vm")
+FAULTS = (*SERVICE_FAULTS, "kill", "kill", "cut_power", "cut_power", "black_out", "fill_disk", "shift_clock")
+CLUSTER_FAULTS = ("partition", "partition", "kill_others", "destroy")
+# The longest outlasts a lease with the default failover.
+LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault:
+    kind: str
+    service: str
+    """The fault hits this service, or its machine."""
+    is_elsewhere: bool
+    """It hits a random machine instead."""
+    after_events: int
+    """It begins after this many lines of the trace, which is when something is under way."""
+    length_s: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Episode:
+    """A user action and the faults that overlap it."""
+
+    action: str
+    service: str
+    faults: tuple[Fault, ...]
+    rest_s: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    seed: int
+    node_count: int
+    voter_count: int
+    services: dict
+    """As in a Compose file."""
+    stateful: tuple[str, ...]
+    quiet: tuple[str, ...]
+    """The services without requests until their first update."""
+    episodes: tuple[Episode, ...]
+    sync_slowdown: int
+    """Stretches the pause between idle anti-entropy rounds, which are a fifth of a run's cost."""
+
+
+def draw_plan(seed):
+    rng = random.Random(f"plan {seed}")
+    node_count, voter_count = _weighted(rng, SIZES)
+    services = _draw_services(rng)
+    actions, faults = ACTIONS + CLUSTER_ACTIONS * (node_count > 1), FAULTS + CLUSTER_FAULTS * (node_count > 1)
+    episodes = [_draw_episode(rng, "up", rng.choices(faults, k=rng.random() < 0.15))]
+    for action in rng.choices(actions, k=rng.randint(2, 3)):
+        kinds = rng.choices(faults, k=rng.choice((not action, 1, 1, 1, 2)))
+        episodes.append(_draw_episode(rng, action, kinds))
+    return Plan(
+        seed=seed,
+        node_count=node_count,
+        voter_count=voter_count,
+        services=services,
+        stateful=tuple(name for name, service in services.items() if service.get("volumes")),
+        quiet=("web",) * (rng.random() < 0.4),
+        episodes=tuple(episodes),
+        sync_slowdown=_weighted(rng, {1: 1, 5: 7}),
+    )
+
+
+def _draw_episode(rng, action, kinds):
+    service = rng.choice(("db", "web"))
+    faults = tuple(
+        Fault(
+            kind=kind,
+            service=rng.choice((service, service, "db", "web")),
+            is_elsewhere=rng.random() < 0.25,
+            after_events=rng.randrange(rng.choice((4, 16))),
+            length_s=_weighted(rng, LENGTHS_S),
+        )
+        for kind in kinds
+    )
+    return Episode(action=action, service=service, faults=faults, rest_s=rng.choice((0, 3, 10, 30)))
+
+
+def _draw_services(rng):
+    db, web = (
+        _draw_server(rng, "db", "data:/data"),
+        _draw_server(rng, "web", rng.choice(("", "", "files:/data", "./site:/data"))),
+    )
+    services = {"db": db, "web": web}
+    web["environment"]["WITHOUT_DB"] = rng.choice(("exits", "unhealthy", "works"))
+    on_db = {"db": {"condition": "service_healthy" if "healthcheck" in db and rng.random() < 0.7 else "service_started"}}
+    web["depends_on"] = dict(on_db) if rng.random() < 0.8 else {}
+    if rng.random() < 0.5:
+        web["x-formation"] |= {"hostname": "shop.example.org", "port": PORT}
+    if not web["volumes"] and rng.random() < 0.3:
+        web["x-formation"]["replicas"] = 2
+    elif rng.random() < 0.3:
+        web["x-formation"]["sleep_after"] = "10s"
+    if rng.random() < 0.2:
+        services["migrate"] = _service("migrate", start_s=2) | {"depends_on": on_db}
+        web["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
+    if rng.random() < 0.25:
+        options = {"schedule": "* * * * *", "failover": "20s"}
+        services["cron"] = _service("cron", start_s=rng.choice((2, 40))) | {"x-formation": options}
+    return services
+
+
+def _draw_server(rng, name, mount):
+    options = {"failover": "20s"} if rng.random() < 0.5 else {}
+    if mount and rng.random() < 0.7:
+        options["copy_every"] = "10s"
+    service = _service(name, start_s=rng.choice((0, 1, 4)))
+    service |= {"expose": [PORT], "restart": rng.choice(("always", "on-failure")), "x-formation": options}
+    if rng.random() < 0.7:
+        service["healthcheck"] = {"test": ["CMD", HEALTH_PROGRAM], "interval": "5s", "timeout": "3s", "retries": 3}
+    return service | {"volumes": [mount] if mount else []}
+
+
+def _service(name, *, start_s):
+    return {"image": "example.org/service", "environment": {"SERVICE": name, "VERSION": "0", "START_S": str(start_s)}}
+
+
+def _weighted(rng, weights):
+    return rng.choices(list(weights), list(weights.values()))[0]

@@ -1,0 +1,117 @@
+"""Carries out a plan, and records its trace."""
+
+import gc
+import hashlib
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from formation.state.sync import service as sync
+from tests.runner.virtual_time import virtual_time
+from tests.sim.nodes.clock import JumpingClock
+from tests.sim.nodes.faults import Faults
+from tests.sim.nodes.plan import Plan
+from tests.sim.nodes.system import RUNNING_AS, simulated_system
+from tests.sim.nodes.user import User
+from tests.sim.nodes.world import World
+
+# Far longer than all faults, timeouts and checks of a plan.
+RUN_S_MAX = 4000
+# Lets the nodes notice the last fault, and act on the last command.
+SETTLE_S = 6
+
+
+class Trace:
+    def __init__(self, directory):
+        self.lines = []
+        """(time, whether it is from a node's log, text)"""
+        self.changed = trio.Event()
+        self._directory = str(directory)
+
+    def __call__(self, text, *, is_log=False):
+        self.lines.append((trio.current_time(), is_log, text.replace(self._directory, "")))
+        if not is_log:
+            self.changed.set()
+            self.changed = trio.Event()
+
+
+@dataclass(frozen=True)
+class Result:
+    plan: Plan
+    lines: list
+    check: str = ""
+    """The check that failed, if any."""
+    message: str = ""
+
+    @property
+    def trace_hash(self):
+        return hashlib.sha256(repr([line for line in self.lines if not line[1]]).encode()).hexdigest()[:16]
+
+    def describe(self, *, has_logs=False):
+        plan = self.plan
+        lines = [f"{plan.node_count} nodes, of which {plan.voter_count} vote", *(f"{k}: {v}" for k, v in plan.services.items())]
+        lines += [f"{at_s:8.3f} {text}" for at_s, is_log, text in self.lines if has_logs or not is_log]
+        return "\n".join([*lines, f"trace {self.trace_hash}; replay: python -m tests.sim.nodes --seed {plan.seed} --logs"])
+
+
+def run(plan, mutation=None):
+    """Return the `Result`. `mutation` is called with a `MonkeyPatch`."""
+    gc.disable()
+    try:
+        with TemporaryDirectory(prefix="sim-", dir="/dev/shm") as directory, virtual_time(plan.seed):
+            return trio.run(_run, plan, mutation, Path(directory), clock=JumpingClock())
+    finally:
+        gc.enable()
+
+
+async def _run(plan, mutation, directory):
+    trace = Trace(directory)
+
+    def on_log(level, fields):
+        if (hypervisor := RUNNING_AS.get()) is not None and not hypervisor.is_killed:
+            trace(f"    n{hypervisor.index} {level} {fields.pop('event')} {fields}", is_log=True)
+            if fields.get("exc_info"):
+                world.checks.fail("crash", f"n{hypervisor.index} logged an unexpected exception: {traceback.format_exc()}")
+
+    with simulated_system(on_log) as patch:
+        patch.setattr(sync, "INTERVAL_S", sync.INTERVAL_S * plan.sync_slowdown)
+        if mutation is not None:
+            mutation(patch)
+        async with trio.open_nursery() as nursery:
+            world = World(directory, nursery, plan, trace)
+            nursery.start_soon(_play, world, User(world, patch))
+            with trio.move_on_after(RUN_S_MAX) as limit:
+                await world.checks.ended.wait()
+            if limit.cancelled_caught:
+                world.checks.fail("crash", "a command or a node hangs")
+            result = Result(plan, list(trace.lines), *world.checks.failure or ())
+            for index, hypervisor in world.hypervisors.items():
+                hypervisor.kill()
+                world.disks[index].is_full = False
+            nursery.cancel_scope.cancel()
+    return result
+
+
+async def _play(world, user):
+    faults = Faults(world)
+    await world.found()
+    for episode in world.plan.episodes:
+        async with trio.open_nursery() as nursery:
+            for fault in episode.faults:
+                nursery.start_soon(faults.inject, fault)
+            if episode.action:
+                await getattr(user, episode.action)(episode.service)
+        await trio.sleep(episode.rest_s)
+        await user.reopen()
+    world.trace("THE FAULTS HAVE ENDED")
+    world.quiet.clear()
+    await trio.sleep(SETTLE_S)
+    await user.reopen()
+    await user.replace_destroyed()
+    await world.checks.check_return()
+    world.checks.check_disks()
+    world.trace("END")
+    world.checks.ended.set()

@@ -1,0 +1,158 @@
+"""The user's actions, through the real client. Any of them may fail with an error message; the checks must hold regardless."""
+
+import copy
+import json
+import math
+from itertools import count
+
+import trio
+
+from formation.core.errors import FormationError
+from tests.sim.nodes.client import Interrupted, Terminal
+from tests.sim.nodes.plan import APP
+
+TIMEOUT_S = 40
+DRAIN_S = 20
+
+
+class User:
+    def __init__(self, world, patch):
+        self._world, self._rng, self._terminal = world, world.rng, Terminal(world, patch)
+        self._services = copy.deepcopy(world.plan.services)
+        self._versions = count(1)
+        self._drained = set()
+        self._directory = world.folder / APP
+        (self._directory / "site").mkdir(parents=True)
+        (self._directory / "site/index.html").write_text("hello")
+
+    async def _run(self, title, command, *, at=None, intent_count_max=math.inf):
+        """Run a command, by default on a random machine that is up, and return whether it succeeded."""
+        world = self._world
+        at = self._rng.choice(sorted(world.running) or [0]) if at is None else at
+        world.trace(f"USER on n{at}: {title}")
+        try:
+            await self._terminal.run(command, at, intent_count_max=intent_count_max)
+        except (FormationError, Interrupted) as exc:
+            world.trace(f"USER: {title} failed: {exc!r}")
+            return False
+        world.trace(f"USER: {title} succeeded")
+        return True
+
+    def _show(self, progress):
+        if progress.kind != "waiting":
+            self._world.trace(f"up: {progress}")
+
+    def _name(self, service):
+        return min((vm.spec.name for vm in self._world.vms_of(service)), default=f"{APP}-{service}")
+
+    def _machine(self, service):
+        return next(
+            (self._world.holder(vm.vm_id) for vm in self._world.records.values() if vm.spec.name == self._name(service)), None
+        )
+
+    async def up(self, service="", **options):
+        compose = {"services": self._services, "volumes": {"data": {}, "files": {}}}
+        (self._directory / "compose.yaml").write_text(json.dumps(compose))
+
+        def command(cloud):
+            plan = cloud.apps.plan(self._directory, environ={})
+            if self._world.records:
+                self._world.quiet.discard(service)
+            cloud.apps.apply(plan, timeout_s=TIMEOUT_S, on_progress=self._show)
+
+        await self._run("up", command, **options)
+
+    async def update(self, service, **options):
+        version = str(next(self._versions))
+        for name in {service, "migrate"} & self._services.keys():
+            self._services[name]["environment"]["VERSION"] = version
+        await self.up(service, **options)
+
+    async def break_update(self, service):
+        definition = self._services[service]
+        definition["environment"]["DEFECT"] = self._rng.choice(("exits", "unhealthy")[: 1 + ("healthcheck" in definition)])
+        await self.update(service, intent_count_max=self._rng.choice((math.inf, self._rng.randint(2, 5))))
+        del definition["environment"]["DEFECT"]
+
+    async def interrupt_up(self, service):
+        await self.update(service, intent_count_max=self._rng.randint(1, 5))
+        if self._rng.random() < 0.5:
+            await self.up()
+
+    async def roll_back(self, service):
+        await self.update(service)
+        await self._run("rollback", lambda cloud: cloud.apps.rollback(APP, timeout_s=TIMEOUT_S, on_progress=self._show))
+
+    async def redeploy(self, _):
+        await self._run("down", lambda cloud: cloud.apps.down(APP, timeout_s=TIMEOUT_S, on_progress=self._show))
+        await self.up()
+
+    async def sleep(self, service):
+        await self._run(f"sleep {service}", lambda cloud: cloud.vms.get(self._name(service)).sleep())
+
+    async def run_job(self, service):
+        if job := min({"cron", "migrate"} & self._services.keys(), default=""):
+            await self._run(f"run {job}", lambda cloud: cloud.vms.get(self._name(job)).run_now(timeout_s=TIMEOUT_S))
+        else:
+            await self._stop(service)
+            await self._start(service)
+
+    async def _stop(self, service):
+        await self._run(f"stop {service}", lambda c: c.vms.get(self._name(service)).stop().wait("stopped", timeout_s=TIMEOUT_S))
+
+    async def _start(self, service):
+        await self._run(f"start {service}", lambda cloud: cloud.vms.get(self._name(service)).start())
+
+    async def move(self, service):
+        path = f"/v1/vms/{self._name(service)}/migrate"
+        await self._run(f"migrate {service}", lambda cloud: cloud.api.post_json(path, {}), at=self._machine(service))
+
+    async def move_stopped(self, service):
+        await self._stop(service)
+        await self.move(service)
+        await self._start(service)
+
+    async def drain(self, service):
+        self._drained.add(index := self._machine(service) or 0)
+        await self._run("drain", lambda cloud: cloud.api.post_json("/v1/cordon", {"cordon": "draining"}), at=index)
+        await trio.sleep(DRAIN_S)
+
+    async def reopen(self):
+        for index in sorted(self._drained - self._world.destroyed):
+            if await self._run("uncordon", lambda cloud: cloud.api.post_json("/v1/cordon", {"cordon": "open"}), at=index):
+                self._drained.remove(index)
+
+    async def restore(self, service):
+        service = service if service in self._world.plan.stateful else "db"
+
+        def command(cloud):
+            vm = cloud.vms.get(self._name(service))
+            point = cloud.backups.create(vm.id)
+            self._terminal.sleep(3)
+            vm.stop().wait("stopped", timeout_s=TIMEOUT_S)
+            self._world.checks.allow_restore(service, vm.id, point["taken_ms"])
+            vm.recover(point=point["number"])
+
+        await self._run(f"restore {service}", command)
+
+    async def recover(self, service):
+        """Recover a VM whose node may have become unreachable. Without a copy, accept empty disks."""
+
+        def command(cloud):
+            vm = cloud.vms.get(self._name(service))
+            is_empty = vm.phase == "unknown" and not vm.record["copies"]["point"]
+            self._world.checks.allow_recovery(service, vm.id, is_empty=is_empty)
+            vm.recover(empty=is_empty)
+
+        await trio.sleep(15)
+        await self._run(f"recover {service}", command)
+
+    async def replace_destroyed(self):
+        """Give the only command that a fault may require: recover the VMs that cannot fail over from a destroyed machine."""
+        world = self._world
+        for service in world.plan.stateful:
+            for vm in world.vms_of(service):
+                shown = world[min(world.running)].reads.vm(vm)
+                is_lost = shown["disks_on"] in [world.node_ids[index] for index in world.destroyed]
+                if is_lost and not (vm.spec.failover_s and shown["copies"]["point"]):
+                    await self.recover(service)
