@@ -17,7 +17,8 @@ class JumpingClock(trio.abc.Clock):
 
     def deadline_to_sleep_time(self, deadline):
         """Trio calls this only when all tasks wait."""
-        assert deadline < math.inf, "all tasks wait for ever"
+        if deadline == math.inf:
+            return math.inf
         self._now_s = max(self._now_s, deadline)
         return 0
 
