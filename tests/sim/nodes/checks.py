@@ -3,12 +3,14 @@
 import json
 import math
 from collections import defaultdict
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 import trio
 
 from formation.core.failover import policy_of
 from formation.core.spec import Desired, WhenCutOff
+from formation.vmm.copies.runner import staging
 from formation.vmm.devices.boot_request import boot_digest
 
 # The default failover, and the longest restart delay of each of two services.
@@ -18,6 +20,8 @@ REPORT_DELAY_S_MAX = 45.0
 RESUME_S_MAX = 60.0
 # A point is transferred and recorded within this time.
 TRANSFER_S_MAX = 3.0
+CAPTURED_ROWS = ContextVar("captured_rows")
+"""The rows in the current task's last capture."""
 
 
 @dataclass
@@ -44,8 +48,8 @@ class Checks:
         """The faults of machines that are in force."""
         self.served_s = {}
         """Service -> when it last served a request or began a scheduled run."""
-        self.captures = {}
-        """(VM id, time) -> the rows in a point."""
+        self._points = {}
+        """Root -> the rows that the disk had when the point was taken."""
         self._world = world
         self._data = defaultdict(Data)
         self._displaced = {}
@@ -63,9 +67,17 @@ class Checks:
 
     # --- what happens ---
 
-    def allow_restore(self, service, vm_id, taken_ms):
+    def watch_points(self, patch):
+        def write_point(*arguments, write=staging.write_point, **options):
+            written = write(*arguments, **options)
+            self._points[written.root] = CAPTURED_ROWS.get()
+            return written
+
+        patch.setattr(staging, "write_point", write_point)
+
+    def allow_restore(self, service, vm_id, root):
         self._recovered.add(vm_id)
-        self._data[service].chosen.append(self.captures[vm_id, taken_ms])
+        self._data[service].chosen.append(self._points[root])
 
     def allow_recovery(self, service, vm_id, *, is_empty):
         self._recovered.add(vm_id)
@@ -161,18 +173,18 @@ class Checks:
         now_s, false_since_s = trio.current_time(), {}
         for index, node in self._world.running.items():
             for record in node.state.view.vms() if node.state.status().has_quorum else ():
-                for claim in self._false_claims(record, node.reads.vm(record)):
+                for claim in self._false_claims(node, record):
                     text = f"n{index} reports that {record.spec.name} {claim}"
                     false_since_s[text] = self._false_since_s.get(text, now_s)
                     if now_s - false_since_s[text] > REPORT_DELAY_S_MAX:
                         self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
         self._false_since_s = false_since_s
 
-    def _false_claims(self, record, shown):
+    def _false_claims(self, node, record):
         if record.placement is None:
             return
         host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
-        process = host.processes.get(record.vm_id)
+        process, shown = host.processes.get(record.vm_id), node.reads.vm(record)
         if shown["phase"] == "running" and record.vm_id not in host.saved:
             if process is None or process.is_paused:
                 yield "is running"
@@ -181,7 +193,8 @@ class Checks:
         if shown["phase"] in ("stopped", "failed") and process is not None and process.is_active:
             yield "has ended"
         if shown["copies"]["state"] == "current":
-            copied, before_s = self.captures[record.vm_id, shown["copies"]["taken_ms"]], trio.current_time() - _window_s(record)
+            point = node.state.view.backup_set(record.vm_id).point(shown["copies"]["point"])
+            copied, before_s = self._points[point.root], trio.current_time() - _window_s(record)
             if any(at_s < before_s and row not in copied for row, at_s in self._data[record.spec.app.service].rows.items()):
                 yield "has a current copy"
 

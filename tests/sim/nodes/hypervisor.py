@@ -14,6 +14,7 @@ from formation.testing.guest_agent import FakeGuestAgent
 from formation.testing.hypervisor import FakeArrival, FakeHost, FakeHypervisor, FakeVm
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import ROOT_DISK
+from tests.sim.nodes.checks import CAPTURED_ROWS
 from tests.sim.nodes.guest import Guest
 from tests.sim.nodes.system import RUNNING_AS, KilledError
 
@@ -257,5 +258,5 @@ class Hypervisor(FakeHypervisor):
     @asynccontextmanager
     async def capture(self, vm_id, *, since):
         async with super().capture(vm_id, since=since) as capture:
-            self.cluster.checks.captures[vm_id, capture.taken_ms] = frozenset(self.world.data.get(vm_id, ()))
+            CAPTURED_ROWS.set(frozenset(self.world.data.get(vm_id, ())))
             yield capture

@@ -82,6 +82,7 @@ async def _run(plan, mutation, directory):
             mutation(patch)
         async with trio.open_nursery() as nursery:
             world = World(directory, nursery, plan, trace)
+            world.checks.watch_points(patch)
             nursery.start_soon(_play, world, User(world, patch))
             with trio.move_on_after(RUN_S_MAX) as limit:
                 await world.checks.ended.wait()

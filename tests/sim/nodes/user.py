@@ -3,6 +3,7 @@
 import copy
 import json
 import math
+from base64 import b64decode
 from itertools import count
 
 import trio
@@ -130,7 +131,7 @@ class User:
             point = cloud.backups.create(vm.id)
             self._terminal.sleep(3)
             vm.stop().wait("stopped", timeout_s=TIMEOUT_S)
-            self._world.checks.allow_restore(service, vm.id, point["taken_ms"])
+            self._world.checks.allow_restore(service, vm.id, b64decode(point["root"]))
             vm.recover(point=point["number"])
 
         await self._run(f"restore {service}", command)

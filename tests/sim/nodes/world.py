@@ -73,10 +73,10 @@ class World(Cluster):
             while True:
                 try:
                     await self._serve(index)
-                except Exception as exc:  # noqa: BLE001 - the end of a process
+                except (Exception, BaseExceptionGroup) as exc:  # noqa: BLE001 - the end of a process
                     if self.hypervisors[index].is_killed:
                         break
-                    is_host_error = ExceptionGroup("", [exc]).split(HostError)[1] is None
+                    is_host_error = BaseExceptionGroup("", [exc]).split(HostError)[1] is None
                     if index in self.running or not (is_host_error and self.disks[index].is_full):
                         self.checks.fail("crash", f"n{index} crashed: {traceback.format_exc()}")
                 await trio.sleep(RESTART_DELAY_S)
