@@ -11,7 +11,7 @@
 enum {
     TIME_SIZE = 8,
     SEED_SIZE = 32,
-    /* Smaller differences are left to a time daemon in the guest. */
+    /* Smaller differences are left to formation/vmm/guest/timekeeper.py, as is a clock that is ahead. */
     LAG_MS_MIN = 200,
 };
 

@@ -176,6 +176,10 @@ class GuestAgent:
         self.service_ended = trio.Event()
         self.is_resuming = False
         """Whether the guest was saved while connected. It then takes the time before the handshake, and so confirms it."""
+        self.is_clock_suspect = False
+        """Set by `refresh_nowait`, and cleared by the `Timekeeper`."""
+        self._is_silent = False
+        """Whether nothing has arrived since a program was abandoned."""
         self._vm_id = vm_id
         self._on_message = on_message
         self._on_log = on_log
@@ -213,6 +217,11 @@ class GuestAgent:
                     self._waiting.release()
             self._forget("the VM stopped or its agent disconnected")
 
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the guest has completed the handshake, and has sent anything since the last program timed out."""
+        return self._greeted.is_set() and not self._is_silent
+
     def shut_down_nowait(self) -> bool:
         """Ask the guest to shut down. Returns False if the agent is not connected."""
         self.send_nowait(SHUTDOWN)
@@ -220,8 +229,12 @@ class GuestAgent:
 
     def refresh_nowait(self) -> None:
         """Send the time and fresh randomness to a guest that may have been paused or copied."""
-        if self._greeted.is_set():
+        self.is_clock_suspect = True
+        if self._greeted.is_set() and not self._is_queue_full():
             self._send_refresh()
+
+    def _is_queue_full(self) -> bool:
+        return self._outbox is None or self._outbox.statistics().current_buffer_used >= QUEUED_COUNT_MAX
 
     def _send_refresh(self) -> None:
         if self._clock is not None:
@@ -252,6 +265,7 @@ class GuestAgent:
                 del self._programs[place]
                 if not running.has_ended:
                     self._abandoned.add(place)
+                    self._is_silent = True
                     self.send_nowait(Frame(Kind.CLOSE, b"", place).encode())
 
     async def run(self, arguments: Sequence[str], *, timeout_s: float, user: str = "") -> tuple[int, bytes]:
@@ -347,6 +361,7 @@ class GuestAgent:
         read_count = 0
         while data := await port.receive_some(READ_SIZE_BYTES):
             read_count += 1
+            self._is_silent = False
             try:
                 is_asked = await self._take(bytes(data))
             except DecodeError as exc:
@@ -395,8 +410,7 @@ class GuestAgent:
             self._unacknowledged_bytes += len(output)
         output.clear()
         # A guest that sends without reading must not grow the queue. A real one gets the sum with the next acknowledgement.
-        is_full = self._outbox is None or self._outbox.statistics().current_buffer_used >= QUEUED_COUNT_MAX
-        if self._unacknowledged_bytes and not is_full:
+        if self._unacknowledged_bytes and not self._is_queue_full():
             size_bytes = min(self._unacknowledged_bytes, OUTPUT_WINDOW_BYTES)
             self.send_nowait(credit(GUEST_INDEX, size_bytes))
             self._unacknowledged_bytes -= size_bytes

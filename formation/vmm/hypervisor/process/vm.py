@@ -27,6 +27,7 @@ from formation.vmm.guest.console import CHUNK_PAUSE_S, CHUNK_SIZE_MAX_BYTES, Con
 from formation.vmm.guest.exit_reason import describe_exit, last_line
 from formation.vmm.guest.readiness import Readiness
 from formation.vmm.guest.run_log import RunLog
+from formation.vmm.guest.timekeeper import Timekeeper
 from formation.vmm.host.cpus import bind_threads
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
@@ -234,6 +235,7 @@ class VmProcess:
                     error = exc if isinstance(exc, StarvedError) else await self._wait_start_error(exc)
                     readers.cancel_scope.cancel()
                 else:
+                    helpers.start_soon(Timekeeper(self.vm_id, self.agent, self._clock).run)
                     task_status.started(None)
                     await self._process.wait()
                     helpers.cancel_scope.cancel()
