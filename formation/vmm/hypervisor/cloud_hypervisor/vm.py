@@ -6,11 +6,15 @@ recreates the sockets, so the agent reconnects until the process exits.
 The exit status is 0 even after a failure, so the cause comes from events. With `--no-shutdown` the process survives a guest
 power-off but not a hypervisor failure. If it still responds after a `vm.shutdown` event, the guest powered off, and the process
 is killed. A guest that resets itself is killed too, as under QEMU; its restart policy decides what follows.
+
+A write to a full host disk fails in the guest, whose file system then loses data or turns read-only. Cloud Hypervisor cannot
+hold such a write as QEMU does, so the node pauses the guest shortly before the disk is full.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -25,6 +29,7 @@ import trio
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError, UnavailableError
 from formation.core.files.starvation import StarvedError
+from formation.core.units import GIB, MIB
 from formation.net.linux.namespace import open_tap
 from formation.net.mesh import MeshNic
 from formation.vmm.guest.console import CHUNK_PAUSE_S
@@ -78,6 +83,13 @@ UNPLUG_POLL_S = 0.05
 MEMORY_DEADLINE_S = 3600.0
 # The guest is paused and the call cannot be cancelled: 60 GB at 200 MB/s.
 SNAPSHOT_DEADLINE_S = 300.0
+# The guest is paused below this much free space, or this share of a small disk. It resumes at twice as much.
+FREE_BYTES_MIN = 256 * MIB
+FREE_SHARE_MIN = 0.02
+# The free space is read again before writes at this rate can have used it up.
+WRITE_BYTES_PER_S_MAX = 2 * GIB
+SPACE_POLL_S_MAX = 10.0
+SPACE_POLL_S_MIN = 0.125
 
 VCPU_THREAD = "vcpu"
 """Prefix of vCPU thread names, followed by the index (vmm/src/cpu.rs)."""
@@ -133,6 +145,7 @@ class CloudHypervisorVm(MutableVm):
         self._input: trio.lowlevel.FdStream | None = None
         self._has_panicked = False
         self._was_rejected = False
+        self._has_run = False
         self._capturer = Capturer(folder, clock, self._paused_for_capture)
 
     @property
@@ -146,7 +159,33 @@ class CloudHypervisorVm(MutableVm):
             await self._control.put("vm.boot")
         else:
             # A VM that is marked paused may still be running, if the node crashed before pausing it.
-            await self._control.put("vm.pause" if self._is_paused else "vm.resume")
+            await self._pause_or_resume()
+        self._has_run = True
+
+    async def _pause_or_resume(self) -> None:
+        is_full = self._spare_bytes() < 0
+        await self._control.put("vm.pause" if self._is_paused or is_full else "vm.resume")
+        await self._set_disk_full(is_full=is_full)
+
+    def _spare_bytes(self) -> float:
+        """The free space beyond what the guest needs in order to run. It may use the rest to shut down."""
+        try:
+            disk = shutil.disk_usage(self._folder.path)
+        except OSError:
+            return math.inf
+        reserve_bytes = 0 if self._stop_count else min(FREE_BYTES_MIN, disk.total * FREE_SHARE_MIN)
+        return disk.free - reserve_bytes * (2 if self.stall_reason else 1)
+
+    async def _watch_space(self) -> None:
+        while True:
+            await trio.sleep(min(max(self._spare_bytes() / WRITE_BYTES_PER_S_MAX, SPACE_POLL_S_MIN), SPACE_POLL_S_MAX))
+            # A guest that is still starting or arriving is not this task's to start.
+            if self._has_run and (self._spare_bytes() < 0) != bool(self.stall_reason):
+                with contextlib.suppress(HostError, ConflictError):
+                    async with self._changing():
+                        # The capture's scratch files may be what filled the disk.
+                        await self._try_end_capture()
+                        await self._pause_or_resume()
 
     async def _info(self) -> VmInfo:
         return await read_info(self._control)
@@ -159,7 +198,7 @@ class CloudHypervisorVm(MutableVm):
 
     @contextlib.asynccontextmanager
     async def _paused_for_capture(self) -> AsyncIterator[None]:
-        if self._is_paused:
+        if self._is_paused or self.stall_reason:
             yield
             return
         async with self._control.put_if_killed("vm.resume"):
@@ -308,6 +347,7 @@ class CloudHypervisorVm(MutableVm):
             self._serial = await self._open(folder_fd, SERIAL_SOCKET)
             readers.start_soon(self._read_serial_socket, self._serial)
         helpers.start_soon(self._keep_agent, folder_fd)
+        helpers.start_soon(self._watch_space)
 
     def _start_error(self, text: str, error: HostError) -> HostError:
         if self._was_rejected:

@@ -25,13 +25,15 @@ from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
-from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, StopHow
+from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, StopHow
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
 from formation.vmm.sandbox.limits import limit_process
 
 log = structlog.get_logger(__name__)
+
+DISK_FULL_NOTICE = b"\r\n[formation: the node's disk is full, this VM is paused until there is space]\r\n"
 
 
 class MutableVm(VmProcess, ABC):
@@ -67,6 +69,16 @@ class MutableVm(VmProcess, ABC):
     def is_paused(self) -> bool:
         """See `BootedVm`."""
         return self._is_paused
+
+    async def _set_disk_full(self, *, is_full: bool) -> None:
+        """Set `stall_reason`, and log a change."""
+        if is_full and not self.stall_reason:
+            self.stall_reason = DISK_FULL_REASON
+            log.warning("vm.waits_for_space", vm_id=self.vm_id)
+            await self.console.feed(DISK_FULL_NOTICE)
+        elif self.stall_reason and not is_full:
+            self.stall_reason = ""
+            log.info("vm.has_space_again", vm_id=self.vm_id)
 
     @asynccontextmanager
     async def capture(self, since: frozenset[str]) -> AsyncIterator[Capture]:

@@ -22,7 +22,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON, BootRequest, Capabilities, OpenChannel, PortLostError
+from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
 from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
@@ -56,7 +56,6 @@ log = structlog.get_logger(__name__)
 
 # A guest that is paused by a full host disk is resumed at this interval, and pauses again if there is still no space.
 DISK_RETRY_S = 5.0
-DISK_FULL_NOTICE = b"\r\n[formation: the node's disk is full, this VM is paused until there is space]\r\n"
 
 # The `finish-migrate` state ends with the next iteration of QEMU's main loop.
 FINISH_PAUSE_S = 0.005
@@ -300,6 +299,8 @@ class QemuVm(MutableVm):
             case {"enabled": bool(is_kvm)}:
                 accelerator = "kvm" if is_kvm else "tcg"
                 self._can = replace(self._can, name=f"qemu/{accelerator}", accelerator=accelerator)
+        if await self._status() == "io-error":
+            self._disk_full.set()
         await end_transfer(self.control)
         # The node may have been killed during a capture. A failure to clean that up must not cost the VM its process.
         self._capture_files = ExitStack()
@@ -364,15 +365,13 @@ class QemuVm(MutableVm):
             self._shutdown_reason = str(event.data.get("reason", ""))[:40]
         elif event.name == "BLOCK_IO_ERROR" and event.data.get("action") == "stop":
             # QEMU's default (werror=enospc) pauses the guest, so that it sees no error and loses no data.
-            self.stall_reason = DISK_FULL_REASON
             self._disk_full.set()
 
     async def _wait_for_space(self) -> None:
         """Keep resuming a guest that was paused by a full disk."""
         while True:
             await self._disk_full.wait()
-            log.warning("vm.waits_for_space", vm_id=self.vm_id)
-            await self.console.feed(DISK_FULL_NOTICE)
+            await self._set_disk_full(is_full=True)
             if self._capture_files is not None and not self.has_ended:
                 # The capture's scratch files may be what filled the disk.
                 async with self._changing():
@@ -384,10 +383,10 @@ class QemuVm(MutableVm):
                     # A save or a snapshot relies on the guest staying paused.
                     async with self._lock:
                         await self.let_run()
+                    self.agent.refresh_nowait()
                 except HostError as exc:
                     log.warning("vm.not_resumed", vm_id=self.vm_id, error=exc.message)
                     self._disk_full.set()
-                # A write that fails again does so within this time, and is not logged again.
+                # A write that fails again does so within this time, so `stall_reason` stays set.
                 await trio.sleep(DISK_RETRY_S)
-            self.stall_reason = ""
-            log.info("vm.has_space_again", vm_id=self.vm_id)
+            await self._set_disk_full(is_full=False)

@@ -13,11 +13,13 @@ from trio.testing import MockClock
 from formation.core.clock import SystemClock
 from formation.core.errors import HostError
 from formation.core.files.formats import UnreadableFileError
+from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from formation.vmm.hypervisor.process.handle import ProcessHandle, ProcessIdentity
+from formation.vmm.hypervisor.process.operations import DISK_FULL_NOTICE
 from formation.vmm.hypervisor.process.vm_directory import STATE_FILE, VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.qmp import QmpEvent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
-from formation.vmm.hypervisor.qemu.vm import DISK_FULL_NOTICE, DISK_RETRY_S, QemuVm
+from formation.vmm.hypervisor.qemu.vm import DISK_RETRY_S, QemuVm
 from tests.unit.vmm.machines import TCG
 
 VM = "vm-abcdefghabcdefgh"
@@ -67,14 +69,17 @@ async def test_guest_paused_by_a_full_disk_is_resumed(tmp_path: Path, autojump_c
             assert qmp.done == []
         await trio.sleep(1)
         assert qmp.done == ["cont"]
+        assert vm.stall_reason == DISK_FULL_REASON
         # The disk is still full, so the write fails again. A hung monitor must not stop the retries.
         qmp.status, qmp.is_hung = "io-error", True
         vm._on_event(DISK_FULL)
         await trio.sleep(3 * DISK_RETRY_S)
+        assert vm.stall_reason == DISK_FULL_REASON
         qmp.is_hung = False
         await trio.sleep(60)
         assert qmp.done == ["cont", "cont"]
         assert qmp.status == "running"
+        assert not vm.stall_reason
         nursery.cancel_scope.cancel()
     assert (folder.path / "serial.log").read_bytes() == DISK_FULL_NOTICE
 
