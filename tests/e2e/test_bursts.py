@@ -20,10 +20,6 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 PATIENCE_S = 120
 
 
-class LostRequestsError(AssertionError):
-    """The host accepted requests that got no response."""
-
-
 @pytest.fixture
 def web():
     """The commands of a one-node cluster, and the local port of its VM `web`."""
@@ -52,12 +48,9 @@ def is_answered(connection):
 def check_all_answered(request, arguments):
     with ThreadPoolExecutor(len(arguments)) as pool:
         answered_count = sum(pool.map(request, arguments))
-    assert answered_count, "the service does not work at all"
-    if answered_count < len(arguments):
-        raise LostRequestsError(f"{answered_count} of {len(arguments)} requests were answered")
+    assert answered_count == len(arguments)
 
 
-@pytest.mark.xfail(raises=LostRequestsError, reason="libslirp retries all waiting connections at once, until it gives up")
 def test_no_request_of_a_simultaneous_burst_is_lost(web):
     """The hypervisor is stopped while the clients connect, so that the burst does not depend on their speed."""
     formation, port = web
@@ -70,7 +63,6 @@ def test_no_request_of_a_simultaneous_burst_is_lost(web):
 
 
 @pytest.mark.deep("vms")
-@pytest.mark.xfail(raises=LostRequestsError, strict=False, reason="in some runs, a connection's request never arrives")
 def test_no_request_of_a_burst_that_wakes_the_guest_is_lost(web):
     formation, port = web
 
@@ -82,3 +74,18 @@ def test_no_request_of_a_burst_that_wakes_the_guest_is_lost(web):
     for _ in range(3):
         wait_for(lambda: not formation("vm", "sleep", "web", status=None).returncode, what="it sleeps", timeout_s=PATIENCE_S)
         check_all_answered(get, range(60))
+
+
+@pytest.mark.deep("vms")
+def test_no_request_is_lost_when_even_the_raised_backlog_overflows(web):
+    """The guest drops handshakes while its server is stopped. libslirp would discard a request on a repeated SYN-ACK."""
+    formation, port = web
+    # The new listener has the agent apply the lower limit.
+    formation("vm", "exec", "web", "--", "sh", "-c", "sysctl net.core.somaxconn=4; httpd -p 81; sleep 7; killall -STOP httpd")
+    connections = [send_request(port) for _ in range(4)]
+    time.sleep(1)
+    formation("vm", "pause", "web")
+    connections += [send_request(port) for _ in range(4)]
+    formation("vm", "resume", "web")
+    formation("vm", "exec", "web", "--", "sh", "-c", "sleep 4; killall -CONT httpd")
+    check_all_answered(is_answered, connections)

@@ -2,10 +2,8 @@
 
 import os
 import socket
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -33,10 +31,9 @@ NAME site
 FROM busybox
 MEMORY 192
 COPY www /www
-COPY inetd /inetd
 EXPOSE 80/tcp
 HEALTHCHECK --interval=2s --timeout=60s CMD ["wget", "-qO", "/dev/null", "http://127.0.0.1/"]
-ENTRYPOINT ["/inetd", "httpd", "-i", "-h", "/www"]
+ENTRYPOINT ["httpd", "-f", "-p", "80", "-h", "/www"]
 """
 FACTS = """\
 #!/bin/sh
@@ -57,7 +54,6 @@ class Site:
         (folder / "www/index.html").write_text("hello")
         (folder / "www/cgi-bin/facts").write_text(FACTS)
         (folder / "www/cgi-bin/facts").chmod(0o755)
-        subprocess.run(["musl-gcc", "-static", "-o", folder / "inetd", Path(__file__).with_name("inetd.c")], check=True)
         self.formation("image", "build", str(folder))
         ports = (f"{PORT}:80", f"127.0.0.1:{LOCAL_PORT}:80", f"{UDP_PORT}:53/udp")
         self.formation("vm", "create", "site", "site", "--sleep-after=1h", *(f"--publish={port}" for port in ports))

@@ -9,6 +9,7 @@
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |
 | `net/relay.c` | passes published ports on to a service that listens only on the mesh address |
+| `net/backlog.c`, `net/handshake.c` | keep the user-mode network from losing requests in a burst |
 | `net/interfaces.c` | `agent network`: the loopback interface, the first interface and the default route |
 | `mesh.c` | the addresses, routes and routing rules of the mesh interface |
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |

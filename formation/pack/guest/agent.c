@@ -421,6 +421,7 @@ static bool starts_with(const char *text, const char *start) { return !strncmp(t
 static void take_word(const char *line) {
     if (!strcmp(line, "ready")) {
         is_ready = owes_state = true;
+        request_backlog_scan();
     } else if (!strcmp(line, "flush")) {
         log_flush();
     } else if (starts_with(line, "note ")) {
@@ -618,6 +619,9 @@ static int see_to_the_dying(void) {
     return wait_ms;
 }
 
+/* The shorter of two timeouts, where -1 is none. */
+static int sooner(int one_ms, int other_ms) { return one_ms < 0 || (other_ms >= 0 && other_ms < one_ms) ? other_ms : one_ms; }
+
 static void serve(void) {
     struct pollfd polls[FIXED_POLL_COUNT + 3 * PROGRAM_COUNT_MAX];
     struct program *polled[PROGRAM_COUNT_MAX];
@@ -626,8 +630,9 @@ static void serve(void) {
     sigdelset(&unblocked, SIGCHLD);
     for (;;) {
         reap();
-        int wait_ms = see_to_the_dying(), log_wait_ms = log_advance(is_host_here);
-        if (log_wait_ms >= 0 && (wait_ms < 0 || log_wait_ms < wait_ms)) wait_ms = log_wait_ms;
+        int wait_ms = sooner(see_to_the_dying(), log_advance(is_host_here));
+        /* Before the host learns that the service is ready. */
+        if (is_in_guest) wait_ms = sooner(wait_ms, keep_backlogs());
         write_port();
         bool has_room = frame_sent == frame_size;
         unsigned count = FIXED_POLL_COUNT;

@@ -38,7 +38,8 @@ static bool configure_eth0(void) {
     struct ifreq netmask = {.ifr_name = "eth0", .ifr_netmask = read_address("/vm/netmask")};
     struct rtentry route = {.rt_dst = {AF_INET}, .rt_gateway = read_address("/vm/gateway"), .rt_flags = RTF_UP | RTF_GATEWAY};
     return !ioctl(control, SIOCSIFADDR, &address) && !ioctl(control, SIOCSIFNETMASK, &netmask) && bring_up(address)
-           && !ioctl(control, SIOCADDRT, &route);
+           && !ioctl(control, SIOCADDRT, &route)
+           && send_syn_ack_once(((struct sockaddr_in *)&address.ifr_addr)->sin_addr.s_addr);
 }
 
 int configure_network(void) {

@@ -8,23 +8,13 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "bpf.h"
 #include "dns.h"
 
-enum { MAP_CREATE = 0, MAP_UPDATE_ELEM = 2, PROG_LOAD = 5, LINK_CREATE = 28 };
 enum { MAP_TYPE_SOCKMAP = 15, PROG_TYPE_SK_LOOKUP = 30, ATTACH_SK_LOOKUP = 36, PSEUDO_MAP_FD = 1, SK_PASS = 1 };
 enum { MAP_LOOKUP_ELEM = 1, SK_RELEASE = 86, SK_ASSIGN = 124 };
 /* Offsets in `struct bpf_sk_lookup`. */
 enum { PROTOCOL = 12, LOCAL_IP4 = 40, LOCAL_PORT = 60 };
-enum {
-    LOAD_32 = 0x61, STORE_32 = 0x63, LOAD_CONSTANT_64 = 0x18, MOVE = 0xBF, MOVE_CONSTANT = 0xB7, ADD_CONSTANT = 0x07,
-    SKIP_IF_EQUAL = 0x15, SKIP_IF_UNEQUAL_32 = 0x56, CALL = 0x85, EXIT = 0x95,
-};
-
-struct instruction {
-    uint8_t code, target : 4, source : 4;
-    int16_t offset;
-    int32_t constant;
-};
 
 static bool add_socket(int map, uint32_t protocol, uint64_t fd) {
     uint64_t update[] = {map, (uintptr_t)&protocol, (uintptr_t)&fd, 0};
@@ -60,12 +50,7 @@ static int load_program(int map, in_addr_t address, int port) {
         {MOVE_CONSTANT, 0, 0, 0, SK_PASS},
         {EXIT, 0, 0, 0, 0},
     };
-    struct {
-        uint32_t type, count;
-        uint64_t program, license;
-        uint32_t unused[11], attach_type;
-    } load = {PROG_TYPE_SK_LOOKUP, sizeof program / sizeof *program, (uintptr_t)program, (uintptr_t)"", {0}, ATTACH_SK_LOOKUP};
-    return syscall(SYS_bpf, PROG_LOAD, &load, sizeof load);
+    return load_bpf(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, program, sizeof program);
 }
 
 bool redirect_port(in_addr_t address, int port, int udp, int tcp) {

@@ -8,6 +8,7 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
@@ -60,7 +61,7 @@ static void scan_table(const char *path) {
         for (unsigned i = 0; i < port_count; i++) {
             if (ports[i] != port || is_open[i]) continue;
             is_open[i] = true;
-            if (is_inner && (listeners[i].fd = bound_socket(port)) >= 0) listen(listeners[i].fd, SOMAXCONN);
+            if (is_inner && (listeners[i].fd = bound_socket(port)) >= 0) listen(listeners[i].fd, INT_MAX);
         }
     }
     if (file) fclose(file);

@@ -1,0 +1,107 @@
+/* Raises the backlog of the guest's TCP listeners to net.core.somaxconn.
+ *
+ * Linux drops a connection that overflows a backlog, and expects the client to retry. On the user-mode path that client is
+ * libslirp, which retries all connections in the same instant. So they overflow the backlog again, until their SYN cookies
+ * expire or libslirp gives up.
+ *
+ * Calling listen(2) on a copy of a listening socket only changes its backlog. This is done whenever the service has become
+ * ready, the set of listeners has changed, or the kernel has counted a drop.
+ */
+#define _GNU_SOURCE
+#include <dirent.h>
+#include <limits.h>
+#include <netinet/in.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "../agent.h"
+
+enum {
+    /* libslirp repeats a SYN after 6 s. */
+    CHECK_INTERVAL_MS = 5000,
+    /* Per process. A server opens its listeners before its connections, so they have low numbers. */
+    SOCKET_COUNT_MAX = 256,
+    TCP_LISTEN_STATE = 0x0A,
+    SYS_PIDFD_OPEN = 434,
+    SYS_PIDFD_GETFD = 438,
+};
+
+static bool is_requested;
+
+static int socket_option(int fd, int name) {
+    int value = 0;
+    getsockopt(fd, SOL_SOCKET, name, &value, &(socklen_t){sizeof value});
+    return value;
+}
+
+static void raise_in_process(pid_t pid) {
+    char path[32], kind[sizeof "socket:" - 1];
+    snprintf(path, sizeof path, "/proc/%d/fd", pid);
+    DIR *directory = opendir(path);
+    if (!directory) return;
+    int process = syscall(SYS_PIDFD_OPEN, pid, 0), socket_count = 0;
+    for (struct dirent *entry; socket_count < SOCKET_COUNT_MAX && (entry = readdir(directory));) {
+        /* Only sockets are copied, because closing a file can block. */
+        if (readlinkat(dirfd(directory), entry->d_name, kind, sizeof kind) != sizeof kind) continue;
+        if (memcmp(kind, "socket:", sizeof kind)) continue;
+        socket_count++;
+        int copy = syscall(SYS_PIDFD_GETFD, process, atoi(entry->d_name), 0);
+        if (socket_option(copy, SO_ACCEPTCONN) && socket_option(copy, SO_PROTOCOL) == IPPROTO_TCP) listen(copy, INT_MAX);
+        close(copy);
+    }
+    close(process);
+    closedir(directory);
+}
+
+static void raise_all(void) {
+    DIR *directory = opendir("/proc");
+    if (!directory) return;
+    for (struct dirent *entry; (entry = readdir(directory));) {
+        pid_t pid = atoi(entry->d_name);
+        /* Kernel threads, which are most of the list, have no session. */
+        if (pid > 0 && getsid(pid) > 0) raise_in_process(pid);
+    }
+    closedir(directory);
+}
+
+/* The file begins with a line of names and a line of their values. */
+static unsigned long read_drop_count(void) {
+    char *text = read_file("/proc/net/", "netstat", &(size_t){0}), *values = text, *names = strsep(&values, "\n");
+    while (names && strcmp(strsep(&names, " "), "ListenDrops")) strsep(&values, " ");
+    unsigned long count = values ? strtoul(values, NULL, 10) : 0;
+    free(text);
+    return count;
+}
+
+static unsigned long sum_listener_inodes(const char *table) {
+    char line[256];
+    unsigned long sum = 0, state, inode;
+    FILE *file = fopen(table, "re");
+    while (file && fgets(line, sizeof line, file)) {
+        if (sscanf(line, " %*d: %*s %*s %lx %*s %*s %*s %*s %*s %lu", &state, &inode) != 2) continue;
+        /* The kernel lists the listening sockets first. */
+        if (state != TCP_LISTEN_STATE) break;
+        sum += inode;
+    }
+    if (file) fclose(file);
+    return sum;
+}
+
+void request_backlog_scan(void) { is_requested = true; }
+
+int keep_backlogs(void) {
+    static int64_t check_at_ms = CHECK_INTERVAL_MS;
+    static unsigned long known_sum;
+    int64_t at_ms = now_ms();
+    if (is_requested || at_ms >= check_at_ms) {
+        unsigned long sum = read_drop_count() + sum_listener_inodes("/proc/net/tcp") + sum_listener_inodes("/proc/net/tcp6");
+        if (is_requested || sum != known_sum) raise_all();
+        is_requested = false;
+        known_sum = sum;
+        check_at_ms = now_ms() + CHECK_INTERVAL_MS;
+    }
+    return check_at_ms - at_ms;
+}

@@ -1,0 +1,30 @@
+/* Loads BPF programs. The constants are those of linux/bpf.h, which musl lacks. */
+#ifndef BPF_H
+#define BPF_H
+
+#include <stdint.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+enum { MAP_CREATE = 0, MAP_UPDATE_ELEM = 2, PROG_LOAD = 5, PROG_ATTACH = 8, LINK_CREATE = 28 };
+enum {
+    LOAD_32 = 0x61, STORE_32 = 0x63, LOAD_CONSTANT_64 = 0x18, MOVE = 0xBF, MOVE_CONSTANT = 0xB7, ADD_CONSTANT = 0x07,
+    SKIP_IF_EQUAL = 0x15, SKIP_IF_UNEQUAL_32 = 0x56, CALL = 0x85, EXIT = 0x95,
+};
+
+struct instruction {
+    uint8_t code, target : 4, source : 4;
+    int16_t offset;
+    int32_t constant;
+};
+
+static inline int load_bpf(uint32_t type, uint32_t attach_type, const struct instruction *program, size_t size) {
+    struct {
+        uint32_t type, count;
+        uint64_t program, license;
+        uint32_t unused[11], attach_type;
+    } load = {type, size / sizeof *program, (uintptr_t)program, (uintptr_t)"", {0}, attach_type};
+    return syscall(SYS_bpf, PROG_LOAD, &load, sizeof load);
+}
+
+#endif

@@ -1,0 +1,44 @@
+/* Keeps the kernel from repeating a SYN-ACK on the user-mode network.
+ *
+ * libslirp (4.7 to 4.9) empties a connection's buffers for each SYN-ACK, even a repeated one: see `tcp_mss` in its tcp_input.c.
+ * The client's first bytes are then lost. Linux repeats a SYN-ACK after a second, if the backlog was full or the guest was busy.
+ * This link loses no packets, so a socket operations program sets that timeout to its maximum.
+ */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <sys/mount.h>
+
+#include "../agent.h"
+#include "bpf.h"
+
+enum { PROG_TYPE_SOCK_OPS = 13, ATTACH_SOCK_OPS = 3, ALLOW_MULTI = 2, TIMEOUT_INIT = 1 };
+/* Offsets in `struct bpf_sock_ops`. */
+enum { OPERATION = 0, REPLY = 4, LOCAL_IP4 = 28, IS_FULL_SOCKET = 72 };
+/* TCP_RTO_MAX, at the 250 Hz of Debian's kernels. */
+enum { TIMEOUT_JIFFIES = 120 * 250 };
+
+#define CGROUPS "/sys/fs/cgroup"
+
+bool send_syn_ack_once(uint32_t address) {
+    const struct instruction program[] = {
+        /* if (ops->op == TIMEOUT_INIT && !ops->is_fullsock && ops->local_ip4 == address) */
+        {LOAD_32, 2, 1, OPERATION, 0},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 6, TIMEOUT_INIT},
+        {LOAD_32, 2, 1, IS_FULL_SOCKET, 0},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 4, 0},
+        {LOAD_32, 2, 1, LOCAL_IP4, 0},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 2, address},
+        /* ops->reply = TIMEOUT_JIFFIES; */
+        {MOVE_CONSTANT, 2, 0, 0, TIMEOUT_JIFFIES},
+        {STORE_32, 1, 2, REPLY, 0},
+        /* return 1; */
+        {MOVE_CONSTANT, 0, 0, 0, 1},
+        {EXIT, 0, 0, 0, 0},
+    };
+    /* The program stays attached to the root cgroup without the mount. */
+    if (mount("cgroup2", CGROUPS, "cgroup2", 0, NULL)) return false;
+    int root = open(CGROUPS, O_RDONLY | O_CLOEXEC);
+    umount2(CGROUPS, MNT_DETACH);
+    uint32_t attach[] = {root, load_bpf(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program), ATTACH_SOCK_OPS, ALLOW_MULTI};
+    return !syscall(SYS_bpf, PROG_ATTACH, attach, sizeof attach);
+}
