@@ -1,1 +1,30 @@
-MUTATIONS = {}
+"""Broken rules of the product, each with the check that must notice it and a seed with which it does."""
+
+import math
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Mutation:
+    check: str
+    seed: int
+    changes: dict
+    """Name below `formation` -> its replacement."""
+
+    def apply(self, patch):
+        for name, value in self.changes.items():
+            patch.setattr(f"formation.{name}", value)
+
+
+MUTATIONS = {
+    "no-restart": Mutation("returns", 767, {f"vmm.machine.restart.RESTART_PAUSE_S_{end}": 86400 for end in ("MIN", "MAX")}),
+    "no-retention": Mutation("writes", 623, {"vmm.disks.retention.Retention.must_retain": lambda *_: False}),
+    "no-restore": Mutation(
+        "empty",
+        623,
+        {"vmm.disks.retention.Retention.head_to_restore": lambda *_: None, "state.view.View.volume_point": lambda *_: None},
+    ),
+    "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
+    "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
+    "never-unknown": Mutation("reports", 0, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
+}

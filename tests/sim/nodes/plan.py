@@ -12,7 +12,7 @@ ACTIONS = ("", "update", "update", "break_update", "interrupt_up", "roll_back", 
 CLUSTER_ACTIONS = ("move", "move", "move_stopped", "drain", "recover")
 SERVICE_FAULTS = ("slow_start", "crash_service", "hang_service", "crash_vm")
 FAULTS = (*SERVICE_FAULTS, "kill", "kill", "cut_power", "cut_power", "black_out", "fill_disk", "shift_clock")
-CLUSTER_FAULTS = ("partition", "partition", "kill_others", "destroy")
+CLUSTER_FAULTS = ("partition", "partition", "kill_others", "cut_power", "destroy")
 # The longest outlasts a lease with the default failover.
 LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
 
@@ -57,11 +57,11 @@ class Plan:
 def draw_plan(seed):
     rng = random.Random(f"plan {seed}")
     node_count, voter_count = _weighted(rng, SIZES)
-    services = _draw_services(rng)
-    actions, faults = ACTIONS + CLUSTER_ACTIONS * (node_count > 1), FAULTS + CLUSTER_FAULTS * (node_count > 1)
+    services = _draw_services(rng, failover_chance=0.75 if voter_count > 2 else 0.5)
+    actions, faults = ACTIONS + CLUSTER_ACTIONS * (node_count > 1), FAULTS + CLUSTER_FAULTS * (node_count - 1)
     episodes = [_draw_episode(rng, "up", rng.choices(faults, k=rng.random() < 0.15))]
     for action in rng.choices(actions, k=rng.randint(2, 3)):
-        kinds = rng.choices(faults, k=rng.choice((not action, 1, 1, 1, 2)))
+        kinds = rng.choices(CLUSTER_FAULTS if action == "recover" else faults, k=rng.choice((not action, 1, 1, 1, 2)))
         episodes.append(_draw_episode(rng, action, kinds))
     return Plan(
         seed=seed,
@@ -90,10 +90,10 @@ def _draw_episode(rng, action, kinds):
     return Episode(action=action, service=service, faults=faults, rest_s=rng.choice((0, 3, 10, 30)))
 
 
-def _draw_services(rng):
+def _draw_services(rng, *, failover_chance):
     db, web = (
-        _draw_server(rng, "db", "data:/data"),
-        _draw_server(rng, "web", rng.choice(("", "", "files:/data", "./site:/data"))),
+        _draw_server(rng, failover_chance, "db", "data:/data"),
+        _draw_server(rng, failover_chance, "web", rng.choice(("", "", "files:/data", "./site:/data"))),
     )
     services = {"db": db, "web": web}
     web["environment"]["WITHOUT_DB"] = rng.choice(("exits", "unhealthy", "works"))
@@ -114,8 +114,8 @@ def _draw_services(rng):
     return services
 
 
-def _draw_server(rng, name, mount):
-    options = {"failover": "20s"} if rng.random() < 0.5 else {}
+def _draw_server(rng, failover_chance, name, mount):
+    options = {"failover": "20s"} if rng.random() < failover_chance else {}
     if mount and rng.random() < 0.7:
         options["copy_every"] = "10s"
     service = _service(name, start_s=rng.choice((0, 1, 4)))

@@ -59,6 +59,7 @@ class Result:
 
 def run(plan, mutation=None):
     """Return the `Result`. `mutation` is called with a `MonkeyPatch`."""
+    # Everything that a run allocates stays in the youngest generation, and is collected once.
     gc.disable()
     try:
         with TemporaryDirectory(prefix="sim-", dir="/dev/shm") as directory, virtual_time(plan.seed):
