@@ -11,10 +11,11 @@ import msgspec
 
 from formation.core.errors import UsageError
 from formation.core.health import (
+    DOCKER_TIMEOUT_S_DEFAULT,
     INTERVAL_S_DEFAULT,
     RETRIES_DEFAULT,
-    START_PERIOD_S_DEFAULT,
-    TIMEOUT_S_DEFAULT,
+    RETRIES_MAX,
+    SECONDS_MAX,
     HealthCheck,
     check_health,
 )
@@ -91,19 +92,19 @@ def _ports(config: RunConfig, what: str) -> Iterator[tuple[int, Literal["tcp", "
 
 
 def _health(health: Health | None, what: str) -> HealthCheck | None:
-    """Convert Docker's `["CMD", program, …]` or `["CMD-SHELL", line]`."""
+    """Convert Docker's `["CMD", program, …]` or `["CMD-SHELL", line]`, with Docker's defaults and within our limits."""
     kind, *command = (health.test if health else None) or [""]
     if health is None or kind not in ("CMD", "CMD-SHELL") or not command:
         return None
 
     def seconds(time_ns: int, default_s: int) -> int:
-        return math.ceil(time_ns / _NS_PER_S) if time_ns > 0 else default_s
+        return math.ceil(min(time_ns, SECONDS_MAX * _NS_PER_S) / _NS_PER_S) if time_ns > 0 else default_s
 
     check = HealthCheck(
         command=tuple(command) if kind == "CMD" else ("sh", "-c", command[0]),
         interval_s=seconds(health.interval, INTERVAL_S_DEFAULT),
-        timeout_s=seconds(health.timeout, TIMEOUT_S_DEFAULT),
-        retries=health.retries or RETRIES_DEFAULT,
-        start_period_s=seconds(health.start_period, START_PERIOD_S_DEFAULT),
+        timeout_s=seconds(health.timeout, DOCKER_TIMEOUT_S_DEFAULT),
+        retries=min(health.retries, RETRIES_MAX) if health.retries > 0 else RETRIES_DEFAULT,
+        start_period_s=seconds(health.start_period, 0),
     )
     return check_health(check, what=f"{what}: HEALTHCHECK")

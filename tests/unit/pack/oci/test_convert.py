@@ -139,7 +139,7 @@ async def test_the_run_configuration_is_converted(tmp_path: Path) -> None:
         workdir="/srv/web",
         user="www-data",
         expose=((53, "udp"), (80, "tcp"), (8000, "tcp"), (8001, "tcp")),
-        health=HealthCheck(command=("sh", "-c", "curl localhost"), interval_s=2),
+        health=HealthCheck(command=("sh", "-c", "curl localhost"), interval_s=2, timeout_s=30, start_period_s=0),
     )
     layout.add_image(LOWER, run={"Entrypoint": None, "Env": None, "ExposedPorts": None, "User": "0:0"}, tag="bare")
     assert (await make(tmp_path, "oci:./image:bare")).run == RunDefaults(options=ServiceOptions(is_pid_1=True))
