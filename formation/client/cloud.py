@@ -17,6 +17,7 @@ from formation.client.backups.api import Backups
 from formation.client.facts import Event, Finished, VmFacts, vm_fields
 from formation.client.images.api import Images as Images
 from formation.client.node import Client, segment
+from formation.client.vms.condition import start_failure
 from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, NotFoundError, QuorumError, UsageError
 
@@ -281,7 +282,7 @@ class Vm(VmFacts):
         """Wait until the guest reports that it is ready.
 
         Raises:
-          ConflictError: the VM failed; the message gives the reason.
+          ConflictError: the VM failed, or is unhealthy or restarting and was left running; the message gives the reason.
           QuorumError: the timeout expired.
         """
         return self.wait("running", timeout_s=timeout_s)
@@ -590,6 +591,8 @@ def has_phase(vm: VmFacts, phase: str) -> bool:
     """
     if vm.phase == "failed" and phase != "failed":
         raise ConflictError(f"{vm.name} failed: {vm.reason}", hint=f"formation vm logs {vm.name}")
+    if phase == "running" and (failure := start_failure(vm.record)):
+        raise ConflictError(failure, hint=f"formation vm logs {vm.name}")
     return vm.is_asleep if phase == "sleeping" else vm.phase == phase
 
 

@@ -25,6 +25,11 @@ ABSENCE_S_MAX = 10.0
 _RETRY_DELAY_S = (0.1, 0.2, 0.5, 1.0)
 
 
+def now_ms() -> int:
+    """Return this client's time, in milliseconds since the Unix epoch."""
+    return int(time.time() * _MS_PER_S)
+
+
 def sign_permit(signer: Signer, network_id: NetworkId, verb: str, object_id: str) -> bytes:
     """Sign a permit that has no body, for a request to another node."""
     return build_signed_intent(signer, network_id, verb=verb, body=b"\xa0", object_id=object_id).signed.raw
@@ -44,15 +49,15 @@ def build_signed_intent(signer: Signer, network_id: NetworkId, *, verb: str, bod
 
     from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
 
-    now_ms = int(time.time() * _MS_PER_S)
+    created_ms = now_ms()
     intent = Intent(
         account=signer.account_key,
         verb=verb,
         object_id=object_id,
         body=body,
         nonce=secrets.token_bytes(NONCE_SIZE_BYTES),
-        created_ms=now_ms,
-        expires_ms=now_ms + LIFETIME_MS,
+        created_ms=created_ms,
+        expires_ms=created_ms + LIFETIME_MS,
         key=signer.key.public_key,
     )
     return sign_intent(signer.key.sign, intent, network_id=network_id)

@@ -189,7 +189,7 @@ class Vm(VmFacts):
         """Wait until the guest reports that it is ready. Use a cancel scope to set a timeout.
 
         Raises:
-          ConflictError: the VM failed; the message gives the reason.
+          ConflictError: the VM failed, or is unhealthy or restarting and was left running; the message gives the reason.
         """
         return await self.wait("running")
 

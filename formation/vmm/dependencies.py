@@ -13,7 +13,7 @@ from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.core.model.sharing import Sharing
 from formation.core.model.volume import VolumeRecord
-from formation.core.spec import ImageRecord, NodeRecord, Placement, VmRecord
+from formation.core.spec import ImageRecord, NodeRecord, Placement, ValueRecord, VmRecord
 from formation.p2p.router.rpc import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
 from formation.pack.manifest import ImageManifest
@@ -78,6 +78,10 @@ class StateView(Protocol):
 
     def volume_point(self, volume: VolumeRecord) -> Point | None:
         """Return the newest point that contains a named volume."""
+        ...
+
+    def value(self, account_id: str, key: str, level: Level = Level.CERTIFIED) -> ValueRecord | None:
+        """Return one of an account's values."""
         ...
 
     def account_keys(self, account: str) -> tuple[bytes, ...]:

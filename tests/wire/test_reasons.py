@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from formation.core.model.workload.reasons import Reason, describe_restart, parse_reason
+from formation.core.model.workload.reasons import Reason, describe_restart, parse_reason, reports_arrival
 from formation.core.units import format_duration
 from formation.pack import guest
 
@@ -54,3 +54,9 @@ def test_every_problem_in_the_guests_source_is_understood():
 @given(st.text(), st.floats(0, 3600), st.integers(1, 10**6))
 def test_a_restart_is_recognised_whatever_its_cause(cause, pause_s, count):
     assert parse_reason(describe_restart(cause, pause=format_duration(pause_s), count=count)) is Reason.RESTARTING
+
+
+def test_the_reports_of_an_arrival() -> None:
+    texts = ("live-migrated from n2", "it came from n2 while it ran", "restored from point 3", "cannot restore point 3")
+    assert all(map(reports_arrival, texts))
+    assert not reports_arrival("migration failed")

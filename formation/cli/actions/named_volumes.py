@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from formation.cli.actions.lookup import label_of
 from formation.cli.framework.context import Cli
+from formation.client.vms.condition import STARTING_PHASES
 from formation.core.errors import FormationError
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def take_last_point(cli: Cli, vm: dict[str, Any], *, stop: Callable[[], object])
 
     has_copies = ((vm.get("spec") or {}).get("copies") or {}).get("count")
     has_ended = vm.get("phase") == "stopped" or (vm.get("status") or {}).get("exit_status") is not None
-    if not named_volumes(vm) or not has_copies or not (has_ended or vm.get("phase") in ("running", "paused")):
+    if not named_volumes(vm) or not has_copies or not (has_ended or vm.get("phase") in ("running", "paused", *STARTING_PHASES)):
         return
     if not (vm.get("status") or {}).get("has"):
         return

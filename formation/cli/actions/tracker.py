@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Any
 
 from formation.client.intents import ABSENCE_S_MAX
+from formation.client.vms.condition import start_failure
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.units import format_duration, format_endpoint, format_size
 
@@ -150,6 +151,8 @@ class IntentTracker:
             self.is_done = True
         elif phase == "failed" and is_current and self.goal is not Goal.GONE:
             self._fail(reason)
+        elif self.goal is Goal.RUNNING and is_current and (failure := start_failure(vm)):
+            self.failure = FormationError(failure, hint=f"formation vm logs {self.label}   or: formation vm stop {self.label}")
         elif self.goal is Goal.PAUSED and is_current and phase in ("running", "stopped"):
             self.failure = ConflictError(
                 f"{self.label} is {phase}, not paused: {reason or 'its node gave no reason'}",
@@ -273,7 +276,7 @@ class IntentTracker:
             case "vm.created":
                 return f"machine created ({fields.get('hypervisor', '')})"
             case "vm.booted":
-                return "guest is booting"
+                return str(fields.get("reason") or "guest is booting")
             case "vm.ready":
                 return f"guest is ready: {fields['reason']}" if fields.get("reason") else "guest is ready"
             case "vm.moving":

@@ -20,6 +20,7 @@ from formation.cli.actions.job_columns import job_text, last_result_text, next_t
 from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
+from formation.client.vms.condition import shown_state
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
 from formation.core.model.workload.sleep import shown_phase
@@ -28,7 +29,7 @@ from formation.core.units import format_duration, format_size
 
 def phase_style(vm: Row) -> str:
     """Return the colour of a VM's phase: green if running, yellow in transition, red if failed, dim at rest."""
-    return PHASE_STYLES.get(shown_phase(vm), "")
+    return PHASE_STYLES.get(shown_state(vm), "")
 
 
 def since_text(ms: Any) -> str:
@@ -157,7 +158,7 @@ def _policy(vm: Row, after_s: int, *, keeps_running: bool) -> str:
 
 VM_COLUMNS = (
     Column("NAME", lambda vm: str(_spec(vm).get("name", ""))),
-    Column("PHASE", shown_phase, style=phase_style),
+    Column("PHASE", shown_state, style=phase_style),
     Column("NODE", lambda vm: str(vm.get("node") or "")),
     Column("PORTS", lambda vm: ", ".join(port_texts(vm))),
     Column("IMAGE", _image),
@@ -199,7 +200,7 @@ def _with_copies(vms: Sequence[Row], out: Printer) -> Sequence[Column]:
 VM_FIELDS = (
     Column("Name", lambda vm: str(_spec(vm).get("name", ""))),
     Column("Id", lambda vm: str(vm.get("vm_id", ""))),
-    Column("Phase", shown_phase, style=phase_style),
+    Column("Phase", shown_state, style=phase_style),
     Column("Reason", reason_of),
     Column("Since", lambda vm: since_text(_status(vm).get("since_ms"))),
     Column("Desired", lambda vm: str(_spec(vm).get("desired", "")), released="Wanted"),

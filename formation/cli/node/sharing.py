@@ -118,7 +118,7 @@ def evict_vms(
 ) -> int:
     """Evict VMs from this node.
 
-    A running VM is live-migrated with its disks if another node can take it. Otherwise it is stopped, and its disks stay here
+    A running or stopped VM moves with its disks if another node can take it. Otherwise it is stopped, and its disks stay here
     for its owner to export. An evicted VM cannot run on this node until you run formation node permit.
     """
     if bool(vms) == bool(account):

@@ -24,11 +24,14 @@ from formation.cli.vm.resize import (
     grow_volume,
     volume_size_gib,
 )
-from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
+from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
 from formation.core.units import MIB, format_duration, format_size, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.client.volumes import Volume
+
+# A node records the release of a volume within one sweep of unplugging it.
+_RELEASE_DELAY_S = 10.0
 
 group = root_group("volume")
 
@@ -165,7 +168,7 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
     if before.vm_id and volume.state == "releasing":
         vm, label = await_change(cli, before.vm_id, timeout_s=timeout_s), before.record["vm"]
         rest = str(vm["status"].get("rest") or "")
-        if vm["phase"] in ("paused", "unknown") or f"volume {volume.name} will be detached" in rest:
+        if vm["phase"] in ("paused", "unknown") or (rest and not _is_released_soon(cli, volume)):
             raise ConflictError(
                 f"{label} has not released volume {volume.name}: {rest or 'the VM is ' + vm['phase']}",
                 hint=f"it is released when the VM next stops or restarts: formation vm restart {label}",
@@ -173,6 +176,15 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
     volume = volumes.wait_released(volume.id, timeout_s=timeout_s)
     _report(cli, volume, f"volume {volume.name} is detached" + (f"; its data is on {volume.node}" if volume.node else ""))
     return 0
+
+
+def _is_released_soon(cli: Cli, volume: Volume) -> bool:
+    """Whether the changes that wait for a restart of the volume's VM are only other ones."""
+    try:
+        volumes_of(cli).wait_released(volume.id, timeout_s=_RELEASE_DELAY_S)
+    except QuorumError:
+        return False
+    return True
 
 
 @command(group, "grow", examples=("formation volume grow data 20GiB",))

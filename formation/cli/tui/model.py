@@ -13,7 +13,7 @@ from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.actions.vm_columns import app_of
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
-from formation.core.model.workload.sleep import shown_phase
+from formation.client.vms.condition import shown_state
 
 Record = Mapping[str, Any]
 
@@ -167,7 +167,7 @@ def with_poll(model: Model, *, status: Record, nodes: tuple[Record, ...], vms: t
     field_name = _SORTED_BY[model.sort_key]
 
     def sort_value(vm: Record) -> str:
-        return shown_phase(vm) if field_name == "phase" else str(vm.get(field_name, ""))
+        return shown_state(vm) if field_name == "phase" else str(vm.get(field_name, ""))
 
     ordered = tuple(sorted(vms, key=lambda vm: (sort_value(vm), app_of(vm), _name(vm), str(vm.get("vm_id", "")))))
     named = tuple(sorted(nodes, key=lambda node: str(node.get("name", ""))))
@@ -263,7 +263,7 @@ def vm_cells(vm: Record) -> tuple[str, ...]:
     spec = vm.get("spec") or {}
     return (
         str(spec.get("name", "")),
-        shown_phase(vm),
+        shown_state(vm),
         app_of(vm),
         str(vm.get("node") or "-"),
         str(spec.get("image_name", "")),

@@ -23,7 +23,7 @@ from formation.cli.tui.model import (
     rows_of,
     selected_vm,
 )
-from formation.core.model.workload.sleep import shown_phase
+from formation.client.vms.condition import shown_state
 from formation.core.units import format_duration
 
 # The three overview panes need at least this size; a smaller terminal shows a message instead.
@@ -327,7 +327,7 @@ def _node_style(node: Record) -> str:
 
 
 def _vm_style(vm: Record) -> str:
-    return PHASE_STYLES.get(shown_phase(vm), "")
+    return PHASE_STYLES.get(shown_state(vm), "")
 
 
 def _event_style(event: Record) -> str:

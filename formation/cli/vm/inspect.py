@@ -15,6 +15,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
+from formation.client.vms.condition import start_failure
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.model.workload.sleep import SLEEPING, shown_phase
 from formation.core.units import format_duration, parse_duration_s
@@ -104,6 +105,8 @@ def wait_for_phase(cli: Cli, vm: dict[str, Any], for_: str, *, deadline_s: float
             return
         if _is_in(vm, "failed") and for_ != _DELETED:
             raise FormationError(f"{name} failed: {reason_of(vm)}", hint=f"formation vm logs {name}")
+        if _PHASES.get(for_) == "running" and (failure := start_failure(vm)):
+            raise FormationError(failure, hint=f"formation vm logs {name}")
         if time.monotonic() > deadline_s:
             raise QuorumError(
                 f"{name} is {shown_phase(vm)}, not {for_}, after {format_duration(timeout_s)}",

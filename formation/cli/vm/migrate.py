@@ -15,7 +15,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
 from formation.core.errors import ConflictError, FormationError, InterruptedByUserError, QuorumError
-from formation.core.failover import CANNOT_RESTORE, RESTORED
+from formation.core.model.workload.reasons import reports_arrival
 from formation.core.units import format_duration, parse_duration_s
 
 # The node responds only when the migration ends, and its own timeout is shorter than this.
@@ -23,8 +23,6 @@ _REQUEST_TIMEOUT_S = 2 * 3600.0 + 60.0
 # The target reports the migration as soon as the VM runs. The report needs one consensus round and one poll.
 _REPORT_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.1
-# The status reason of a migrated VM contains one of these. Nodes of version 0.1.0 write the second.
-_REPORT_TEXTS = ("migrated from", "came from", RESTORED, CANNOT_RESTORE)
 
 To = Annotated[str, typer.Option("--to", metavar="NODE", help="Target node: name, id or id prefix. Default: the best fit.")]
 
@@ -115,7 +113,7 @@ def _await_report(cli: Cli, vm_id: str, node_id: str, *, deadline_s: float) -> d
     while True:
         vm = find_vm(cli, vm_id)
         is_there = (vm.get("placement") or {}).get("node_id") == node_id
-        is_reported = is_there and any(text in str(vm.get("reason")) for text in _REPORT_TEXTS)
+        is_reported = is_there and reports_arrival(str(vm.get("reason")))
         if is_reported or time.monotonic() > deadline_s:
             return vm
         time.sleep(_POLL_INTERVAL_S)

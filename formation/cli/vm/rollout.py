@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.lookup import find_vm, label_of, own_id
 from formation.cli.actions.tracker import reason_of
 from formation.cli.framework.context import Cli
 from formation.cli.vm.service import Vm, is_standby, min_replica_count, replica_number
+from formation.client.vms.condition import start_failure
 from formation.core.errors import DeniedError, FormationError
 from formation.core.units import format_duration
 
@@ -64,10 +65,11 @@ def _extra_replica(replicas: Sequence[Vm]) -> Vm | None:
 
 @contextmanager
 def _started(cli: Cli, extra: Vm | None, replicas: Sequence[Vm], *, timeout_s: float) -> Iterator[None]:
-    """Keep a standby replica running during the block, by raising the service's minimum."""
+    """Keep a standby replica running during the block."""
     # The first replica's policy is the service's.
-    first_id = str(min(replicas, key=replica_number)["vm_id"])
-    if extra is None or not _change_minimum(cli, first_id, before=1, after=2):
+    first = min(replicas, key=replica_number)
+    # The block waits three times: for the extra replica, for the restart of the other one, and until that serves.
+    if extra is None or not _keep_two(cli, first, for_s=PLACEMENT_WAIT_S_MAX + 3 * timeout_s):
         yield
         return
     try:
@@ -81,7 +83,26 @@ def _started(cli: Cli, extra: Vm | None, replicas: Sequence[Vm], *, timeout_s: f
         _await_serving(cli, extra, timeout_s=timeout_s)
         yield
     finally:
-        _change_minimum(cli, first_id, before=2, after=1)
+        _keep_two(cli, first, for_s=0)
+
+
+def _keep_two(cli: Cli, first: Vm, *, for_s: float) -> bool:
+    """Make the nodes run two replicas for this long, which ends even if this process is killed. Return whether they will."""
+    import msgspec
+
+    from formation.cli.actions.signing import submit_event
+    from formation.client.intents import now_ms
+    from formation.core.event import ValuePut
+    from formation.core.event.base import release_of
+    from formation.core.model.activity import ROLLOUT_SINCE, Activity, rollout_key
+
+    oldest = min(release_of(str(node.get("version"))) for node in cli.client.rows("/v1/nodes", "nodes"))
+    if oldest < release_of(ROLLOUT_SINCE) or first["owner"] != own_id(cli):
+        # Older nodes know only the minimum, and only the owner can write the activity.
+        return _change_minimum(cli, str(first["vm_id"]), before=1 if for_s else 2, after=2 if for_s else 1)
+    value = msgspec.json.encode(Activity(until_ms=now_ms() + round(for_s * 1000) if for_s else 0))
+    submit_event(cli, ValuePut(value=value), f"{first['owner']}/{rollout_key(first['spec']['scaling']['service'])}")
+    return True
 
 
 def _change_minimum(cli: Cli, vm_id: str, *, before: int, after: int) -> bool:
@@ -112,6 +133,8 @@ def _await_serving(cli: Cli, vm: Vm, *, timeout_s: float) -> None:
         while not (vm := find_vm(cli, str(vm["vm_id"]))).get("serving") and _shall_run(vm) and not is_standby(vm):
             why = reason_of(vm) or "its published port does not accept connections from outside the VM"
             hint = f"the remaining replicas were not changed; see the cause with: formation vm logs {name}"
+            if failure := start_failure(vm):
+                raise FormationError(failure, hint=hint)
             if vm.get("phase") in ("stopped", "failed"):
                 raise FormationError(f"{name} failed: {why}", hint=hint)
             if time.monotonic() - started_s > timeout_s:

@@ -19,6 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.vm.failure import with_log_tail
 from formation.cli.vm.group import group
 from formation.cli.vm.service import SERVICE_FIELDS, find_replicas, replica_number, service_record
+from formation.client.vms.condition import start_failure
 from formation.core.errors import (
     EXIT_PENDING,
     ConflictError,
@@ -235,10 +236,14 @@ def _wait_running(cli: Cli, scaling: Scaling, progress: Progress, *, started_s: 
         if len(running) >= count:
             return
         failed = [vm for vm in replicas if vm.get("phase") == "failed"]
-        if len(replicas) - len(failed) < count:
-            name = label_of(failed[0])
-            error = FormationError(f"{name} failed: {reason_of(failed[0])}", hint=f"formation vm logs {name}")
-            raise with_log_tail(cli, str(failed[0]["vm_id"]), error)
+        # No standby replica replaces one that its node keeps trying.
+        retried = [vm for vm in replicas if start_failure(vm)]
+        if retried or len(replicas) - len(failed) < count:
+            name = label_of(first := (retried or failed)[0])
+            error = FormationError(
+                start_failure(first) or f"{name} failed: {reason_of(first)}", hint=f"formation vm logs {name}"
+            )
+            raise with_log_tail(cli, str(first["vm_id"]), error)
         if time.monotonic() - started_s > timeout_s:
             waiting = next((reason_of(vm) for vm in replicas if vm not in running and reason_of(vm)), "they are not ready")
             raise QuorumError(

@@ -12,8 +12,9 @@ from typing import Any
 from formation.cli.actions.tracker import port_texts, reason_of
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
+from formation.client.vms.condition import shown_state
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.model.workload.sleep import SLEEPING, shown_phase
+from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import format_duration
 
 Vm = dict[str, Any]
@@ -115,7 +116,7 @@ def _percent(value: Any) -> str:
 
 def _replica_line(vm: Vm) -> str:
     status = vm.get("status") or {}
-    name, phase = str((vm.get("spec") or {}).get("name", "")), shown_phase(vm)
+    name, phase = str((vm.get("spec") or {}).get("name", "")), shown_state(vm)
     use = _percent(status.get("cpu_percent")) if phase == "running" else ""
     is_up = phase in ("running", SLEEPING)
     parts = [f"{name:<12} {phase:<8}", str(vm.get("node") or ""), ", ".join(port_texts(vm)) if is_up else ""]

@@ -11,9 +11,9 @@ from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
-from formation.core.failover import CANNOT_RESTORE
 from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.core.model.restore_choice import start_points
+from formation.core.model.workload.reasons import Reason, parse_reason
 
 
 def is_reachable(api: Client, vm: Mapping[str, Any]) -> bool:
@@ -24,7 +24,7 @@ def is_reachable(api: Client, vm: Mapping[str, Any]) -> bool:
 def check_needs_recovery(api: Client, vm: Mapping[str, Any]) -> None:
     """Raise `ConflictError` if the VM's node is reachable, unless that node has failed to restore the VM's disks."""
     name, problem = vm["spec"]["name"], ((vm.get("status") or {}).get("copy") or {}).get("problem", "")
-    if is_reachable(api, vm) and not problem.startswith(CANNOT_RESTORE):
+    if is_reachable(api, vm) and parse_reason(problem) is not Reason.CANNOT_RESTORE:
         raise ConflictError(
             f"{name} does not need to be recovered: its node {vm['node']} is reachable",
             hint=f"move it with its data: formation vm migrate {name}; or give up its current disks: --to NODE",

@@ -17,6 +17,7 @@ from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.client.vm_request import update_event
+from formation.client.vms.condition import start_failure
 from formation.core.errors import ConflictError, FormationError, QuorumError, UnavailableError
 from formation.core.event import VmRedefined, VmTrialRequested, VmUpdated
 from formation.core.event.base import release_of
@@ -187,13 +188,15 @@ def await_update(
             time.sleep(POLL_INTERVAL_S)
             continue
         spec, is_late = spec_of(vm), time.monotonic() - started_s > timeout_s
-        is_settled = _is_settled(vm, spec)
-        if spec.reverted is not None and (is_settled or is_late):
+        is_settled, failure = _is_settled(vm, spec), start_failure(vm)
+        if spec.reverted is not None and (is_settled or is_late or failure):
             return UpdateResult(is_reverted=True, reason=spec.reverted.reason, log_tail=reverted_log(api, vm, signer), vm=vm)
         if is_settled and vm["phase"] == "failed" and spec.desired == "running" and spec.job is None:
             raise FormationError(f"{spec.name} failed: {vm.get('reason')}", hint=f"formation vm logs {spec.name}")
         if is_settled:
             return UpdateResult(is_reverted=False, reason="", log_tail="", vm=vm)
+        if failure:
+            raise FormationError(failure, hint=f"formation vm logs {spec.name}")
         if is_late:
             what = "has not restarted with the update" if spec.trial is None else "is still on trial"
             raise QuorumError(

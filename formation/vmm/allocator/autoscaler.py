@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+import msgspec
 import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import FormationError
 from formation.core.event import VmUsed
+from formation.core.model.activity import parse_activity, rollout_key
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.cpu_meter import MEASURE_INTERVAL_S, Meter
 from formation.vmm.allocator.replicas import Replica, ScalingDecision, count_replicas, is_let_go, policy_of, read_replica
@@ -120,7 +122,14 @@ class Scaler:
             if vm.spec.scaling is not None:
                 services.setdefault((vm.owner, vm.spec.scaling.service), []).append(vm)
         now_ms = self._clock.now_ns() // NS_PER_MS
-        return {key: count_replicas(policy_of(vms), map(self._read, vms), now_ms=now_ms) for key, vms in services.items()}
+        return {key: self._count(vms, now_ms) for key, vms in services.items()}
+
+    def _count(self, vms: list[VmRecord], now_ms: int) -> ScalingDecision:
+        policy = policy_of(vms)
+        rollout = self._state.view.value(vms[0].owner, rollout_key(policy.service))
+        if rollout is not None and now_ms < parse_activity(rollout.value).until_ms and policy.replicas_max > 1:
+            policy = msgspec.structs.replace(policy, replicas_min=max(2, policy.replicas_min))
+        return count_replicas(policy, map(self._read, vms), now_ms=now_ms)
 
     def _read(self, vm: VmRecord) -> Replica:
         """Read a replica, treating a failed one that may fail over as standby."""

@@ -142,3 +142,9 @@ async def test_a_vm_sleeps_and_wakes(node: FakeNode) -> None:
     assert (await vm.set_sleep_after(0)).record["spec"]["sleep_after_s"] == 0
     with pytest.raises(UsageError, match="out of range"):
         await vm.set_sleep_after(-1)
+
+
+def test_a_wait_ends_if_the_boot_has_failed_and_is_being_retried(node: FakeNode) -> None:
+    vm = node.add_vm("web", phase="fetching", reason="the kernel panicked; restarting in 2s, for the 1st time")
+    with pytest.raises(ConflictError, match=r"web is restarting: the kernel panicked.*left running"):
+        formation.client.connect().vms.get(vm["vm_id"]).wait_ready(timeout_s=0)

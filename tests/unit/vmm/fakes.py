@@ -202,6 +202,9 @@ class FakeView:
     def node(self, node_id: str, level: Level = Level.CERTIFIED) -> NodeRecord | None:
         return self.node_records.get(node_id)
 
+    def value(self, account_id: str, key: str, level: Level = Level.CERTIFIED) -> None:
+        return None
+
     def sharing(self, node_id: str, level: Level = Level.CERTIFIED) -> Sharing:
         return self.shared.get(node_id, NO_SHARING)
 

@@ -9,18 +9,21 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.signing import run_in_guest
 from formation.cli.framework.output import Column, Format, table_lines
 from formation.cli.vm.guest.usage import Sample, parse_sample, usage_between
 from formation.client.session import Session
 from formation.core.errors import FormationError
 from formation.core.model.guest_exec import Kind
-from formation.core.model.workload.sleep import SLEEPING
+from formation.core.model.workload.sleep import SLEEPING, shown_phase
 from formation.core.units import format_size
 
 if TYPE_CHECKING:
     from formation.cli.framework.context import Cli
 
+# A node reports that a VM sleeps a moment after it has saved the VM.
+_REPORT_DELAY_S = 1.0
 # Fits one screen. `-o json` shows all processes.
 _PROCESS_ROWS_MAX = 20
 _SAMPLE_SIZE_MAX_BYTES = 256 * 1024
@@ -89,15 +92,23 @@ def _poll_guest(cli: Cli, vm: Mapping[str, Any], interval_s: float, updates: que
             problem = "the guest stopped reporting"
         except FormationError as error:
             problem = error.message
-        if problem.endswith(f" is {SLEEPING}"):
+        if _is_asleep(cli, row["vm_id"]):
             updates.put({**row, "is_asleep": True})
             may_retry = True
             time.sleep(interval_s)
         elif may_retry:
             may_retry = False
+            time.sleep(_REPORT_DELAY_S)
         else:
             updates.put({**row, "error": problem})
             return
+
+
+def _is_asleep(cli: Cli, vm_id: str) -> bool:
+    try:
+        return shown_phase(find_vm(cli, vm_id)) == SLEEPING
+    except FormationError:
+        return False
 
 
 def _samples(session: Session, interval_s: float) -> Iterator[Sample]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from enum import Enum, auto
 
-from formation.core.failover import CANNOT_RESTORE
+from formation.core.failover import CANNOT_RESTORE, RESTORED
 from formation.core.model.workload.member import WAITING_PREFIX
 
 NOT_HEALTHY_YET = "the service is not healthy yet: "
@@ -91,3 +91,8 @@ def describe_restart(cause: str, *, pause: str, count: int) -> str:
     """Return the text of `Reason.RESTARTING`."""
     ending = "th" if count % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(count % 10, "th")
     return f"{cause}; restarting in {pause}, for the {count}{ending} time"
+
+
+def reports_arrival(text: str) -> bool:
+    """Whether any part of a status reason says how a move to this node has ended. Version 0.1.0 writes `came from`."""
+    return any(part in text for part in ("migrated from", "came from", RESTORED, CANNOT_RESTORE))

@@ -237,3 +237,12 @@ def test_a_start_waits_for_the_node_that_holds_the_vm() -> None:
         watch.is_placed = is_placed
         watch.on_accepted(101.0)
         assert watch.waiting_for == waits_for
+
+
+def test_a_start_fails_once_the_vm_is_unhealthy_although_its_node_keeps_trying() -> None:
+    watch = _watch(generation=1)
+    watch.on_poll(_vm("booting", reason="the health check failed 3 times: old"), 101.0)
+    watch.on_poll(_vm("booting", reason="the service is not healthy yet: refused", generation=1), 102.0)
+    assert not watch.is_over
+    watch.on_poll(_vm("booting", reason="the health check failed 3 times: refused", generation=1), 103.0)
+    assert "refused; the VM was left running" in str(watch.failure)

@@ -87,8 +87,8 @@ def test_a_service_of_an_app_is_ready_while_it_sleeps(node):
 
 
 def test_top_keeps_watching_a_vm_that_falls_asleep(monkeypatch):
-    """The first session just ends, and only the next attempt is told why."""
-    outcomes = iter([None, ConflictError("web is sleeping"), ConflictError("web is sleeping"), *[ConflictError("gone")] * 2])
+    """The first session just ends, and the record shows why only a moment later."""
+    outcomes = iter([None, ConflictError("not now"), ConflictError("not now"), *[ConflictError("gone")] * 2])
 
     def open_session(*_):
         if error := next(outcomes):
@@ -97,6 +97,9 @@ def test_top_keeps_watching_a_vm_that_falls_asleep(monkeypatch):
 
     monkeypatch.setattr(top, "run_in_guest", open_session)
     monkeypatch.setattr(top, "_samples", lambda *_: ())
+    asleep = iter([False, True, True, False, False])
+    monkeypatch.setattr(top, "find_vm", lambda *_: {"phase": "running", "status": {"is_asleep": next(asleep)}})
+    monkeypatch.setattr(top, "_REPORT_DELAY_S", 0)
     updates = queue.Queue()
     top._poll_guest(None, {"vm_id": "vm-a"}, 0, updates)
     assert [(row.get("is_asleep"), row.get("error")) for row in updates.queue] == [(True, None), (True, None), (None, "gone")]
