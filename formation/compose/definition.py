@@ -90,6 +90,10 @@ class ServiceDefinition:
     pull: Literal["missing", "always", "never", "build"] = "missing"
     fields: Mapping[str, Any]
     """The fields of `VmSubmitted` that the files decide, always with `name`. The image provides `health` if it is absent."""
+    health_timing: Mapping[str, int] | None = None
+    """The timing fields of `HealthCheck` that the files set. The image's check provides the others; None: it does not."""
+    restarts_with: tuple[str, ...] = ()
+    """The services after whose update it restarts."""
     private: PrivateConfig = field(default_factory=PrivateConfig)
     copied: tuple[CopiedPath, ...] = ()
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

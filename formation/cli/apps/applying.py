@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from formation.client.apps.proposal import AppPlan
 
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+IgnoreBackupFailure = Annotated[
+    bool, typer.Option("--ignore-backup-failure", help="Go on even if the backup before an update fails.")
+]
 Timeout = Annotated[
     str | None,
     typer.Option(
@@ -61,7 +64,7 @@ def print_plan(cli: Cli, plan: AppPlan) -> None:
         cli.out.styled_line(line)
 
 
-def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, timeout_s: float | None) -> int:
+def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     if cli.out.is_for_people and (plan.has_changes or plan.plan.problems):
         print_plan(cli, plan)
@@ -73,7 +76,13 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, timeout_s: float | None) -
             return 1
     with live_progress(cli, plan.name) as on_progress:
         # A new image can raise a further question, which only --yes answers.
-        done = apps_of(cli).apply(replace(plan, questions=()), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        done = apps_of(cli).apply(
+            replace(plan, questions=()),
+            yes=yes,
+            ignore_backup_failure=ignore_backup_failure,
+            timeout_s=timeout_s,
+            on_progress=on_progress,
+        )
     if not cli.out.is_for_people:
         cli.out.record(asdict(done) | {"plan": plan.as_dict()}, (), name="name")
         return 0

@@ -21,8 +21,8 @@ App = Annotated[
 _STYLES = {
     **PHASE_STYLES,
     **dict.fromkeys(("completed", "scheduled", "applied", "healthy"), "green"),
-    **dict.fromkeys(("deploying", "applying", "starting", "reverted"), "yellow"),
-    **dict.fromkeys(("degraded", "unhealthy", "missing"), "red"),
+    **dict.fromkeys(("deploying", "applying", "reverted"), "yellow"),
+    **dict.fromkeys(("degraded", "interrupted", "missing"), "red"),
     **dict.fromkeys(("down", "removed"), "dim"),
 }
 
@@ -51,6 +51,12 @@ def _release(release: Row | None) -> str:
     return f"{text}: {release['reason']}" if release["reason"] else text
 
 
+def _left_over(app: Row) -> str:
+    found = app["interruption"] or {}
+    stopped = [f"{name} is stopped" for name in found.get("stopped_vms", ())]
+    return ", ".join([*stopped, *(f"the stand-in {name} remains" for name in found.get("stand_ins", ()))])
+
+
 def _urls(app: Row) -> str:
     return "\n".join(f"{u['url']}  {u['service']}" + (f" ({u['problem']})" if u["problem"] else "") for u in app["urls"])
 
@@ -74,6 +80,7 @@ _FIELDS = (
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", lambda app: _release(app["release"])),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
+    Column("Left over", _left_over),
     Column("URLs", _urls),
 )
 _VM_COLUMNS = (
@@ -117,6 +124,10 @@ def list_apps(cli: Cli) -> None:
 
     rows = app_summaries(cli.client, own_id(cli))
     cli.out.rows(rows, _LIST_COLUMNS, name="name", empty="No apps yet. In a directory with a Compose file: formation up")
+    for app in rows:
+        if app["interruption"] and cli.out.is_for_people:
+            parts = (f"the release of {app['name']} was interrupted", _left_over(app), app["newest_release"]["reason"])
+            cli.out.warn("; ".join(filter(None, parts)))
 
 
 @command(
@@ -150,6 +161,8 @@ def show_history(cli: Cli, app: App = None) -> None:
     The last ten are kept. formation app rollback applies an earlier one again.
     """
     from formation.cli.apps.project import find_app_name
+    from formation.client.apps.heartbeat import resume_command
     from formation.client.apps.status import app_history, find_app
 
-    cli.out.rows(app_history(find_app(cli.client, own_id(cli), find_app_name(cli, app))), _HISTORY_COLUMNS, name="number")
+    record = find_app(cli.client, own_id(cli), find_app_name(cli, app))
+    cli.out.rows(app_history(record, resume=resume_command(cli.client, record)), _HISTORY_COLUMNS, name="number")

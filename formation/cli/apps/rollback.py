@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
 from formation.cli.apps.group import group
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
@@ -25,6 +25,7 @@ def roll_back_app(
     app: Annotated[str | None, typer.Argument(metavar="[APP]", help="Default: the app of this directory.")] = None,
     to: Annotated[int | None, typer.Option("--to", metavar="RELEASE", help="The release's number.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    ignore_backup_failure: IgnoreBackupFailure = False,
     yes: Yes = False,
     timeout: Timeout = None,
 ) -> int:
@@ -37,7 +38,7 @@ def roll_back_app(
     timeout_s = parse_timeout_s(timeout)
     plan = apps_of(cli).plan_rollback(find_app_name(cli, app), to=to)
     if not dry_run:
-        return apply_plan(cli, plan, yes=yes, timeout_s=timeout_s)
+        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
     print_plan(cli, plan)
     plan.check()
     return 0

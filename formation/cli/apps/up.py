@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
@@ -114,6 +116,7 @@ def deploy_app(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="No effect: up returns once the app is healthy.")] = False,
     wait: Annotated[bool, typer.Option("--wait", help="No effect: up always waits.")] = False,
+    ignore_backup_failure: IgnoreBackupFailure = False,
     yes: Yes = False,
     timeout: Timeout = None,
 ) -> int:
@@ -135,7 +138,13 @@ def deploy_app(
     )
     plan = _plan(cli, app, services, no_deps=no_deps, build=build, pull=pull, recreate=force_recreate, orphans=remove_orphans)
     if not dry_run:
-        return apply_plan(cli, plan, yes=yes, timeout_s=timeout_s)
+        paths = {"-f": files, "--env-file": env_files, "--project-directory": [project_directory] if project_directory else []}
+        flags = {"--no-deps": no_deps, "--remove-orphans": remove_orphans, "--force-recreate": force_recreate, "--build": build}
+        words = ["formation", "up", "-p", app.name, *(["--pull", pull] if pull else [])]
+        words += [word for flag, given in paths.items() for path in given or () for word in (flag, os.path.relpath(path))]
+        words += [*(f"--profile={each}" for each in profiles or ()), *(flag for flag, is_set in flags.items() if is_set)]
+        plan = replace(plan, command=shlex.join([*words, *(services or ())]).encode(errors="replace").decode())
+        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
     print_plan(cli, plan)
     plan.check()
     return 0

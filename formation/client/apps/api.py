@@ -126,26 +126,35 @@ class Apps:
         return plan_rollback(self._session(name), to)
 
     def apply(
-        self, plan: AppPlan, *, yes: bool = False, timeout_s: float | None = None, on_progress: OnProgress | None = None
+        self,
+        plan: AppPlan,
+        *,
+        yes: bool = False,
+        ignore_backup_failure: bool = False,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
     ) -> Deployment:
         """Pull and build a plan's images, apply it, and wait until its services are healthy.
 
         Args:
           yes: accept the plan's `questions`.
+          ignore_backup_failure: update a service or run a job even if the backup before it fails.
           timeout_s: how long each service may take to become healthy, and each job to finish.
           on_progress: called with each `AppProgress`.
 
         Raises:
           UsageError: the plan has questions, and `yes` is not set.
           ConflictError: the plan has problems, or someone else has deployed the app since it was made.
-          FormationError: a service failed. The message has its log, and says whether the release was reverted.
+          FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
         from formation.client.apps.operations import apply_plan
         from formation.client.apps.status import app_vms
         from formation.client.apps.urls import app_urls
 
         session = self._session(plan.name)
-        number, has_changed = apply_plan(session, plan, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        number, has_changed = apply_plan(
+            session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
+        )
         urls = app_urls(self._api, session.owner, app_vms(self._api, session.owner, plan.name))
         return Deployment(name=plan.name, release=number, has_changed=has_changed, urls=urls)
 
@@ -155,12 +164,19 @@ class Apps:
         app: AppDefinition | StrPath | Sequence[StrPath] = ".",
         *,
         yes: bool = False,
+        ignore_backup_failure: bool = False,
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
         **options: Any,
     ) -> Deployment:
         """Deploy an app: `plan` with these `options`, and then `apply`."""
-        return self.apply(self.plan(app, **options), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        return self.apply(
+            self.plan(app, **options),
+            yes=yes,
+            ignore_backup_failure=ignore_backup_failure,
+            timeout_s=timeout_s,
+            on_progress=on_progress,
+        )
 
     def rollback(
         self,
@@ -168,11 +184,18 @@ class Apps:
         *,
         to: int | None = None,
         yes: bool = False,
+        ignore_backup_failure: bool = False,
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
     ) -> Deployment:
         """Deploy an earlier release again: `plan_rollback`, and then `apply`. Data in volumes stays as it is."""
-        return self.apply(self.plan_rollback(name, to=to), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        return self.apply(
+            self.plan_rollback(name, to=to),
+            yes=yes,
+            ignore_backup_failure=ignore_backup_failure,
+            timeout_s=timeout_s,
+            on_progress=on_progress,
+        )
 
     def down(
         self,
@@ -207,7 +230,7 @@ class Apps:
         return found
 
     def history(self, name: str) -> tuple[AppRelease, ...]:
-        """Return an app's kept releases, the newest last."""
+        """Return an app's kept releases, the newest last. `status` says whether one that is `applying` was interrupted."""
         return self.get(name).releases
 
     def status(self, name: str) -> dict[str, Any]:

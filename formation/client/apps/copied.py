@@ -46,7 +46,6 @@ _SECRET_NAME = re.compile(
     rb"(^|/)(\.env[^/]*|\.htpasswd|\.netrc|id_[^/.]+|[^/]*\.(env|key|pem|p12|pfx)|\.git/config)$|(^|/)secrets?[/.]"
 )
 _TOO_LARGE_HINT = "mount only what the service needs, or use a named volume and fill it with formation vm cp"
-_AGENT = f"{archive.GUEST_HOME}/agent"
 _BUSYBOX = "/run/formation/base/bin/busybox"
 _SHOWN_NOTE_COUNT_MAX = 64
 
@@ -170,14 +169,6 @@ def add_layer(images: ImageSession, image: Mapping[str, Any], prepared: Prepared
         lines += [f"ENV {NFS_VARIABLE}=1"] if prepared.needs_nfs else []
         (directory / "Formfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
         return build_formfile(images, directory, name=name, on_line=on_line)
-
-
-def has_written(api: Client, signer: Signer, vm_id: str) -> bool:
-    """Whether a service has put data into the volumes of its copied paths. True if its guest cannot be asked."""
-    try:
-        return _run(api, signer, vm_id, _AGENT, "copied", archive.GUEST_HOME, "written").status != 0
-    except FormationError:
-        return True
 
 
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:

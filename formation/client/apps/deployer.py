@@ -21,7 +21,7 @@ from formation.client.apps.planning.steps import Plan, ServicePlan, Step
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_app
 from formation.client.apps.session import Session
-from formation.client.apps.waiting import Wait, Waiter
+from formation.client.apps.waiting import LateError, ServiceError, Wait, Waiter
 from formation.client.backups.api import Backups
 from formation.client.connections import CURRENT_TRACKER
 from formation.client.vm_request import desire_of
@@ -29,10 +29,11 @@ from formation.client.vms.updates import redefine
 from formation.client.volumes import RELEASE_TIMEOUT_S
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError
-from formation.core.event import ClaimMade, ClaimReleased, PointNamed, ValuePut, ValueRemoved, VmDeleted
+from formation.core.event import ClaimMade, ClaimReleased, PointNamed, VmDeleted
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
+from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX
 from formation.core.spec import Desired, VmPhase, definition_of
 
@@ -42,9 +43,11 @@ POLL_INTERVAL_S = 0.25
 ABSENCE_S_MAX = 60.0
 POINT_PREFIX = "before-release-"
 _POINT_NAME = re.compile(f"{POINT_PREFIX}([0-9]+)")
-# The limit of `ValueRemoved.seen`.
-_SEEN_COUNT_MAX = 64
-_PHASES_WITH_DISKS = (VmPhase.RUNNING, VmPhase.PAUSED, VmPhase.STOPPED, VmPhase.FAILED)
+# A point can fail because its guest is just ending or restarting.
+POINT_ATTEMPT_COUNT = 3
+POINT_PAUSE_S = 2.0
+_LEFT_TO_NODES = (steps.Action.CREATE, steps.Action.WAIT, steps.Action.KEEP)
+_BACKUP_HINT = "to go on without a backup, add --ignore-backup-failure, or ignore_backup_failure=True in Python"
 
 
 class SupersededError(ConflictError):
@@ -52,13 +55,31 @@ class SupersededError(ConflictError):
 
 
 class Deployer:
-    """Applies plans on behalf of one release."""
+    """Applies plans on behalf of one release.
+
+    Args:
+      is_first: there is no release to go back to, so services that are late are left to their nodes.
+      needs_backups: a required point that fails is an error.
+      beat: called often while the deployer works.
+    """
 
     def __init__(
-        self, session: Session, report: Reporter, *, number: int, timeout_s: float | None = None, is_removal: bool = False
+        self,
+        session: Session,
+        report: Reporter,
+        *,
+        number: int,
+        timeout_s: float | None = None,
+        is_removal: bool = False,
+        is_first: bool = False,
+        needs_backups: bool = False,
+        beat: Callable[[], None] = lambda: None,
     ) -> None:
         self._session, self._report, self._number, self._is_removal = session, report, number, is_removal
+        self._is_first, self._needs_backups, self._beat = is_first, needs_backups, beat
         self._waiter = Waiter(session, report, timeout_s)
+        self.skipped: list[str] = []
+        """The services of a first release that were neither changed nor left to their nodes."""
         self.points: dict[str, str] = {}
         """For each VM, the name of the point that was taken before this release changed it."""
 
@@ -68,7 +89,7 @@ class Deployer:
         Raises:
           ServiceError: a service did not become healthy.
           SupersededError: another release was recorded.
-          FormationError: a step was rejected, or the node is unreachable.
+          FormationError: a step was rejected, a backup failed, or the node is unreachable.
         """
         self._poll()
         self._run([ServicePlan(name="", action=steps.Action.CHANGE, steps=plan.first)], is_serial=True)
@@ -95,9 +116,11 @@ class Deployer:
         while running or (waiting and not failures):
             for service in list(waiting) if not failures else ():
                 unfinished = {*running, *(other.name for other in waiting)}
+                begun = service.needs_only_start & running.keys()
+                unfinished -= {name for name in begun if any(vm.has_booted for vm in self._members(name))}
                 if not service.after & unfinished and not (is_serial and running):
                     waiting.remove(service)
-                    running[service.name] = self._each(service.steps)
+                    running[service.name] = self._service(service)
             awaited = []
             for name, task in list(running.items()):
                 try:
@@ -115,7 +138,37 @@ class Deployer:
                 time.sleep(POLL_INTERVAL_S)
                 self._poll(is_checked=True)
         if failures:
-            raise failures[0]
+            error = next((each for each in failures if not isinstance(each, LateError)), failures[0])
+            if self._is_first and isinstance(error, LateError):
+                self._leave_to_nodes(waiting)
+            raise error
+
+    def _members(self, service: str) -> list[ObservedVm]:
+        member = AppMember(app=self._session.name, service=service)
+        return [vm for vm in self._waiter.vms.values() if vm.spec.app == member]
+
+    def _leave_to_nodes(self, services: Sequence[ServicePlan]) -> None:
+        """Create the VMs that were to follow a late one. A node delays a first boot until its dependencies hold."""
+        for service in services:
+            if service.action not in _LEFT_TO_NODES or service.after.intersection(self.skipped):
+                self.skipped.append(service.name)
+                continue
+            for _ in self._each(step for step in service.steps if not isinstance(step, steps.AwaitVm | steps.AwaitReplicas)):
+                time.sleep(POLL_INTERVAL_S)
+                self._poll(is_checked=True)
+
+    def _service(self, service: ServicePlan) -> Wait:
+        try:
+            for awaited in self._each(service.steps, is_patient=self._is_first or not service.action.is_update):
+                for vm in self._members(service.name) if service.is_optional else ():
+                    if vm.is_current and vm.is_failing:
+                        raise ServiceError(f"{vm.spec.name} has a problem: {vm.reason}")
+                yield awaited
+        except ServiceError as exc:
+            if not service.is_optional:
+                raise
+            cause = exc.message.partition("\n")[0]
+            self._report("warning", service.name, f"{cause}; no service requires it, so the release goes on")
 
     def _poll(self, *, is_checked: bool = False) -> None:
         deadline_s = time.monotonic() + ABSENCE_S_MAX
@@ -123,22 +176,24 @@ class Deployer:
             try:
                 self._waiter.poll()
                 # After the poll, so that what another release did is never mistaken for a failure of this one.
-                return self.check_is_newest() if is_checked else None
+                if is_checked:
+                    self.check_is_newest()
+                return self._beat()
             except UnavailableError:
                 if time.monotonic() > deadline_s or _is_cancelled():
                     raise
                 time.sleep(POLL_INTERVAL_S)
 
-    def _each(self, all_steps: Iterable[Step]) -> Wait:
+    def _each(self, all_steps: Iterable[Step], *, is_patient: bool = False) -> Wait:
         for step in all_steps:
             self._poll(is_checked=True)
-            yield from self._apply(step) or ()
+            yield from self._apply(step, is_patient=is_patient) or ()
 
-    def _apply(self, step: Step) -> Wait | None:
+    def _apply(self, step: Step, *, is_patient: bool) -> Wait | None:
         session = self._session
         match step:
             case steps.CreateNetwork():
-                self._do("", f"created network {step.name}", lambda: self._put(network_key(step.name), b""))
+                self._do("", f"created network {step.name}", lambda: self._session.put(network_key(step.name), b""))
             case steps.RemoveNetwork():
                 self._remove_network(step.name)
             case steps.CreateVolume():
@@ -157,12 +212,14 @@ class Deployer:
             case steps.StartVm():
                 vm = self._vm(step.name)
                 is_idle = vm.is_standby or (vm.spec.job is not None and bool(vm.spec.job.schedule))
-                if vm.spec.desired is not Desired.RUNNING or (vm.has_ended and not is_idle):
-                    self._desire(vm, Desired.RUNNING)
+                if step.is_restart or vm.spec.desired is not Desired.RUNNING or (vm.has_ended and not is_idle):
+                    self._desire(vm, Desired.RUNNING, is_restart=step.is_restart)
             case steps.AwaitVm():
-                return self._waiter.ready(step.spec, must_serve=step.must_serve, is_needed=step.is_needed)
+                return self._waiter.ready(
+                    step.spec, must_serve=step.must_serve, is_needed=step.is_needed, is_patient=is_patient
+                )
             case steps.AwaitReplicas():
-                return self._waiter.replicas(step.spec)
+                return self._waiter.replicas(step.spec, is_patient=is_patient)
             case steps.TakePoint():
                 self._take_point(step)
             case steps.DeleteVm():
@@ -170,7 +227,7 @@ class Deployer:
             case steps.SetAliases():
                 target = step.name if step.is_service else self._vm(step.name).record.vm_id
                 entry = Aliases(Network(session.owner, step.network), target, step.names)
-                self._put(entry.key, entry.value if step.names else None)
+                self._session.put(entry.key, entry.value if step.names else None)
             case steps.SetRoute(key=key, to=None):
                 self._do("", f"unpublished {key}", lambda: session.submit(ClaimReleased(), f"ingress/{key}"))
             case steps.SetRoute(key=key, to=to) if to is not None:
@@ -189,8 +246,8 @@ class Deployer:
             raise NotFoundError(f"{name} was deleted meanwhile", hint="run the command again")
         return vm
 
-    def _desire(self, vm: ObservedVm, desired: Desired) -> None:
-        self._session.submit(desire_of(msgspec.to_builtins(vm.record), desired), vm.record.vm_id)
+    def _desire(self, vm: ObservedVm, desired: Desired, *, is_restart: bool = False) -> None:
+        self._session.submit(desire_of(msgspec.to_builtins(vm.record), desired, is_restart=is_restart), vm.record.vm_id)
 
     def _stop(self, name: str) -> Wait:
         if (vm := self._waiter.vms.get(name)) is not None and vm.phase is VmPhase.STOPPING:
@@ -220,27 +277,49 @@ class Deployer:
 
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)
-        if vm is None or step.name in self.points or vm.phase not in _PHASES_WITH_DISKS:
+        if vm is None or step.name in self.points:
             return
+        is_required = step.is_required and self._needs_backups
+        for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
+            try:
+                self._back_up(vm, is_kept=step.is_kept)
+                return
+            except FormationError as exc:
+                message = f"the backup of {step.name} failed: {exc.message}"
+                if not is_required:
+                    self._report("warning", service_of(vm.spec), f"{message}; its copies may lack its last writes")
+                elif attempts_left:
+                    time.sleep(POINT_PAUSE_S)
+                    self._poll(is_checked=True)
+                else:
+                    raise FormationError(message, hint=f"{exc.hint}; {_BACKUP_HINT}".removeprefix("; ")) from exc
+
+    def _back_up(self, vm: ObservedVm, *, is_kept: bool) -> None:
         vm_id, backups = vm.record.vm_id, Backups(self._session.api, lambda: self._session.signer)
-        name, service, started_s = f"{POINT_PREFIX}{self._number}", service_of(vm.spec), time.monotonic()
+        name, done, started_s = f"{POINT_PREFIX}{self._number}", f"backed up {vm.spec.name}", time.monotonic()
 
         def tick(*_: object) -> None:
-            self._report("waiting", "", f"the backup of {step.name}", since_s=started_s)
+            self._beat()
+            self._report("waiting", "", f"the backup of {vm.spec.name}", since_s=started_s)
 
-        try:
-            if step.is_kept:
-                self._expire_old_points(vm_id)
-                backups.create(vm_id, name=name, on_progress=tick)
-                self.points[step.name] = name
-            else:
-                backups.take_point(vm_id, on_progress=tick)
-        except FormationError as exc:
-            self._report("warning", service, f"the copies of {step.name} may lack its last writes: {exc.message}")
+        # A repair has the number of the release that it restores, whose point must stay.
+        if is_kept and self._number not in (own := self._named_points(vm_id)):
+            self._expire_old_points(vm_id, own)
+            backups.create(vm_id, name=name, on_progress=tick)
+            self.points[vm.spec.name], done = name, f"{done} as {name}"
         else:
-            self._report("done", service, f"backed up {step.name}" + f" as {name}" * step.is_kept, since_s=started_s)
+            backups.take_point(vm_id, on_progress=tick)
+        self._report("done", service_of(vm.spec), done, since_s=started_s)
 
-    def _expire_old_points(self, vm_id: str) -> None:
+    def _named_points(self, vm_id: str) -> dict[int, int]:
+        """Return the numbers of the points that releases have taken, by release."""
+        try:
+            points = self._session.api.get(f"/v1/backups/{vm_id}")["points"]
+        except NotFoundError:
+            return {}
+        return {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}
+
+    def _expire_old_points(self, vm_id: str, own: dict[int, int]) -> None:
         """Leave earlier points to the retention rule, because a VM has few named ones.
 
         Three stay: the last applied release's, the newest, and the first one after that release, from before any failure.
@@ -248,8 +327,6 @@ class Deployer:
         app = get_app(self._session.api, self._session.owner, self._session.name)
         applied = max((each.number for each in app.releases if each.outcome is Outcome.APPLIED), default=0) if app else 0
         with suppress(NotFoundError):
-            points = self._session.api.get(f"/v1/backups/{vm_id}")["points"]
-            own = {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}
             kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
             for number in own.keys() - kept:
                 self._session.submit(PointNamed(number=own[number], name=""), vm_id)
@@ -261,7 +338,7 @@ class Deployer:
         # The aliases go first, because nothing would lead to them after an interruption.
         for network in self._session.networks():
             if any(each["target"] == vm.record.vm_id for each in network.get("aliases", ())):
-                self._put(Aliases(Network(self._session.owner, network["name"]), vm.record.vm_id).key, None)
+                self._session.put(Aliases(Network(self._session.owner, network["name"]), vm.record.vm_id).key, None)
         self._session.submit(VmDeleted(), vm.record.vm_id)
         self._report("done", service_of(vm.spec), f"deleted {name}", since_s=started_s)
 
@@ -279,19 +356,7 @@ class Deployer:
         keys += [Aliases(own, each["target"]).key for each in found.get("aliases", ())]
         with self._report.task("", f"deleted network {name}"):
             for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
-                self._put(key, None)
-
-    def _put(self, key: str, value: bytes | None) -> None:
-        """Write one of the account's values, or remove it."""
-        session = self._session
-        if value is not None:
-            session.submit(ValuePut(value=value), f"{session.owner}/{key}")
-            return
-        with suppress(NotFoundError):
-            found = session.api.get("/v1/values", {"account": session.owner, "key": key, "level": "certified"})
-            seen = tuple(bytes.fromhex(dot) for dot in found["seen"])
-            for first in range(0, len(seen), _SEEN_COUNT_MAX):
-                session.submit(ValueRemoved(seen=seen[first : first + _SEEN_COUNT_MAX]), f"{session.owner}/{key}")
+                self._session.put(key, None)
 
 
 def _is_cancelled() -> bool:

@@ -95,7 +95,7 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
 
 
 def apply_plan(
-    session: Session, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None
+    session: Session, shown: AppPlan, *, yes: bool, needs_backups: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> tuple[int, bool]:
     """Apply a plan, and return the number of the release that runs and whether anything was done."""
     shown.check()
@@ -122,7 +122,15 @@ def apply_plan(
     if shown.sources is not None and (is_release or plan.steps):
         for source in shown.sources.by_service.values():
             send_secrets(session.api, session.signer, source.secrets, source.only_on)
-    rollout = Rollout(session, report, target, confirmed_losses=shown.plan.losses, timeout_s=timeout_s)
+    rollout = Rollout(
+        session,
+        report,
+        target,
+        confirmed_losses=shown.plan.losses,
+        timeout_s=timeout_s,
+        needs_backups=needs_backups,
+        command=shown.command,
+    )
     if is_release:
         return rollout.release(plan, observed, origin=shown.origin, rollback_of=shown.rollback_of), True
     if plan.steps:

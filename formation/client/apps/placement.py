@@ -8,10 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from formation.client.apps.copied import has_written
 from formation.client.apps.planning.capacity import Amounts, Candidate, Estimate, amounts_of, estimate, shortage, total_of
 from formation.client.apps.planning.changes import fixed_ports
-from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.client.apps.planning.observed import Observed, ObservedVm
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.release import request_for
 from formation.client.apps.planning.steps import CreateVm, DeleteVm, Plan, Problem, RedefineVm, Target
@@ -47,7 +46,6 @@ def plan_with_placement(
         widened = [_with_freed_nodes(each, deleted, observed, {one: free[one] for one in open_nodes}) for each in candidates]
         found = _estimate(plan, observed, widened, free)
     reasons = dict.fromkeys(found.without_stand_in, "no node has capacity for a second VM")
-    reasons |= _written_copies(session, plan, observed)
     plan = plan_release(target, observed, restart_reasons=reasons, removes_first=removes_first, is_revert=is_revert)
     notes = [*plan.notes, *found.doubts]
     hosts = {vm.node_id for vm in observed.members()}.union(*found.nodes.values())
@@ -141,15 +139,3 @@ def _with_freed_nodes(
         and not shortage(candidate.needs, free[node_id])
     )
     return dataclasses.replace(candidate, nodes=(*candidate.nodes, *freed))
-
-
-def _written_copies(session: Session, plan: Plan, observed: Observed) -> dict[str, str]:
-    """Find the services that have written into a copied directory, which a stand-in would not see."""
-    starting_first = {service.name for service in plan.services if service.strategy == "start-first"}
-    return {
-        service_of(vm.spec): f"it has written to volume {vm.spec.volumes[0].name}"
-        for vm in observed.members()
-        if service_of(vm.spec) in starting_first
-        and vm.spec.volumes
-        and has_written(session.api, session.signer, vm.record.vm_id)
-    }

@@ -28,6 +28,8 @@ class AppPlan:
     may_be_other_project: bool = False
     """One of the questions is whether the app belongs to another project of the same name."""
     rollback_of: int = 0
+    command: str = ""
+    """The command that makes this plan again, which is shown if the release is interrupted. Every node can read it."""
     target: Target = field(repr=False)
     observed: Observed = field(repr=False)
     plan: Plan = field(repr=False)

@@ -15,6 +15,7 @@ from formation.client.volumes import Volumes
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.apps import AppConcluded, AppRemoved
+from formation.core.model.activity import release_key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,7 @@ def remove(
         if unseen := set(plan.losses) - set(removal.losses):
             raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
         deployer.apply(plan)
+    session.put(release_key(session.name), None)
     for name in removal.deleted_volumes:
         deployer.check_is_newest()
         with report.task("", f"deleted volume {name}"):

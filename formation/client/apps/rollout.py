@@ -7,14 +7,16 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from formation.client.apps.deployer import Deployer, SupersededError
+from formation.client.apps.heartbeat import Heartbeat
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.service_planner import lost_with
 from formation.client.apps.planning.steps import DeleteVm, Plan, Target
-from formation.client.apps.planning.targets import event_of, once, target_of_release
+from formation.client.apps.planning.targets import event_of, once, target_of_release, working_release
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
-from formation.core.app import REASON_LENGTH_MAX, Outcome
+from formation.client.apps.waiting import LateError
+from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.apps import AppConcluded
 from formation.core.spec import VmPhase
@@ -27,14 +29,26 @@ class Rollout:
     """One attempt to bring an app to a target. It deletes no data except `confirmed_losses`."""
 
     def __init__(
-        self, session: Session, report: Reporter, target: Target, *, confirmed_losses: Collection[str], timeout_s: float | None
+        self,
+        session: Session,
+        report: Reporter,
+        target: Target,
+        *,
+        confirmed_losses: Collection[str],
+        timeout_s: float | None,
+        needs_backups: bool,
+        command: str,
     ) -> None:
         self._session, self._report, self._target, self._timeout_s = session, report, target, timeout_s
-        self._confirmed_losses = confirmed_losses
+        self._confirmed_losses, self._needs_backups = confirmed_losses, needs_backups
+        self._heartbeat = Heartbeat(session, command)
 
     def repair(self, plan: Plan, observed: Observed) -> None:
         """Apply a plan that only restores the current release."""
-        self._converge(Deployer(self._session, self._report, number=observed.number, timeout_s=self._timeout_s), plan)
+        deployer = Deployer(
+            self._session, self._report, number=observed.number, timeout_s=self._timeout_s, needs_backups=self._needs_backups
+        )
+        self._converge(deployer, plan)
 
     def release(self, plan: Plan, observed: Observed, *, origin: str, rollback_of: int) -> int:
         """Record and apply a release, and return its number.
@@ -44,9 +58,25 @@ class Rollout:
           UnavailableError, QuorumError: the release is unfinished, and can be resumed.
           FormationError: it failed. The message says whether it was reverted.
         """
-        session, number = self._session, observed.number + 1
-        session.submit(event_of(self._target, observed, origin=origin, rollback_of=rollback_of), session.owner)
-        deployer = Deployer(session, self._report, number=number, timeout_s=self._timeout_s)
+        self._heartbeat.beat()
+        try:
+            self._session.submit(event_of(self._target, observed, origin=origin, rollback_of=rollback_of), self._session.owner)
+            return self._apply(plan, observed)
+        except KeyboardInterrupt:
+            self._heartbeat.abandon()
+            raise
+
+    def _apply(self, plan: Plan, observed: Observed) -> int:
+        session, number, applied = self._session, observed.number + 1, working_release(observed)
+        deployer = Deployer(
+            session,
+            self._report,
+            number=number,
+            timeout_s=self._timeout_s,
+            is_first=applied is None,
+            needs_backups=self._needs_backups,
+            beat=self._heartbeat.beat,
+        )
         try:
             if observed.releases and observed.releases[-1].outcome is Outcome.APPLYING:
                 self._report("note", "", f"taking over from release {observed.number}, which is unfinished")
@@ -59,7 +89,7 @@ class Rollout:
             message = f"release {number} of {session.name} is unfinished: {exc.message}"
             raise type(exc)(message, hint=f"run the command again to resume; {exc.hint}".removesuffix("; ")) from exc
         except FormationError as exc:
-            raise self._fail(deployer, number, exc) from exc
+            raise self._fail(deployer, number, exc, applied) from exc
         self._conclude(number, Outcome.APPLIED)
         return number
 
@@ -81,14 +111,21 @@ class Rollout:
             raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
         return plan
 
-    def _fail(self, deployer: Deployer, number: int, error: FormationError) -> FormationError:
-        """Go back to the last applied release, if there is one, and return the error to raise."""
+    def _fail(self, deployer: Deployer, number: int, error: FormationError, applied: AppRelease | None) -> FormationError:
+        """Go back to the last release that worked, if there is one, and return the error to raise."""
         session, outcome = self._session, Outcome.FAILED
         observed = session.observe()
         lines = [f"Release {number} failed. Its VMs stay for inspection; run formation up again, or formation down."]
-        reverter = Deployer(session, self._report, number=number)
+        if isinstance(error, LateError):
+            lines = [
+                f"Release {number} timed out. Its services were left running, and their dependents start by themselves.",
+                *(f"Service {name} was not deployed yet." for name in deployer.skipped),
+                f"See formation app show {session.name}, or run formation up again to wait for them and complete the release.",
+            ]
+        # Its backups are not required, because a failed one may be the reason to go back.
+        reverter = Deployer(session, self._report, number=number, beat=self._heartbeat.beat)
         reverter.points = deployer.points
-        if (applied := observed.applied) is not None:
+        if applied is not None:
             self._report("note", "", f"going back to release {applied.number}")
             try:
                 # A service whose data is out of reach must not keep the others from going back.
@@ -124,3 +161,4 @@ class Rollout:
     def _conclude(self, number: int, outcome: Outcome, reason: str = "") -> None:
         event = AppConcluded(name=self._session.name, number=number, outcome=outcome, reason=reason[:REASON_LENGTH_MAX])
         self._session.submit(event, self._session.owner)
+        self._heartbeat.end()

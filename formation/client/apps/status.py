@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
+from formation.client.vms.condition import STARTING_PHASES, shown_state
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
-from formation.core.model.workload.sleep import SLEEPING, shown_phase
+from formation.core.model.workload.sleep import SLEEPING
 
 if TYPE_CHECKING:
     from formation.client.node import Client
@@ -19,7 +21,7 @@ Vm = Mapping[str, Any]
 
 # The states in which a service does what its file says.
 _READY = ("running", SLEEPING, "completed", "scheduled")
-_STARTING = ("pending", "placing", "fetching", "attaching", "booting")
+INTERRUPTED = "interrupted"
 
 
 def find_app(api: Client, owner: str, name: str) -> AppRecord:
@@ -38,7 +40,10 @@ def app_vms(api: Client, owner: str, name: str) -> list[dict[str, Any]]:
 def app_summaries(api: Client, owner: str) -> list[dict[str, Any]]:
     """Describe each of an account's apps as `app_status` does, without URLs and volumes."""
     records, vms = list_apps(api, owner), api.rows("/v1/vms", "vms")
-    return [summarise(record, _members(vms, record.owner, record.name)) for record in sorted(records, key=lambda a: a.name)]
+    return [
+        summarise(record, _members(vms, record.owner, record.name), resume=resume_command(api, record))
+        for record in sorted(records, key=lambda a: a.name)
+    ]
 
 
 def app_status(api: Client, owner: str, name: str) -> dict[str, Any]:
@@ -46,21 +51,24 @@ def app_status(api: Client, owner: str, name: str) -> dict[str, Any]:
     from formation.client.apps.urls import app_urls
 
     record = find_app(api, owner, name)
+    resume = resume_command(api, record)
     names = {*record.volumes, *(record.releases[-1].external_volumes if record.releases else ())}
     volumes = [v for v in api.rows("/v1/volumes", "volumes") if v["owner"] == owner and v["is_named"] and v["name"] in names]
     vms = app_vms(api, owner, name)
     urls = [{"service": each.service, "url": each.url, "problem": each.problem} for each in app_urls(api, owner, vms)]
-    return summarise(record, vms) | {"urls": urls, "volumes": sorted(volumes, key=lambda v: v["name"])}
+    return summarise(record, vms, resume=resume) | {"urls": urls, "volumes": sorted(volumes, key=lambda v: v["name"])}
 
 
-def summarise(record: AppRecord, vms: Sequence[Vm]) -> dict[str, Any]:
-    """Describe an app from its record and its VMs."""
-    history, current = app_history(record), _current_release(record)
+def summarise(record: AppRecord, vms: Sequence[Vm], *, resume: str = "") -> dict[str, Any]:
+    """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
+    history, current = app_history(record, resume=resume), _current_release(record)
     wanted = [] if current is None or current.outcome is Outcome.REMOVED else [service.name for service in current.services]
     names = dict.fromkeys((*wanted, *(vm["spec"]["app"]["service"] for vm in vms)))
     services = [_service(name, [vm for vm in vms if vm["spec"]["app"]["service"] == name]) for name in names]
     ready_count = sum(service["state"] in _READY for service in services)
-    if history and history[-1]["outcome"] == Outcome.APPLYING:
+    if resume:
+        state = INTERRUPTED
+    elif history and history[-1]["outcome"] == Outcome.APPLYING:
         state = "deploying"
     elif not vms:
         state = "down"
@@ -68,10 +76,17 @@ def summarise(record: AppRecord, vms: Sequence[Vm]) -> dict[str, Any]:
         state = "running"
     else:
         state = "stopped" if {service["state"] for service in services} <= {"stopped", "completed"} else "degraded"
+    specs = [vm["spec"] for vm in vms]
+    interruption = {
+        "resume": resume,
+        "stopped_vms": [spec["name"] for spec in specs if spec.get("desired") == "stopped"],
+        "stand_ins": [spec["name"] for spec in specs if spec.get("stands_in_for")],
+    }
     return {
         "name": record.name,
         "owner": record.owner,
         "state": state,
+        "interruption": interruption if resume else None,
         "ready_count": ready_count,
         "release": next((each for each in history if each["is_current"]), None),
         "newest_release": history[-1] if history else None,
@@ -79,18 +94,19 @@ def summarise(record: AppRecord, vms: Sequence[Vm]) -> dict[str, Any]:
     }
 
 
-def app_history(record: AppRecord) -> list[dict[str, Any]]:
+def app_history(record: AppRecord, *, resume: str = "") -> list[dict[str, Any]]:
     """Describe the kept releases, oldest first. `changes` compares each with the last one before it that was applied."""
     current, history = _current_release(record), []
     before: Mapping[str, ServiceRelease] | None = {} if record.releases and record.releases[0].number == 1 else None
     for release in record.releases:
         services = {service.name: service for service in release.services}
+        is_interrupted = bool(resume) and release.outcome is Outcome.APPLYING
         history.append(
             {
                 "number": release.number,
                 "created_ms": release.created_ms,
-                "outcome": release.outcome.value,
-                "reason": release.reason,
+                "outcome": INTERRUPTED if is_interrupted else release.outcome.value,
+                "reason": f"resume it with: {resume}" if is_interrupted else release.reason,
                 "rollback_of": release.rollback_of,
                 "is_current": release is current,
                 "changes": [] if before is None else _changes(before, services),
@@ -136,9 +152,10 @@ def _service(name: str, vms: Sequence[Vm]) -> dict[str, Any]:
 
 def _vm(vm: Vm) -> dict[str, Any]:
     spec, phase, exit_status = vm["spec"], str(vm["phase"]), vm["status"].get("exit_status")
-    state, health = shown_phase(vm), ""
-    if spec.get("health") and phase in (*_STARTING, "running"):
-        health = "starting" if phase != "running" else "unhealthy" if vm["reason"] and not vm.get("serving") else "healthy"
+    state, health = shown_state(vm), ""
+    if spec.get("health") and phase in (*STARTING_PHASES, "running"):
+        is_unhealthy = state == "unhealthy" or (phase == "running" and vm["reason"] and not vm.get("serving"))
+        health = "unhealthy" if is_unhealthy else "healthy" if phase == "running" else "starting"
         state = "unhealthy" if health == "unhealthy" else state
     elif phase == "stopped" and spec.get("desired") == "running":
         state = "scheduled" if (spec.get("job") or {}).get("schedule") else "completed" if exit_status == 0 else phase

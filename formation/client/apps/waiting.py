@@ -15,7 +15,7 @@ from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
 from formation.client.vms.updates import reverted_log
 from formation.core.errors import FormationError
-from formation.core.model.workload.member import WAITING_PREFIX
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
 
@@ -46,6 +46,10 @@ class ServiceError(FormationError):
     """A service did not become healthy, or a job failed."""
 
 
+class LateError(ServiceError):
+    """A service or job has run out of time, but its node keeps trying."""
+
+
 class Waiter:
     """The waits of one deployment, and the VMs as of the last poll."""
 
@@ -69,8 +73,11 @@ class Waiter:
             return START_TIMEOUT_S + (spec.job.timeout_s or JOB_TIMEOUT_S)
         return START_TIMEOUT_S + (spec.health.start_period_s if spec.health else 0)
 
-    def ready(self, spec: VmSpec, *, must_serve: bool = False, is_needed: bool = False) -> Wait:
-        """Wait until a VM runs with this definition, or a job has succeeded. The options are those of `AwaitVm`.
+    def ready(self, spec: VmSpec, *, must_serve: bool = False, is_needed: bool = False, is_patient: bool = False) -> Wait:
+        """Wait until a VM runs with this definition, or a job has succeeded. The first options are those of `AwaitVm`.
+
+        Args:
+          is_patient: a service that keeps ending gets its whole time, because no working version is kept waiting.
 
         Raises:
           ServiceError: it failed, was reverted, or took too long.
@@ -81,7 +88,7 @@ class Waiter:
             return
         has_port = bool(spec.host_ports or (is_needed and spec.expose))
         port_wait_s = math.inf if must_serve else min(PORT_WAIT_S, self.timeout_s(spec) / 2) * has_port
-        vm = yield from self._settled(spec, port_wait_s)
+        vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
         if vm.has_completed:
             self._report("done", service, f"{spec.name} ended with status 0", since_s=started_s)
         elif not vm.is_standby:
@@ -95,10 +102,10 @@ class Waiter:
             role = "the stand-in " * bool(spec.stands_in_for)
             self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
 
-    def _settled(self, spec: VmSpec, port_wait_s: float) -> Generator[str, None, ObservedVm]:
+    def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
         started_s = up_s = well_s = time.monotonic()
-        limit_s = self.timeout_s(spec)
+        limit_s, is_broken = self.timeout_s(spec), False
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
             # A restart is reported for a minute afterwards, so a service that answers again counts as recovered.
@@ -106,14 +113,17 @@ class Waiter:
                 vm.is_current and vm.is_failing and not (vm.is_serving and (spec.health or spec.expose or spec.publish))
             )
             is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not is_failing and spec.job is None
-            up_s, well_s = up_s if is_up else now_s, well_s if is_failing else now_s
+            # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
+            is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
+            is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
+            up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
             is_steady = is_up and (spec.health is not None or now_s - up_s >= SETTLE_S)
             is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
                 return vm
-            if not (is_failing or vm.is_serving or vm.reason.startswith(WAITING_PREFIX)):
+            if not (is_broken or vm.is_serving or vm.is_waiting):
                 self._starting_s = now_s
-            if is_failing and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
+            if is_failing and not (is_patient or vm.is_on_trial) and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
                 raise self.failure(vm, f"does not stay up: {vm.reason}")
             # The node ends a trial by itself, and its verdict says more than a timeout.
             if now_s - started_s > limit_s + VERDICT_WAIT_S * vm.is_on_trial:
@@ -121,7 +131,7 @@ class Waiter:
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             yield f"{spec.name} ({_state_of(vm)})"
 
-    def replicas(self, spec: VmSpec) -> Wait:
+    def replicas(self, spec: VmSpec, *, is_patient: bool) -> Wait:
         """Wait until the minimum number of replicas run. A standby replica replaces one that fails."""
         assert spec.scaling is not None
         started_s, count = time.monotonic(), spec.scaling.replicas_min
@@ -140,7 +150,7 @@ class Waiter:
             yield f"{count} replicas of {target_of(spec)} ({len(running)} run)"
         for vm in running:
             if not vm.is_serving or vm.is_failing:
-                yield from self.ready(vm.spec)
+                yield from self.ready(vm.spec, is_patient=is_patient)
         self._report("done", service_of(spec), f"{len(running)} of {len(vms)} replicas run", since_s=started_s)
 
     def stopped(self, name: str, *, is_restart_enough: bool = False) -> Wait:
@@ -193,6 +203,7 @@ class Waiter:
             raise ServiceError(f"{spec.name} was {vm.spec.desired} while it started", hint="run formation up again")
         is_scheduled = spec.job is not None and bool(spec.job.schedule)
         if vm.has_ended and not (vm.has_completed or vm.is_on_trial or is_scheduled or vm.is_standby):
+            # The reason is only shortened, so that the message names the status once.
             status = vm.record.status.exit_status
             reason = vm.reason.removeprefix(f"exited ({status})").removeprefix(": ")
             ended = "failed" if status is None or f"status {status}" in reason else f"ended with status {status}"
@@ -213,7 +224,8 @@ class Waiter:
         elif spec.stands_in_for and vm.node_id:
             hint = "only its stand-in ran the new version; correct the cause, and run formation up again"
         subject = f"{'job' if spec.job else 'service'} {service_of(spec)}" + (f" ({spec.name})" if spec.scaling else "")
-        return ServiceError("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)
+        kind = LateError if is_late else ServiceError
+        return kind("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)
 
     def _log_tail(self, vm: ObservedVm) -> list[str]:
         data, vm_id = b"", vm.record.vm_id

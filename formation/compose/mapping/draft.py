@@ -35,6 +35,7 @@ class Draft:
     """Of `GuestOptions`."""
     private: dict[str, Any] = field(default_factory=dict, repr=False)
     """Of `PrivateConfig`, except `files`."""
+    health_timing: dict[str, int] | None = None
     files: list[PrivateFile] = field(default_factory=list)
     copied: list[CopiedPath] = field(default_factory=list)
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)

@@ -117,11 +117,11 @@ ROWS = (
     *_rows(
         f"{SERVICE}.depends_on.*",
         ("condition required", FULL, "also enforced after a reboot"),
-        ("restart", HARMLESS, "a dependency keeps its address when it is updated"),
+        ("restart", FULL, "after `up` has updated the dependency"),
     ),
     *_rows(
         f"{SERVICE}.healthcheck",
-        ("test disable interval timeout retries start_period", FULL, "in whole seconds; an unhealthy service is restarted"),
+        ("test disable interval timeout retries start_period", FULL, "in whole seconds; the image provides the rest"),
         ("start_interval", HARMLESS, ""),
     ),
     *_rows(

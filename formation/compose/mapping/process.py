@@ -33,7 +33,12 @@ _MENTIONS_SECRET = re.compile(r"pass|secret|token|key|auth|://[^/\s]*@|(^|\s)-(p
 # A larger config is copied like a bind mount, so that it does not use up the VM's secrets.
 _PRIVATE_CONFIG_SIZE_MAX_BYTES = 256 * KIB
 _SECRET_SIZE_MAX_BYTES = 1 * MIB
-_DOCKER_HEALTH_TIMEOUT_S = 30
+_HEALTH_TIMING = (
+    ("interval", "interval_s", 1, health.SECONDS_MAX),
+    ("timeout", "timeout_s", 1, health.SECONDS_MAX),
+    ("start_period", "start_period_s", 0, health.SECONDS_MAX),
+    ("retries", "retries", 1, health.RETRIES_MAX),
+)
 
 
 def map_process(draft: Draft) -> None:
@@ -89,25 +94,29 @@ def _clamped(draft: Draft, node: Node, key: str, low: int, high: int) -> int:
 
 
 def map_health(draft: Draft) -> None:
-    """Set the health check. Without one in the file, the image's applies."""
+    """Set the health check. The image's check provides what the file leaves out."""
     node, check = draft.at("healthcheck"), draft.setting("health")
     test = draft.node.get("healthcheck", "test")
     words = test.plain() if test else []
     if check is None and (draft.node.value_at("healthcheck", "disable") or words[:1] == ["NONE"]):
         draft.fields["health"] = None
         return
-    if check is None and (test is None or not words):
-        if node is not draft.node and node.entries.keys() - {"disable"}:
-            draft.warn(
-                node, "healthcheck has no test, so the image's check applies with its own timing", "repeat the test here"
-            )
-        return
+    timing = {
+        name: _clamped(draft, value, f"healthcheck.{key}", low, high)
+        for key, name, low, high in _HEALTH_TIMING
+        # As in Docker, 0 is the same as no value.
+        if (value := draft.node.get("healthcheck", key)) and value.value
+    }
+    if check is None:
+        draft.health_timing = timing
+        if not words:
+            return
     if check is None and test is not None:
         command = ("/bin/sh", "-c", " ".join(words[1:])) if words[0] == "CMD-SHELL" else tuple(words[1:])
         if not any(words[1:]):
             draft.error(test, "healthcheck.test has no command", "add one, or write `disable: true`")
             return
-        check = health.HealthCheck(command=command, timeout_s=_DOCKER_HEALTH_TIMEOUT_S)
+        check = health.HealthCheck(command=command, timeout_s=health.DOCKER_TIMEOUT_S_DEFAULT)
         is_private = _is_private(draft, test)
     else:
         given = draft.settings["health"].node
@@ -115,17 +124,8 @@ def map_health(draft: Draft) -> None:
     if is_private:
         draft.private["health_command"] = check.command
         check = msgspec.structs.replace(check, command=("false",))
-    for key, name, low, high in (
-        ("interval", "interval_s", 1, health.SECONDS_MAX),
-        ("timeout", "timeout_s", 1, health.SECONDS_MAX),
-        ("start_period", "start_period_s", 0, health.SECONDS_MAX),
-        ("retries", "retries", 1, health.RETRIES_MAX),
-    ):
-        # As in Docker, 0 means the default.
-        if (value := draft.node.get("healthcheck", key)) and value.value:
-            check = msgspec.structs.replace(check, **{name: _clamped(draft, value, f"healthcheck.{key}", low, high)})
     with draft.checking(node):
-        draft.fields["health"] = health.check_health(check, what="healthcheck")
+        draft.fields["health"] = health.check_health(msgspec.structs.replace(check, **timing), what="healthcheck")
 
 
 def map_files(draft: Draft) -> None:

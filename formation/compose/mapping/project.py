@@ -171,6 +171,8 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         build=image.map_build(draft),
         pull=image.map_pull_policy(draft),
         fields=fields,
+        health_timing=draft.health_timing,
+        restarts_with=tuple(name for name in drafts if draft.node.value_at("depends_on", name, "restart")),
         private=private,
         copied=tuple(draft.copied),
         aliases=draft.aliases,

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from formation.client.vms.condition import is_failing
 from formation.core.app import AppRecord, AppRelease, Outcome
 from formation.core.model.ingress import Publication
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
-
-# How the reasons of a running VM begin if its service has trouble. See docs/guests.md.
-_FAILING = ("crash loop", "the service ended", "the service ran out of memory", "the health check failed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +51,18 @@ class ObservedVm:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the guest runs, but its service keeps ending or is unhealthy."""
-        return self.phase is VmPhase.RUNNING and self.reason.startswith(_FAILING)
+        """Whether its service keeps ending or is unhealthy, and is still being tried."""
+        return is_failing(self.phase, self.reason)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether its dependencies delay its boot."""
+        return parse_reason(self.reason) is Reason.WAITING
+
+    @property
+    def has_booted(self) -> bool:
+        """Whether its node has begun to run the guest, whatever its health."""
+        return self.is_current and self.phase in (VmPhase.BOOTING, VmPhase.RUNNING) and not self.is_waiting
 
     @property
     def is_up(self) -> bool:
@@ -76,7 +85,8 @@ class ObservedVm:
     def has_copies(self) -> bool:
         """Whether it has named volumes that are copied, and disks to take a point of."""
         is_copied = self.spec.copies is not None and self.spec.copies.count > 0
-        has_disks = self.record.status.has is not None and self.phase is not VmPhase.UNKNOWN
+        has = self.record.status.has
+        has_disks = has is not None and has.disk_gib > 0 and self.phase is not VmPhase.UNKNOWN
         return is_copied and has_disks and bool(self.spec.named_volumes)
 
 

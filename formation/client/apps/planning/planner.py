@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import fixed_ports
+from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.conflicts import find_conflicts, own_targets
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.apps.planning.release import replicas_of
@@ -29,6 +30,7 @@ from formation.client.apps.planning.steps import (
     SetRoute,
     Step,
     StopVm,
+    TakePoint,
     Target,
 )
 from formation.core.app import ServiceRelease
@@ -68,7 +70,8 @@ def plan_release(
             elif vm.node_id and vm.phase is not VmPhase.UNKNOWN and not vm.is_finished:
                 first.append(StopVm(vm.spec.name))
                 remaining |= {} if vm in early else {vm.spec.name: _stopped(vm, vm.spec)}
-    first += [step for vm in early for step in retire(vm)]
+    used = {name for spec in wanted.values() for name in spec.named_volumes}
+    first += [step for vm in early for step in retire(vm, has_successor=not used.isdisjoint(vm.spec.named_volumes))]
     for vm in observed.members():
         if vm not in early and service_of(vm.spec) not in target.untouched:
             remaining[vm.spec.name] = _give_up_volumes(remaining[vm.spec.name], wanted, first)
@@ -76,7 +79,8 @@ def plan_release(
 
     plans, losses, notes = list[ServicePlan](), [loss for vm in surplus for loss in lost_with(vm)], list[str]()
     for service, after in _in_order(services, rest, is_revert=is_revert):
-        planner = ServicePlanner(service, target, rest, restart_reason=(restart_reasons or {}).get(service.name, ""))
+        reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}
+        planner = ServicePlanner(service, target, rest, restart_reason=reason, updated=updated)
         plan = planner.plan()
         if plan.action is Action.KEEP and any(service_of(vm.spec) == service.name for vm in surplus):
             plan = dataclasses.replace(plan, action=Action.CHANGE, changes=("replicas",))
@@ -84,6 +88,7 @@ def plan_release(
         problems += planner.problems
         losses += planner.losses
         notes += planner.notes
+    plans = plans if is_revert else with_conditions(plans, services, rest)
     for name in dict.fromkeys(service_of(vm.spec) for vm in surplus):
         if all(service.name != name for service in services):
             kept = ", ".join(volume for vm in observed.members(name) for volume in vm.spec.named_volumes)
@@ -173,7 +178,8 @@ def _give_up_volumes(vm: ObservedVm, wanted: Mapping[str, VmSpec], steps: list[S
     claimed = {name for other in wanted.values() if other.name != spec.name for name in other.named_volumes}
     if not (moving := [name for name in spec.named_volumes if name in claimed]):
         return vm
-    steps += [StopVm(spec.name), *(ChangeVm(spec.name, VolumeDetached(name=name)) for name in moving)]
+    steps += [StopVm(spec.name), *([TakePoint(spec.name)] if vm.has_copies else [])]
+    steps += [ChangeVm(spec.name, VolumeDetached(name=name)) for name in moving]
     spec = replace(
         spec,
         volumes=tuple(volume for volume in spec.volumes if volume.name not in moving),

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from msgspec.structs import replace
 
 from formation.client.vm_request import request_event, request_of
@@ -13,6 +14,7 @@ from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.event import VmRequested, VmSubmitted
+from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, HealthCheck
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.guest import CopiedMount, GuestOptions
 from formation.core.spec import VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
@@ -63,6 +65,9 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         "secrets": resolved.secrets,
         "only_on": resolved.only_on,
     }
+    if service.health_timing is not None and image.get("health") and fields.get("job") is None:
+        inherited = _inherited_health(fields.get("health"), msgspec.convert(image["health"], HealthCheck))
+        fields["health"] = replace(inherited, **service.health_timing)
     if resolved.mounts:
         fields["guest"] = replace(fields.get("guest") or GuestOptions(), copied=resolved.mounts)
     if fields["volumes"] and fields.get("copies") is None:
@@ -101,6 +106,15 @@ def replicas_of(spec: VmSpec) -> Sequence[VmSpec]:
 def request_for(spec: VmSpec) -> VmRequested:
     """Return the event that creates a VM of a release."""
     return request_event(**{name: getattr(spec, name) for name in VmSubmitted.__struct_fields__})
+
+
+def _inherited_health(own: HealthCheck | None, of_image: HealthCheck) -> HealthCheck:
+    """Return the file's test with the image's timing, or else the image's check."""
+    if own is None:
+        return of_image
+    # Formfiles and the imports of version 0.2.0 record this timeout if the image sets none.
+    timeout_s = DOCKER_TIMEOUT_S_DEFAULT if of_image.timeout_s == TIMEOUT_S_DEFAULT else of_image.timeout_s
+    return replace(of_image, command=own.command, port=0, path="", timeout_s=timeout_s)
 
 
 def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Sequence[CopiedMount]) -> Iterator[VolumeSpec]:

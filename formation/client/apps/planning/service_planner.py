@@ -2,13 +2,15 @@
 
 An update that starts first creates a stand-in with the new definition, redefines the real VM once the stand-in serves, and
 deletes the stand-in once the real VM serves again. Replicas stand in for each other, and are redefined one at a time.
+
+A stand-in is deleted with all that it has written, so only a service that can write to no mount of its own gets one.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -39,7 +41,7 @@ from formation.core.event import NetworkDetached, VmFailoverSet, VmScaled, VmSle
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.ingress import Publication
 from formation.core.model.restriction import permits
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec
 
 # A service shows the first of these that applies to one of its VMs.
@@ -47,14 +49,17 @@ _PRECEDENCE = (Action.REPLACE, Action.UPDATE, Action.CREATE, Action.START, Actio
 
 
 class ServicePlanner:
-    """Collects the steps of one service. Call `plan` once."""
+    """Collects the steps of one service. `updated` has the services that are updated before it. Call `plan` once."""
 
-    def __init__(self, service: ServiceRelease, target: Target, observed: Observed, *, restart_reason: str) -> None:
+    def __init__(
+        self, service: ServiceRelease, target: Target, observed: Observed, *, restart_reason: str, updated: Collection[str]
+    ) -> None:
         self.problems: list[Problem] = []
         self.losses: list[str] = []
         self.notes: list[str] = []
         self._service, self._target, self._observed = service, target, observed
         self._restart_reason = restart_reason
+        self._restarts_with = [name for name in target.restarts_with.get(service.name, ()) if name in updated]
         self._specs = [self._with_real_sizes(spec) for spec in replicas_of(service.spec)]
         members = observed.members(service.name)
         self._vms = {vm.spec.name: vm for vm in members if not vm.spec.stands_in_for}
@@ -129,7 +134,7 @@ class ServicePlanner:
             self._changes += redefined
             self._why = why
             self.losses += lost_with(vm)
-            self._main += retire(vm)
+            self._main += retire(vm, has_successor=True)
             self._create(spec)
             return
         self._plan_live_changes(vm, spec)
@@ -229,13 +234,23 @@ class ServicePlanner:
             state = "it has failed" if vm.phase is VmPhase.FAILED else f"it is {vm.phase}"
             self._why = "it has not succeeded" if spec.job and not is_scheduled else state
             self._main += [*self._points_before_job(spec), StartVm(spec.name), *([] if is_idle else [AwaitVm(spec)])]
-        elif vm.is_failing and not vm.is_on_trial and self._observed.applied is not None:
+        elif self._restarts_with and not (is_idle or spec.job):
+            self._actions.add(Action.START)
+            self._why = f"it restarts after an update of {self._restarts_with[0]}"
+            must_serve = vm.is_serving and bool(spec.scaling)
+            self._main += [StartVm(spec.name, is_restart=True), AwaitVm(spec, must_serve=must_serve)]
+        elif vm.is_failing and vm.is_current and not vm.is_on_trial and self._was_applied():
             # It has worked with this definition, so it must not hold up the other services.
             self.notes.append(f"{spec.name} is unchanged, but has a problem: {vm.reason}")
         elif not is_idle and (vm.is_on_trial or vm.phase is not VmPhase.RUNNING or spec.job or vm.is_failing):
             self._actions.add(Action.WAIT)
             self._why = "its update is on trial" if vm.is_on_trial else vm.reason or f"it is {vm.phase}"
             self._main.append(AwaitVm(spec))
+
+    def _was_applied(self) -> bool:
+        services = self._observed.applied.services if self._observed.applied else ()
+        own = self._service
+        return any(each.name == own.name and not changes.needs_restart(each.spec, own.spec) for each in services)
 
     def _plan_scaling(self, existing: Sequence[tuple[ObservedVm, VmSpec]]) -> None:
         """The first replica's policy governs the service, so it changes first."""
@@ -265,6 +280,18 @@ class ServicePlanner:
         """Choose the strategy, and wrap the steps in the life of a stand-in. Stand-ins of an interrupted update are used up."""
         spec, leftovers = self._specs[0], list(self._stand_ins)
         self.losses += [loss for vm in leftovers for loss in lost_with(vm)]
+        if leftovers and self._why_other_data():
+            self._note_change("removes a left-over stand-in")
+            self._early[:0] = [DeleteVm(vm.spec.name) for vm in leftovers]
+            # Version 0.2.0 let a stand-in write to its root disk in place of the volume of a copied path.
+            kept = {volume.path for vm in self._vms.values() for volume in vm.spec.volumes}
+            self.losses += [
+                f"what the stand-in {vm.spec.name} has written to {mount.path} (save it with formation vm cp)"
+                for vm in leftovers
+                for mount in (vm.spec.guest.copied if vm.spec.guest else ())
+                if not mount.is_read_only and mount.path in kept
+            ]
+            leftovers = []
         up_count = sum(vm.is_up for vm in self._vms.values())
         # A worker may never open the port that its image exposes, and then never counts as serving.
         must_serve = any(vm.is_serving for vm in (*self._vms.values(), *leftovers))
@@ -300,19 +327,12 @@ class ServicePlanner:
 
     def _why_no_stand_in(self, *, is_up: bool) -> str:
         spec = self._specs[0]
-        specs = [spec, *(vm.spec for vm in self._updated)]
-        copied = {mount.volume for each in specs if each.guest for mount in each.guest.copied}
-        data = [volume.name for each in specs for volume in each.volumes if volume.name not in copied]
         if spec.job is not None:
             return "it is a job"
         if any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes):
             return "it is the file server, so the services that share its volumes wait meanwhile"
-        if data:
-            return f"its data is in volume {data[0]}"
-        if any(any(changes.volume_changes(vm.spec, spec)) for vm in self._updated) and spec.volumes:
-            return "its volumes change"
-        if any(not share.is_read_only for share in spec.shares):
-            return "it writes to a shared directory"
+        if why := self._why_other_data():
+            return why
         if spec.gpus:
             return "it has a GPU"
         if not self._service.may_start_first and spec.guest and any(not each.is_read_only for each in spec.guest.shared):
@@ -321,17 +341,26 @@ class ServicePlanner:
             return "update_config.order is stop-first"
         return self._restart_reason if is_up else "it is not running now"
 
+    def _why_other_data(self) -> str:
+        """Return why a stand-in would not have the service's data, by its new definition or by one that runs."""
+        specs = [self._specs[0], *(vm.spec for vm in (*self._vms.values(), *self._stand_ins))]
+        guests = [spec.guest or GuestOptions() for spec in specs]
+        if volumes := [volume.name for spec in specs for volume in spec.volumes]:
+            return f"its data is in volume {volumes[0]}"
+        if any(not share.is_read_only for spec in specs for share in spec.shares):
+            return "it writes to a shared directory"
+        if paths := [mount.path for guest in guests for mount in guest.copied if not mount.is_read_only]:
+            return f"it can write to {paths[0]}, which is mounted without :ro"
+        if len({frozenset(mount for mount in guest.shared if not mount.is_read_only) for guest in guests}) > 1:
+            return "its shared volumes change"
+        return ""
+
     def _stand_in(self, spec: VmSpec) -> VmSpec:
-        """The volumes of copied directories are empty, or there would be no stand-in, so it can do without them."""
-        guest = spec.guest and replace(spec.guest, copied=tuple(replace(mount, volume="") for mount in spec.guest.copied))
         return replace(
             spec,
             stands_in_for=target_of(spec),
             publish=tuple(PortMap(port.guest_port, port.transport, 0) for port in spec.publish),
             local_ports=(),
-            volumes=(),
-            named_volumes=(),
-            guest=guest,
             copies=None,
             failover_s=FAILOVER_S_DEFAULT,
             when_cut_off=None,
@@ -349,11 +378,13 @@ class ServicePlanner:
         return name
 
     def _points_before_job(self, spec: VmSpec) -> Iterator[Step]:
-        """A migration changes the data of the services that it depends on."""
-        for dependency in spec.depends_on if spec.job is not None and not spec.job.schedule else ():
-            vm = self._observed.vms.get(dependency.name)
-            if vm is not None and vm.has_copies and self._observed.applied is not None:
-                yield TakePoint(dependency.name)
+        """A migration changes the data of the services that it depends on, also through others such as a connection pool."""
+        specs = {target_of(service.spec): service.spec for service in self._target.services}
+        names = [each.name for each in spec.depends_on] if spec.job is not None and not spec.job.schedule else []
+        for name in names:
+            names += [each.name for each in specs[name].depends_on if each.name not in names] if name in specs else []
+            if (vm := self._observed.vms.get(name)) is not None and vm.has_copies:
+                yield TakePoint(name)
 
     def _note_change(self, text: str) -> None:
         self._actions.add(Action.CHANGE)
@@ -361,11 +392,11 @@ class ServicePlanner:
             self._changes.append(text)
 
 
-def retire(vm: ObservedVm, *, stops_first: bool = False) -> list[Step]:
+def retire(vm: ObservedVm, *, stops_first: bool = False, has_successor: bool = False) -> list[Step]:
     """Return the steps that delete a VM. Its last writes are copied first, which no node can do once it is deleted."""
     name = vm.spec.name
     steps: list[Step] = [StopVm(name)] if vm.has_copies or (stops_first and vm.node_id) else []
-    return [*steps, *([TakePoint(name, is_kept=False)] if vm.has_copies else []), DeleteVm(name)]
+    return [*steps, *([TakePoint(name, is_kept=False, is_required=has_successor)] if vm.has_copies else []), DeleteVm(name)]
 
 
 def lost_with(vm: ObservedVm) -> list[str]:

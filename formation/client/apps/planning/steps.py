@@ -79,6 +79,8 @@ class StartVm:
     """Start or resume a VM, unless it is running or on its way there."""
 
     name: str
+    is_restart: bool = False
+    """A running VM boots again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +103,13 @@ class AwaitReplicas:
 
 @dataclass(frozen=True, slots=True)
 class TakePoint:
-    """Back up a VM's disks. A failure is only reported."""
+    """Back up a VM's disks."""
 
     name: str
     is_kept: bool = True
     """Whether the point is named after the release, so that it does not expire soon."""
+    is_required: bool = True
+    """Whether the release goes on to use the data, so that a failure stops it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +173,11 @@ class Action(StrEnum):
     """It is starting, or an earlier update is still on trial."""
     REMOVE = "remove"
 
+    @property
+    def is_update(self) -> bool:
+        """Whether another version takes the place of an existing one."""
+        return self in (Action.UPDATE, Action.REPLACE)
+
 
 @dataclass(frozen=True, slots=True)
 class Problem:
@@ -192,6 +201,8 @@ class Target:
     """Services that stay as they are, whether or not `services` has them."""
     recreated: frozenset[str] = frozenset()
     """Services that restart with a fresh root disk even if nothing has changed."""
+    restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """For each service, those after whose update it restarts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,6 +214,10 @@ class ServicePlan:
     steps: tuple[Step, ...] = ()
     after: frozenset[str] = frozenset()
     """The services whose steps come first."""
+    needs_only_start: frozenset[str] = frozenset()
+    """Those of `after` that need only have booted."""
+    is_optional: bool = False
+    """Other services depend on it, but none requires it, so a failed start is only reported."""
     changes: tuple[str, ...] = ()
     """The settings that change. Values appear only where they cannot be secret."""
     strategy: str = ""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import loses_backups
 from formation.client.apps.planning.observed import Observed, has_failed, service_of
-from formation.client.apps.planning.planner import missing_networks, own_networks
+from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, Target
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
@@ -44,6 +44,7 @@ def target_of_files(
         networks=tuple(name for name in app.networks if any(name in service.spec.networks for service in everything)),
         untouched=frozenset(app.inactive_services),
         recreated=frozenset(recreated),
+        restarts_with={service.name: service.restarts_with for service in app.services},
     )
 
 
@@ -67,6 +68,14 @@ def target_of_release(release: AppRelease, observed: Observed, *, untouched: Col
         networks=tuple(name for name in release.networks if any(name in service.spec.networks for service in services)),
         untouched=frozenset({*untouched, *finished}),
     )
+
+
+def working_release(observed: Observed) -> AppRelease | None:
+    """Return the release to which a failed one goes back. A first one that came up after its command had ended counts too."""
+    newest = next((each for each in reversed(observed.releases) if each.outcome is not Outcome.REVERTED), None)
+    if observed.applied is not None or newest is None or newest.outcome is Outcome.REMOVED:
+        return observed.applied
+    return None if plan_release(target_of_release(newest, observed), observed).steps else newest
 
 
 def rollback_release(observed: Observed, number: int | None) -> AppRelease:

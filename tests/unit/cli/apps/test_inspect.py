@@ -106,3 +106,23 @@ def test_ps_and_top_group_apps_only_for_people(run: Run, node: FakeNode) -> None
     assert list_columns(vms, Printer(stdout=terminal))[0].title == "APP"
     model = with_poll(Model(), status={}, nodes=(), vms=vms)
     assert [vm_cells(vm)[2] for vm in model.vms] == ["", *["shop"] * 4]
+
+
+def test_ps_and_show_say_why_a_booted_guest_is_not_running(run: Run, node: FakeNode) -> None:
+    for reason, state in (
+        ("the service is not healthy yet: 503", "starting"),
+        ("the health check failed 3 times", "unhealthy"),
+    ):
+        node.vms["vm-" + "a" * 16] |= {"phase": "booting", "reason": reason}
+        assert rows(run("ps", "--columns", "name,phase").out)["shop-web"] == [state]
+        assert rows(run("app", "show").out)["web"][1:3] == [state, state]
+
+
+def test_an_interrupted_rollback_shows_what_is_left_and_how_to_resume(run: Run, node: FakeNode) -> None:
+    node.answers["apps/shop"]["releases"][-1].update(outcome="applying", reason="", rollback_of=1)
+    node.vms["vm-" + "b" * 16]["spec"]["desired"] = "stopped"
+    for verb in ("list", "show", "history"):
+        result = run("app", verb)
+        assert "interrupted" in result.out
+        assert "formation app rollback shop --to 1" in result.out + result.err
+        assert verb == "history" or "shop-db is stopped" in result.out + result.err

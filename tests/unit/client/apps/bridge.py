@@ -16,6 +16,7 @@ from formation.client import intents, node, volumes
 from formation.client.apps import deployer, progress, rollout, routing, waiting
 from formation.client.cloud import Cloud
 from formation.client.keystore import Signer
+from formation.core.model.activity import KEY_PREFIX
 from tests.unit.node.nodes import USER, now_ms
 
 _local = threading.local()
@@ -59,7 +60,8 @@ class Bridge:
             monkeypatch.setattr(module, "time", _VirtualTime)
 
     def handle_request(self, request):
-        is_intent = request.url.path == "/v1/intents"
+        # Heartbeats are no steps.
+        is_intent = request.url.path == "/v1/intents" and KEY_PREFIX.encode() not in request.read()
         if is_intent:
             if _local.intents_left == 0:
                 raise Killed

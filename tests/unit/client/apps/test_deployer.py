@@ -3,17 +3,20 @@
 import hashlib
 import json
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
 
 from formation.cli.main import run_command_line
-from formation.client.apps import deployer, sources
+from formation.cli.vm import rollout
+from formation.client.apps import deployer, sources, waiting
 from formation.core.crypto.keys import write_key_file
-from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
 from formation.core.spec import Resources
 from formation.testing.hypervisor import FakeVm
+from formation.vmm.copies.runner.staging import Stager
 from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed
 from tests.unit.node.nodes import USER, eventually, now_ms
@@ -47,6 +50,8 @@ class User(Bridge):
         super().__init__(nodes, monkeypatch)
         self.nodes, self.directory, self.apps = nodes, directory, self.cloud.apps
         self.pulled, self.boots = [], []
+        self.sick = set()
+        """The names of the VMs whose health checks fail."""
 
     def write(self, services, directory=None, *, data=None):
         directory = directory or self.directory
@@ -81,8 +86,16 @@ def user(tmp_path, monkeypatch):
             def boot(vm):
                 spec = nodes.record(vm.vm_id).spec
                 made.boots.append(spec.name)
+
+                async def check(_run):
+                    return int(spec.name in made.sick)
+
+                vm.guest.programs["check"] = check
                 behaviour = spec.process.workdir if spec.process else ""
                 nodes.worlds[0].logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
+                if behaviour == "/flaky" and made.boots.count(spec.name) < 3:
+                    vm.crash("the kernel panicked")
+                    return
                 if behaviour == "/oom":
                     vm.report_failed("the service ran out of memory")
                     return
@@ -314,3 +327,126 @@ async def test_a_left_over_stand_in_is_not_deleted_with_a_snapshot_that_was_adde
         await me.up({"web": {"image": "web:2"}}, yes=True)
 
         assert me.images() == {"shop-web": "web:2"}
+
+
+CHECKED = {"healthcheck": {"test": ["CMD", "check"], "interval": "2s", "start_period": "1s"}}
+
+
+def after_db(condition, **more):
+    return {"image": "web:1", "depends_on": {"db": {"condition": condition, **more}}}
+
+
+async def test_a_failed_backup_stops_an_update_a_job_and_a_rollback(user, autojump_clock, monkeypatch):
+    async def no_space(*_, **__):
+        raise HostError("no space left")
+
+    async with user() as me:
+        await me.up(shop())
+        monkeypatch.setattr(Stager, "stage", no_space)
+        for changed in (shop(db={"image": "db:2"}), shop(migrate={"image": "migrate:2"})):
+            with pytest.raises(FormationError, match="the backup of shop-db failed: no space left") as failed:
+                await me.up(changed)
+            assert ("--ignore-backup-failure" in failed.value.hint, len(me.boots)) == (True, 3)
+        await me.up(shop(db={"image": "db:2"}), ignore_backup_failure=True)
+        with pytest.raises(FormationError, match="the backup of shop-db failed"):
+            await me.call(me.apps.rollback, "shop")
+        assert me.images()["shop-db"] == "db:2"
+
+
+@pytest.mark.parametrize("trouble", [CHECKED, {"working_dir": "/oom"}, {"working_dir": "/exit-1", "restart": "no"}])
+async def test_a_service_that_is_down_is_backed_up_and_updated(trouble, user, autojump_clock):
+    async with user() as me:
+        me.sick.add("shop-db")
+        with pytest.raises(FormationError):
+            await me.up({"db": shop(db=trouble)["db"]}, timeout_s=20)
+        await me.up({"db": shop()["db"]})
+        assert "before-release-2" in [each.name for each in me.nodes[0].state.view.backup_set(me.vms["shop-db"].vm_id).points]
+
+
+async def test_a_release_shows_as_interrupted_only_once_its_client_is_gone(user, autojump_clock):
+    states = set()
+
+    def watch(ending, report):
+        if report.kind == "waiting":
+            states.add(me.apps.status("shop")["state"])
+            if report.elapsed_s > (40 if ending is Killed else 0):
+                raise ending
+
+    async with user() as me:
+        await me.up({"web": {"image": "web:1"}})
+        me.sick.add("shop-web-next")
+        changed = {"web": {"image": "web:2", "healthcheck": {"test": ["CMD", "check"], "start_period": "10m"}}}
+        for ending, delay_s in ((Killed, 30), (KeyboardInterrupt, 0)):
+            with pytest.raises(ending):
+                await me.up(changed, on_progress=partial(watch, ending))
+            await trio.sleep(delay_s)
+            status = await me.call(me.apps.status, "shop")
+            assert (states, status["state"]) == ({"deploying"}, "interrupted")
+            assert status["interruption"] == {
+                "resume": "formation up -p shop",
+                "stopped_vms": [],
+                "stand_ins": ["shop-web-next"],
+            }
+        me.sick.clear()
+        await me.up(changed)
+        assert (await me.call(me.apps.status, "shop"))["state"] == "running"
+
+
+async def test_a_first_up_that_times_out_leaves_an_app_that_comes_up_by_itself(user, autojump_clock):
+    async with user() as me:
+        me.sick.add("shop-db")
+        services = {"db": shop(db=CHECKED)["db"], "web": after_db("service_healthy"), "cron": after_db("service_started")}
+        for _ in range(2):
+            with pytest.raises(FormationError, match=r"(?s)db is not ready after 20.*timed out.*left running"):
+                await me.up(services, timeout_s=20)
+            assert me.boots == ["shop-db", "shop-cron"]
+        me.sick.clear()
+        await me.nodes.settle(me.vms["shop-web"].vm_id)
+        assert (await me.call(me.apps.status, "shop"))["state"] == "running"
+        with pytest.raises(FormationError, match="release 2 runs again"):
+            await me.up(services | {"db": services["db"] | {"working_dir": "/oom"}})
+
+
+async def test_a_first_up_outlasts_a_few_early_exits(user, autojump_clock):
+    async with user() as me:
+        await me.up({"web": {"image": "web:1", "restart": "always", "working_dir": "/flaky"}})
+        assert me.boots == ["shop-web"] * 3
+
+
+async def test_an_optional_dependency_that_is_unhealthy_is_only_reported(user, autojump_clock):
+    async with user() as me:
+        me.sick.add("shop-db")
+        reports = []
+        await me.up(
+            {"db": {"image": "db:1"} | CHECKED, "web": after_db("service_healthy", required=False)}, on_progress=reports.append
+        )
+        assert (me.boots, [each.service for each in reports if each.kind == "warning"]) == (["shop-db", "shop-web"], ["db"])
+
+
+async def test_a_service_restarts_after_the_update_of_a_dependency_only_on_request(user, autojump_clock):
+    async with user() as me:
+        users = {"web": after_db("service_started", restart=True), "cron": after_db("service_started")}
+        for image in ("db:1", "db:2", "db:2"):
+            await me.up({"db": shop(db={"image": image})["db"]} | users)
+        assert me.boots[3:] == ["shop-db", "shop-web"]
+
+
+async def test_a_killed_rolling_update_leaves_the_minimum_and_its_second_replica_goes(user, autojump_clock, home, monkeypatch):
+    (home / "config" / "formation" / "account.key").unlink()
+    write_key_file(home / "config" / "formation" / "account.key", USER)
+    async with user() as me:
+        monkeypatch.setattr(rollout, "time", waiting.time)
+        await me.up({"web": {"image": "web:1", "x-formation": {"replicas": "1..2"}}})
+        handle = me.handle_request
+
+        def until_two_run(request):
+            if "shop-web-2" in me.boots:
+                raise Killed
+            return handle(request)
+
+        monkeypatch.setattr(me, "handle_request", until_two_run)
+        with pytest.raises(Killed):
+            await me.call(run_command_line, ("vm", "restart", "shop-web", "--timeout", "30s"))
+        assert me.vms["shop-web-1"].spec.scaling.replicas_min == 1
+        await trio.sleep(400)
+        assert me.vms["shop-web-2"].placement is None

@@ -20,7 +20,7 @@ from formation.core.app import Outcome, Route
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.ingress import Publication
-from formation.core.model.workload.guest import GuestOptions, SharedMount
+from formation.core.model.workload.guest import CopiedMount, GuestOptions, SharedMount
 from formation.core.model.workload.job import JobSpec
 from formation.core.share import ShareSpec
 from formation.core.spec import Desired, PortMap, VmPhase, definition_of
@@ -350,3 +350,49 @@ def test_clients_restart_when_their_file_server_is_created_again():
         "CreateVm",
         "StartVm",
     ]
+
+
+WRITERS = {
+    "copied directory": {
+        "volumes": DATA,
+        "guest": GuestOptions(copied=(CopiedMount(path="/data", is_read_only=False, volume="data"),)),
+    },
+    "copied file": {"guest": GuestOptions(copied=(CopiedMount(path="/state.json", is_read_only=False),))},
+    "share": {"shares": (ShareSpec(name="media", path="/media", is_read_only=False),)},
+}
+
+
+@pytest.mark.parametrize("kind", WRITERS)
+def test_a_service_that_can_write_by_either_definition_gets_no_stand_in(kind):
+    for old, new in ((WRITERS[kind], WRITERS[kind]), (WRITERS[kind], {}), ({}, WRITERS[kind])):
+        assert "CreateVm" not in kinds(World(service("web", **old)).plan(service("web", 2, **new)))
+
+
+def test_a_writer_of_a_shared_volume_starts_first_only_with_the_same_mounts():
+    files, web = service("files", volumes=DATA), sharing("web")
+    assert "CreateVm" in kinds(World(files, web).plan(files, service("web", 2, guest=web.spec.guest)))
+    assert "CreateVm" not in kinds(World(files, web).plan(files, service("web", 2)))
+
+
+def test_a_left_over_stand_in_with_other_data_goes_first_and_its_writes_are_a_loss():
+    world = World(service("web", **WRITERS["copied directory"]))
+    old = service("web", stands_in_for="shop-web", guest=GuestOptions(copied=(CopiedMount(path="/data", is_read_only=False),)))
+    world.add_vm(replace(old.spec, name="shop-web-next"))
+    world.set("shop-web-next", phase=VmPhase.RUNNING, is_serving=True)
+    plan = world.plan(service("web", 2, **WRITERS["copied directory"]))
+    assert plan.steps[0] == steps.DeleteVm("shop-web-next")
+    assert "shop-web-next has written to /data" in plan.losses[0]
+
+
+def test_a_job_backs_up_what_it_reaches_through_another_service():
+    others = (service("db", volumes=DATA), service("pool", after=["db"]))
+    assert World(*others).plan(*others, service("migrate", job=JobSpec(), after=["pool"])).steps[0] == steps.TakePoint(
+        "shop-db"
+    )
+
+
+def test_a_resumed_release_waits_for_a_new_service_that_keeps_ending():
+    world = World(service("db"))
+    world.add_vm(service("web").spec)
+    world.set("shop-web", phase=VmPhase.RUNNING, reason="crash loop: the service ended 5 times")
+    assert "AwaitVm" in kinds(world.plan(service("db"), service("web")))

@@ -141,7 +141,6 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
         ("privileged: true", "", "privileged has no effect"),
-        ("healthcheck: {interval: 5s}", "", "has no test"),
         ('volumes: ["./run:/var/run"]', "", "in the guest's memory"),
         ("build: ./absent", "", "pulled and not built"),
     ],

@@ -1,0 +1,66 @@
+"""Tells a release that is in progress from one whose client is gone. Both are recorded as `applying`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from formation.client.intents import now_ms
+from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError
+from formation.core.model.activity import Activity, parse_activity, release_key
+
+if TYPE_CHECKING:
+    from formation.client.apps.session import Session
+    from formation.client.node import Client
+    from formation.core.app import AppRecord
+
+RENEWAL_MS = 5_000
+# Outlasts a slow request of the deployer, and the usual difference between two clients' clocks.
+LIFETIME_MS = 30_000
+
+
+class Heartbeat:
+    """Keeps the activity of a release alive. `command` resumes the release."""
+
+    def __init__(self, session: Session, command: str) -> None:
+        self._session, self._command, self._key = session, command, release_key(session.name)
+        self._renewed_ms = 0
+
+    def beat(self) -> None:
+        """Renew the activity if that is due. A rejection, as by a full quota, must not fail the release."""
+        if abs(now_ms() - self._renewed_ms) >= RENEWAL_MS:
+            with suppress(ConflictError, DeniedError, QuorumError):
+                self._write(now_ms() + LIFETIME_MS)
+            self._renewed_ms = now_ms()
+
+    def abandon(self) -> None:
+        """Show the release as interrupted at once."""
+        with suppress(FormationError):
+            self._write(0)
+
+    def end(self) -> None:
+        """Remove the activity of a release that is concluded."""
+        with suppress(FormationError):
+            self._session.put(self._key, None)
+
+    def _write(self, until_ms: int) -> None:
+        self._session.put(self._key, msgspec.json.encode(Activity(until_ms=until_ms, command=self._command)))
+
+
+def resume_command(api: Client, app: AppRecord) -> str:
+    """Return the command that resumes an app's newest release; empty unless that was interrupted."""
+    if not app.releases or (newest := app.releases[-1]).outcome != "applying":
+        return ""
+    activity = Activity()
+    with suppress(NotFoundError):
+        found = api.get("/v1/values", {"account": app.owner, "key": release_key(app.name)})
+        activity = parse_activity((found["text"] or "").encode())
+    if now_ms() < activity.until_ms:
+        return ""
+    if not newest.rollback_of:
+        return activity.command or f"formation up -p {app.name}"
+    # The rollback's own record may have displaced the release that it repeats.
+    is_kept = any(release.number == newest.rollback_of for release in app.releases)
+    return f"formation app rollback {app.name} --to {newest.rollback_of if is_kept else newest.number}"
