@@ -51,15 +51,27 @@ def check_all_answered(request, arguments):
     assert answered_count == len(arguments)
 
 
-def test_no_request_of_a_simultaneous_burst_is_lost(web):
+def check_simultaneous_burst(formation, port, name="web"):
     """The hypervisor is stopped while the clients connect, so that the burst does not depend on their speed."""
-    formation, port = web
-    (hypervisor,) = hypervisors_of(formation.json("vm", "show", "web")["vm_id"])
+    (hypervisor,) = hypervisors_of(formation.json("vm", "show", name)["vm_id"])
     with ExitStack() as stack:
         os.kill(hypervisor, signal.SIGSTOP)
         stack.callback(os.kill, hypervisor, signal.SIGCONT)
         connections = [send_request(port) for _ in range(500)]
     check_all_answered(is_answered, connections)
+
+
+def test_no_request_of_a_simultaneous_burst_is_lost(web):
+    check_simultaneous_burst(*web)
+
+
+@pytest.mark.deep("vms")
+def test_no_request_to_a_listener_that_opens_after_readiness_is_lost(web):
+    formation, port = web[0], free_port()
+    formation("vm", "stop", "web")
+    formation("vm", "create", "hello", "late", f"--publish=127.0.0.1:{port}:81")
+    formation("vm", "exec", "late", "--", "httpd", "-p", "81", "-h", "/www")
+    check_simultaneous_burst(formation, port, "late")
 
 
 @pytest.mark.deep("vms")
@@ -80,8 +92,8 @@ def test_no_request_of_a_burst_that_wakes_the_guest_is_lost(web):
 def test_no_request_is_lost_when_even_the_raised_backlog_overflows(web):
     """The guest drops handshakes while its server is stopped. libslirp would discard a request on a repeated SYN-ACK."""
     formation, port = web
-    # The new listener has the agent apply the lower limit.
-    formation("vm", "exec", "web", "--", "sh", "-c", "sysctl net.core.somaxconn=4; httpd -p 81; sleep 7; killall -STOP httpd")
+    restart = "sysctl net.core.somaxconn=4; killall httpd; sleep 1; until wget -qO- 127.0.0.1; do sleep 1; done"
+    formation("vm", "exec", "web", "--", "sh", "-c", f"{restart}; killall -STOP httpd")
     connections = [send_request(port) for _ in range(4)]
     time.sleep(1)
     formation("vm", "pause", "web")

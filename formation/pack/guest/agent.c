@@ -431,6 +431,8 @@ static void take_word(const char *line) {
         exited_after = log_settle();
         owes_exit = wants_log;
     } else if (starts_with(line, "problem ")) {
+        /* A slow service may have opened its port. */
+        request_backlog_scan();
         strcpy(problem, line);
         owes_problem = wants_log;
     } else {

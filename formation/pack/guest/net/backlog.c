@@ -5,10 +5,11 @@
  * expire or libslirp gives up.
  *
  * Calling listen(2) on a copy of a listening socket only changes its backlog. This is done whenever the service has become
- * ready, the set of listeners has changed, or the kernel has counted a drop.
+ * ready. A later listener is found once the kernel has counted a drop, because polling the socket tables costs too much.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <netinet/in.h>
 #include <stdio.h>
@@ -24,7 +25,7 @@ enum {
     CHECK_INTERVAL_MS = 5000,
     /* Per process. A server opens its listeners before its connections, so they have low numbers. */
     SOCKET_COUNT_MAX = 256,
-    TCP_LISTEN_STATE = 0x0A,
+    NETSTAT_SIZE_MAX = 4096,
     SYS_PIDFD_OPEN = 434,
     SYS_PIDFD_GETFD = 438,
 };
@@ -69,38 +70,27 @@ static void raise_all(void) {
 
 /* The file begins with a line of names and a line of their values. */
 static unsigned long read_drop_count(void) {
-    char *text = read_file("/proc/net/", "netstat", &(size_t){0}), *values = text, *names = strsep(&values, "\n");
+    char text[NETSTAT_SIZE_MAX + 1] = "", *values = text;
+    int fd = open("/proc/net/netstat", O_RDONLY | O_CLOEXEC);
+    ssize_t size = read(fd, text, NETSTAT_SIZE_MAX);
+    close(fd);
+    if (size <= 0) return 0;
+    char *names = strsep(&values, "\n");
     while (names && strcmp(strsep(&names, " "), "ListenDrops")) strsep(&values, " ");
-    unsigned long count = values ? strtoul(values, NULL, 10) : 0;
-    free(text);
-    return count;
-}
-
-static unsigned long sum_listener_inodes(const char *table) {
-    char line[256];
-    unsigned long sum = 0, state, inode;
-    FILE *file = fopen(table, "re");
-    while (file && fgets(line, sizeof line, file)) {
-        if (sscanf(line, " %*d: %*s %*s %lx %*s %*s %*s %*s %*s %lu", &state, &inode) != 2) continue;
-        /* The kernel lists the listening sockets first. */
-        if (state != TCP_LISTEN_STATE) break;
-        sum += inode;
-    }
-    if (file) fclose(file);
-    return sum;
+    return values ? strtoul(values, NULL, 10) : 0;
 }
 
 void request_backlog_scan(void) { is_requested = true; }
 
 int keep_backlogs(void) {
     static int64_t check_at_ms = CHECK_INTERVAL_MS;
-    static unsigned long known_sum;
+    static unsigned long known_drop_count;
     int64_t at_ms = now_ms();
     if (is_requested || at_ms >= check_at_ms) {
-        unsigned long sum = read_drop_count() + sum_listener_inodes("/proc/net/tcp") + sum_listener_inodes("/proc/net/tcp6");
-        if (is_requested || sum != known_sum) raise_all();
+        unsigned long drop_count = read_drop_count();
+        if (is_requested || drop_count != known_drop_count) raise_all();
         is_requested = false;
-        known_sum = sum;
+        known_drop_count = drop_count;
         check_at_ms = now_ms() + CHECK_INTERVAL_MS;
     }
     return check_at_ms - at_ms;
