@@ -1,0 +1,55 @@
+"""Whole nodes with an app, its user and faults. See README.md."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.runner.tiers import sweep
+from tests.sim.nodes.mutations import MUTATIONS
+from tests.sim.nodes.plan import draw_plan
+from tests.sim.nodes.run import run
+
+pytestmark = pytest.mark.slow
+
+REGRESSIONS = {
+    "a service crashes for longer than its health check allows": 980,
+    "the first write to a copied directory comes during an update": 702,
+    "a full disk pauses a guest that has a health check": 1881,
+}
+# Three nodes, with a failover and an update.
+REPLAYED_SEED = 1323
+
+
+def check_seed(seed):
+    result = run(draw_plan(seed))
+    if result.check:
+        pytest.fail(result.describe(), pytrace=False)
+    return result
+
+
+@pytest.mark.parametrize("seed", sweep(range(100), full=range(3)))
+def test_the_checks_hold(seed):
+    check_seed(seed)
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_the_checks_hold_when(name):
+    check_seed(REGRESSIONS[name])
+
+
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_a_check_notices_the_mutation(name):
+    mutation = MUTATIONS[name]
+    result = run(draw_plan(mutation.seed), mutation.apply)
+    assert result.check == mutation.check, f"{result.describe()}\nfind another seed with --mutation {name} --seeds 500"
+
+
+def test_another_process_repeats_the_trace():
+    def replay():
+        command = (sys.executable, "-m", "tests.sim.nodes", "--seed", str(REPLAYED_SEED))
+        output = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False).stdout
+        return output.rpartition("\n1 seeds, 0 failed")[0]
+
+    assert replay() == (replay() if sys.flags.hash_randomization else check_seed(REPLAYED_SEED).describe()) != ""
