@@ -1,7 +1,7 @@
 """Draws a run from a seed: the cluster, the app and the episodes. The product has no influence on what is drawn."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.sim.nodes.guest import HEALTH_PROGRAM, PORT
 
@@ -15,6 +15,7 @@ FAULTS = (*SERVICE_FAULTS, "kill", "kill", "cut_power", "cut_power", "black_out"
 CLUSTER_FAULTS = ("partition", "partition", "kill_others", "cut_power", "destroy")
 # The longest outlasts a lease with the default failover.
 LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
+RACE_COUNT = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +64,8 @@ def draw_plan(seed):
     for action in rng.choices(actions, k=rng.randint(2, 3)):
         kinds = rng.choices(CLUSTER_FAULTS if action == "recover" else faults, k=rng.choice((not action, 1, 1, 1, 2)))
         episodes.append(_draw_episode(rng, action, kinds))
+    if seed % 5 == 4:
+        episodes[1:] = (_draw_race(rng, node_count) for _ in range(RACE_COUNT))
     return Plan(
         seed=seed,
         node_count=node_count,
@@ -88,6 +91,17 @@ def _draw_episode(rng, action, kinds):
         for kind in kinds
     )
     return Episode(action=action, service=service, faults=faults, rest_s=rng.choice((0, 3, 10, 30)))
+
+
+def _draw_race(rng, node_count):
+    """A short fault of a machine in the first steps of an action, which follows the previous one at once."""
+    action = rng.choice(
+        ("update", "interrupt_up", "sleep", "restore", "redeploy", *("move", "move", "move_stopped") * (node_count > 1) * 2)
+    )
+    kind = rng.choice(("kill", "kill", "cut_power", "black_out", "fill_disk", *("partition", "kill_others") * (node_count > 1)))
+    episode = _draw_episode(rng, action, [kind])
+    fault = replace(episode.faults[0], after_events=rng.randint(1, 7), length_s=rng.choice((1, 1, 6)))
+    return replace(episode, faults=(fault,), rest_s=rng.choice((0, 5)))
 
 
 def _draw_services(rng, *, failover_chance):
