@@ -625,7 +625,7 @@ class FakeHypervisor:
         """See `Hypervisor`. The disks have the content of the files of `move_out`, so `move_in` accepts a restored point."""
         await trio.lowlevel.checkpoint()
         self._fault("capture")
-        if vm_id not in self.world.disks:
+        if ROOT_DISK not in self.world.disks.get(vm_id, ()):
             raise NotFoundError(f"{vm_id} has no disks on this node", hint="start it with: formation vm start")
         disks = [FakeDisk(name, self.world.disk_content(vm_id, name)) for name in (ROOT_DISK, *self.volumes(vm_id))]
         yield Capture(

@@ -17,6 +17,7 @@ REGRESSIONS = {
     "a service crashes for longer than its health check allows": 980,
     "the first write to a copied directory comes during an update": 702,
     "a full disk pauses a guest that has a health check": 1881,
+    "the disk is full at the first boot after a restore": 504,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -15,7 +15,8 @@ from formation.vmm.devices.boot_request import boot_digest
 
 # The default failover, and the longest restart delay of each of two services.
 RETURN_S_MAX = 900.0
-REPORT_DELAY_S_MAX = 45.0
+# Three health checks that time out take 24 s.
+REPORT_DELAY_S_MAX = 30.0
 # After a machine's fault, nodes reconnect and copying resumes within this time.
 RESUME_S_MAX = 60.0
 # A point is transferred and recorded within this time.
@@ -176,7 +177,7 @@ class Checks:
                 for claim in self._false_claims(node, record):
                     text = f"n{index} reports that {record.spec.name} {claim}"
                     false_since_s[text] = self._false_since_s.get(text, now_s)
-                    if now_s - false_since_s[text] > REPORT_DELAY_S_MAX:
+                    if round(now_s - false_since_s[text]) >= REPORT_DELAY_S_MAX:
                         self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
         self._false_since_s = false_since_s
 
