@@ -26,5 +26,5 @@ MUTATIONS = {
     ),
     "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
-    "never-unknown": Mutation("reports", 0, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
+    "never-unknown": Mutation("reports", 3973, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
 }
