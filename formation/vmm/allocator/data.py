@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from formation.core.model.copies import Point
+from formation.core.model.copies import Point, is_automatic
 from formation.core.model.restore_choice import start_points
 from formation.core.model.restriction import permits
-from formation.core.spec import VmSpec
+from formation.core.spec import VmRecord, VmSpec
 from formation.vmm.dependencies import StateView
 
 _HOLDS_OLDER, _HOLDS_HEAD = 1, 2
@@ -17,6 +17,16 @@ def start_points_of(view: StateView, vm_id: str) -> tuple[Point, ...] | None:
     """Return the points that a VM may start from on another node, best first; None if it starts with empty disks."""
     own = view.backup_set(vm_id)
     return None if own is None or own.head is None else start_points(own.head, view.backup_set(own.head.set_id), vm_id=vm_id)
+
+
+def awaits_first_copy(view: StateView, record: VmRecord) -> bool:
+    """Whether a VM without points of its own may have data that was to be copied, and is only on its node."""
+    spec = record.spec
+    if record.placement is None or not is_automatic(spec.copies):
+        return False
+    named = (view.volume(record.owner, name) for name in spec.named_volumes)
+    safe = {volume.name for volume in named if volume is not None and (not volume.taken_ms or view.volume_point(volume))}
+    return not spec.volumes or any(volume.name not in safe for volume in spec.volumes)
 
 
 def copy_ranks(points: Sequence[Point]) -> dict[str, int]:

@@ -24,7 +24,7 @@ from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
-from formation.vmm.allocator.data import copy_ranks, data_blocker, start_points_of
+from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
 from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
 from formation.vmm.allocator.restriction import NamedNode, restricted_to
@@ -216,12 +216,12 @@ class Placer:
         """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
         points = start_points_of(self._state.view, record.vm_id)
-        if points is None or (holder and self.is_up(holder)):
+        if (holder and self.is_up(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
             return ""
         if holder and is_lost_with(self._state.view.backup_set(record.vm_id), holder):
             return ""
         # Without a placement, the owner has just chosen the point, and sends the keys.
-        return data_blocker(points, record.spec, is_up=self.is_up, needs_standby=bool(holder))
+        return data_blocker(points or (), record.spec, is_up=self.is_up, needs_standby=bool(holder))
 
     def _named_nodes(self, spec: VmSpec) -> dict[str, NamedNode]:
         view = self._state.view
