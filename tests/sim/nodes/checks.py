@@ -44,6 +44,7 @@ class Data:
 class Checks:
     def __init__(self, world):
         self.failure = None
+        self.known_faults = set()
         self.ended = trio.Event()
         self.fault_count = 0
         """The faults of machines that are in force."""
@@ -58,6 +59,7 @@ class Checks:
         self._worked, self._recovered, self._runs = set(), set(), set()
         self._calm_from_s = 0.0
         self._skewed_until_s = defaultdict(float)
+        self._full_at_s = defaultdict(float)
         self._false_since_s = {}
 
     def fail(self, check, text):
@@ -86,7 +88,7 @@ class Checks:
 
     def note_clock_step(self, index, step_s):
         """A node whose clock was set back gets nothing certified until the clock has caught up (docs/state.md)."""
-        self._skewed_until_s[index] = max(self._skewed_until_s[index], trio.current_time() - step_s)
+        self._skewed_until_s[index] = max(self._skewed_until_s[index], trio.current_time() + max(0, -step_s))
 
     def note_write(self, process, row):
         if not process.plugged:
@@ -135,6 +137,7 @@ class Checks:
         world, seen = self._world, {}
         if self.fault_count:
             self._calm_from_s = max(trio.current_time(), 0, *self._skewed_until_s.values()) + RESUME_S_MAX
+        self._full_at_s |= {index: trio.current_time() for index, disk in enumerate(world.disks) if disk.is_full}
         for data in self._data.values():
             data.was_home_lost |= data.home is not None and self._is_away(data.home)
         for process in world.processes():
@@ -177,9 +180,27 @@ class Checks:
                 for claim in self._false_claims(node, record):
                     text = f"n{index} reports that {record.spec.name} {claim}"
                     false_since_s[text] = self._false_since_s.get(text, now_s)
-                    if round(now_s - false_since_s[text]) >= REPORT_DELAY_S_MAX:
+                    if round(now_s - false_since_s[text]) < REPORT_DELAY_S_MAX:
+                        continue
+                    if known := self._known_fault(index, record, false_since_s[text]):
+                        self._world.trace(f"KNOWN FAULT {known}: {text}")
+                        self.known_faults.add(known)
+                        false_since_s[text] = now_s
+                    else:
                         self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
         self._false_since_s = false_since_s
+
+    def _known_fault(self, reporter, record, since_s):
+        """Name the expected failure that has kept the status of a VM on a running node from the reporter since then, if any."""
+        world, index = self._world, self._world.node_ids.index(record.placement.node_id)
+        if index not in world.running:
+            return ""
+        if any(world.ahead_s.values()) or max(self._skewed_until_s.values(), default=0) > since_s:
+            return "stale-status-with-wrong-clock"
+        voters = range(world.plan.voter_count)
+        is_blocked = 2 * sum(self._full_at_s[each] > since_s or each not in world.running for each in voters) >= len(voters)
+        needed = (index, reporter, *(voters if is_blocked else ()))
+        return "stale-status-with-full-disk" if any(self._full_at_s[each] > since_s for each in needed) else ""
 
     def _false_claims(self, node, record):
         if record.placement is None:

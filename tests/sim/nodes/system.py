@@ -8,7 +8,7 @@ import shutil
 import stat
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +19,7 @@ from nacl.exceptions import BadSignatureError
 
 from formation.backup import parallel
 from formation.core.units import GIB
+from formation.testing.transport import LoopbackTransport
 from tests.sim.nodes.clock import sleep
 
 RUNNING_AS = ContextVar("running_as", default=None)
@@ -27,6 +28,23 @@ RUNNING_AS = ContextVar("running_as", default=None)
 
 class KilledError(Exception):
     """Ends a clean-up handler of a killed node."""
+
+
+class Transport(LoopbackTransport):
+    """Handles what arrives in its own node's context, although the sender's task delivers it."""
+
+    async def run(self, *, task_status):
+        self._context = copy_context()
+        await super().run(task_status=task_status)
+
+    def take_stream(self, *arguments):
+        return self._context.copy().run(super().take_stream, *arguments)
+
+    def take_message_soon(self, *arguments):
+        self._context.copy().run(super().take_message_soon, *arguments)
+
+    def note_connection(self, *arguments):
+        self._context.copy().run(super().note_connection, *arguments)
 
 
 class _InlineExecutor(Executor):

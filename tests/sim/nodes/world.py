@@ -5,6 +5,7 @@ import shutil
 import traceback
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 import trio
@@ -19,7 +20,7 @@ from tests.sim.machines import Cluster
 from tests.sim.nodes.checks import Checks
 from tests.sim.nodes.hypervisor import KILLED, Host, Hypervisor
 from tests.sim.nodes.plan import APP
-from tests.sim.nodes.system import RUNNING_AS
+from tests.sim.nodes.system import RUNNING_AS, Transport
 from tests.unit.node.nodes import USER, eventually
 
 IMAGE = "sha256:" + "1" * 64
@@ -35,6 +36,7 @@ class World(Cluster):
         super().__init__(folder, nursery, voters=plan.voter_count, observers=plan.node_count - plan.voter_count, seed=plan.seed)
         self.plan, self.trace, self.rng = plan, trace, random.Random(f"world {plan.seed}")
         self.worlds = [Host() for _ in self.keys]
+        self.network.transport = partial(Transport, self.network)
         self.node_ids = [key.node_id for key in self.keys]
         self.down = set(range(plan.node_count))
         self.destroyed = set()
