@@ -19,10 +19,6 @@ FAILED_OVER = "failover from "
 """Prefix of `Placement.why` when the VM had disks on another node. Nodes of every release read it, so it never changes."""
 EMPTY_DISKS = "started with empty disks"
 """Prefix of the status reason of a VM that had disks before and now has new ones."""
-RESTORED = "restored from point"
-"""Prefix of the status reason of a VM whose disks were rebuilt from a point."""
-CANNOT_RESTORE = "cannot restore"
-"""Prefix of the status reason of a VM that waits for a point."""
 
 
 def is_handed_over(placement: Placement) -> bool:

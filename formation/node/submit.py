@@ -51,6 +51,7 @@ from formation.state.log.op import PlainOp
 from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
 from formation.vmm.lifecycle.transitions import Verb, check_verb
+from formation.vmm.machine.status import is_retrying
 
 PROTOCOL = "/formation/intent/1"
 # An intent must fit in one operation. One with a full environment stays below this.
@@ -230,7 +231,8 @@ class IntentSubmitter:
             # These suspend and resume the schedule, whatever the phase, and need no memory.
             return
         # A VM whose desired state is not running may be started in any phase, even if it was never placed.
-        if verb is not Verb.START or vm.spec.desired is Desired.RUNNING:
+        # So may one that its node keeps retrying, which ends the backoff.
+        if verb is not Verb.START or (vm.spec.desired is Desired.RUNNING and not is_retrying(vm.status)):
             check_verb(verb, VmPhase(self._reads.vm(vm)["phase"]), name=vm.spec.name)
         if event.desired is Desired.RUNNING:
             check_start(self._reads, vm)

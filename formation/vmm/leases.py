@@ -55,7 +55,6 @@ SHUTDOWN_LEASE_SHARE_MAX = 0.25
 # After a start, a node tries for this long to reach a quorum before it boots VMs from what may be an outdated state.
 VERIFY_S_MAX = 10.0
 # The status reason of a VM that is down for lack of a quorum. Other nodes compare it, so it must not change.
-LAPSED_REASON = "its lease could not be renewed: no quorum"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,16 +1,15 @@
-"""Computes the steps from a VM's observed state to its goal. Does no I/O.
+"""Chooses the next step from a VM's observed state towards its goal. Does no I/O.
 
-The caller runs only the first step and then observes again, so later steps are a forecast. Every plan terminates: planning
-again after all steps yields none. Steps are idempotent, because a crash can come between a step and its record.
+The caller runs the step and then observes again, until there is none. Steps are idempotent, because a crash can come between a
+step and its record.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
 
-# Longer than any valid plan; exceeding it is a bug.
-STEP_COUNT_MAX = 16
+from formation.vmm.machine.steps import Step, Trait
 
 
 class Goal(StrEnum):
@@ -48,68 +47,6 @@ class Goal(StrEnum):
     """This node holds the VM, and its owner has requested another failover policy."""
     BARRED = "barred"
     """This node holds the VM and keeps its disks, but its operator does not let it run here."""
-
-
-class Step(StrEnum):
-    """One reconciliation step."""
-
-    ADOPT = "adopt"
-    """Adopt the process from before a node restart, or make sure that there is none."""
-    CLAIM = "claim"
-    ADMIT = "admit"
-    """Reserve vCPUs and memory for a VM that holds none, or report that it cannot start."""
-    HOLD = "hold"
-    """Add the VM to the ledger, and report it as scheduled."""
-    RESTORE = "restore"
-    """Rebuild the VM's disks from a point."""
-    FETCH = "fetch"
-    ATTACH = "attach"
-    BEGIN_RUN = "begin_run"
-    """Open a job's run in the cluster, which permits one boot."""
-    END_RUN = "end_run"
-    """Close a job's run that has no process."""
-    BOOT = "boot"
-    WAIT = "wait"
-    """Wait for the guest to become ready, which schedules another reconciliation."""
-    REPORT_READY = "say_ready"
-    PAUSE = "pause"
-    RESUME = "resume"
-    REPORT_PAUSED = "say_paused"
-    SLEEP = "sleep"
-    """Save the guest to disk, and end its process."""
-    WAKE = "wake"
-    FIT = "fit"
-    """Apply spec changes as far as possible without a restart, and report the result."""
-    FAIL = "fail"
-    """Release the VM's ports, and report the failure."""
-    PREPARE = "prepare"
-    """Fetch what the next boot needs, while the outdated guest still runs."""
-    STOP = "stop"
-    KILL = "kill"
-    """Stop without asking the guest, because its data is discarded or it must not run here any more."""
-    SHUT_DOWN = "shut_down"
-    """Stop gracefully without reporting it: the VM may no longer run here, but its data matters."""
-    CONFIRM_POLICY = "confirm_policy"
-    RELEASE = "release"
-    """Release the lease, so that another node can claim the VM at once."""
-    MOVE = "move"
-    """Send the VM to another node, until it is paused on both."""
-    SETTLE = "settle"
-    """Transfer the lease, or find out which node holds it."""
-    TAKE = "take"
-    """Resume a VM that was migrated here."""
-    PARK = "park"
-    """Once the stop is certified, stop the replica, report it as standby, and release its lease."""
-    REPORT_LAPSED = "say_lapsed"
-    """Report that the VM is down because its lease expired."""
-    REPORT_STOPPED = "say_stopped"
-    REPORT_BARRED = "report_barred"
-    """Report that the VM is down, and why it may not run here or that it may again."""
-    REMOVE = "remove"
-    RETAIN = "retain"
-    """As REMOVE, but keep the disks and snapshots as a retained set."""
-    REPORT_GONE = "say_gone"
-    FORGET = "forget"
 
 
 class ReportedStatus(StrEnum):
@@ -153,8 +90,15 @@ class Observed:
     """The VM was migrated here, and has not been resumed yet."""
     must_adopt: bool = False
     """A process from before the node restarted may exist, and has been neither adopted nor killed."""
+    must_abort: bool = False
+    must_reap: bool = False
     has_process: bool = False
     is_ready: bool = False
+    """The guest is ready, and its health check has a verdict."""
+    is_crashing: bool = False
+    """Its service keeps ending before it is ready. Changes do not wait, because more memory may be the cure."""
+    is_stopping: bool = False
+    """The guest may have been told to shut down, so it cannot be kept."""
     is_paused: bool = False
     is_asleep: bool = False
     """The guest is saved to disk. It counts as a process."""
@@ -169,6 +113,8 @@ class Observed:
     failure: str = ""
     """Why this generation failed, if that has not been reported yet."""
     said: ReportedStatus = ReportedStatus.NOTHING
+    is_status_stale: bool = False
+    """The guest's state or address is no longer as reported."""
     is_gone_reported: bool = False
     is_lapse_reported: bool = False
     is_bar_reported: bool = False
@@ -176,26 +122,8 @@ class Observed:
     """The VM is down, and its status still says that it may not run here."""
 
 
-# The outcome of these steps depends on others, so a plan ends with them.
-_OPEN_STEPS = frozenset(
-    {Step.WAIT, Step.CLAIM, Step.RELEASE, Step.PARK, Step.MOVE, Step.SETTLE, Step.TAKE, Step.CONFIRM_POLICY}
-)
 # For these goals a migrated VM is resumed first, whatever happens to it next.
 _HOLDING_GOALS = frozenset({Goal.RUNNING, Goal.PAUSED, Goal.STOPPED, Goal.LEAVING, Goal.SPARE, Goal.NEW_POLICY, Goal.BARRED})
-# These steps do not need the guest, and do not wait for the cluster.
-_SLEEPING_STEPS = frozenset({Step.HOLD, Step.REPORT_READY})
-
-
-def plan(goal: Goal, observed: Observed) -> tuple[Step, ...]:
-    """Return the steps from `observed` to `goal`; empty if there is nothing to do."""
-    steps: list[Step] = []
-    while (step := next_step(goal, observed)) is not None:
-        assert len(steps) < STEP_COUNT_MAX, steps
-        steps.append(step)
-        if step in _OPEN_STEPS:
-            break
-        observed = apply_step(observed, step)
-    return tuple(steps)
 
 
 def next_step(goal: Goal, seen: Observed) -> Step | None:
@@ -216,7 +144,7 @@ def _step_when_asleep(goal: Goal, seen: Observed, step: Step | None) -> Step | N
     if step is Step.SHUT_DOWN and goal is not Goal.GONE:
         # It may be running on another node.
         return Step.KILL
-    if step is None or step in _SLEEPING_STEPS:
+    if step is None or Trait.ASLEEP in step.traits:
         return Step.WAKE if seen.must_wake and goal in _HOLDING_GOALS else step
     return Step.WAKE
 
@@ -225,6 +153,12 @@ def _step_when_awake(goal: Goal, seen: Observed) -> Step | None:
     if seen.must_adopt:
         # Until then, any other step or report could be wrong.
         return Step.ADOPT
+    if seen.must_reap:
+        return Step.REAP
+    if seen.must_abort:
+        return Step.ABORT
+    if seen.is_stopping and goal in (Goal.RUNNING, Goal.PAUSED):
+        return Step.STOP
     if seen.has_come and goal in _HOLDING_GOALS:
         return Step.TAKE
     if seen.must_end_run and goal in _HOLDING_GOALS:
@@ -281,8 +215,10 @@ def _raise(seen: Observed) -> Step | None:
         if seen.is_paused:
             return Step.RESUME
         if not seen.is_ready:
-            return Step.WAIT
-        return _fit(seen) if seen.said is ReportedStatus.READY else Step.REPORT_READY
+            if seen.is_status_stale:
+                return Step.REPORT_STARTING
+            return Step.FIT if seen.is_crashing and not seen.is_fitted else Step.WAIT
+        return _fit(seen) if seen.said is ReportedStatus.READY and not seen.is_status_stale else Step.REPORT_READY
     if seen.must_restore:
         return Step.RESTORE
     if not seen.has_image:
@@ -343,7 +279,7 @@ def _halt(seen: Observed) -> Step | None:
     if seen.failure:
         # Pausing failed: the VM keeps running, and its status shows why.
         return Step.REPORT_READY
-    return None if seen.said is ReportedStatus.READY else Step.PAUSE
+    return None if seen.said is ReportedStatus.READY and not seen.is_status_stale else Step.PAUSE
 
 
 def _fit(seen: Observed) -> Step | None:
@@ -369,61 +305,3 @@ def _clear(seen: Observed) -> Step | None:
     if seen.has_process:
         return _end_process(seen)
     return _remove(seen) if seen.has_nic or seen.has_files else Step.FORGET
-
-
-def apply_step(observed: Observed, step: Step) -> Observed:
-    """Predict the observed state after a successful step."""
-    match step:
-        case Step.ADOPT:
-            return replace(observed, must_adopt=False)
-        case Step.ADMIT:
-            return replace(observed, is_admitted=True)
-        case Step.REPORT_BARRED:
-            return replace(observed, said=ReportedStatus.STOPPED, is_bar_reported=True, is_bar_outdated=False)
-        case Step.HOLD:
-            return replace(observed, is_held=True, is_recorded=True, said=ReportedStatus.UNDER_WAY)
-        case Step.RESTORE:
-            return replace(observed, is_held=True, has_files=True, must_restore=False)
-        case Step.PREPARE:
-            return replace(observed, is_prepared=True)
-        case Step.FETCH:
-            return replace(observed, has_image=True)
-        case Step.ATTACH:
-            return replace(observed, has_nic=True, is_attached=True)
-        case Step.BEGIN_RUN:
-            return replace(observed, must_begin_run=False)
-        case Step.END_RUN:
-            return replace(observed, must_end_run=False)
-        case Step.BOOT:
-            return replace(observed, has_process=True, has_files=True, is_attached=False, is_fitted=True)
-        case Step.FIT:
-            return replace(observed, is_fitted=True)
-        case Step.REPORT_READY:
-            return replace(observed, said=ReportedStatus.READY, failure="")
-        case Step.PAUSE:
-            return replace(observed, is_paused=True)
-        case Step.RESUME:
-            return replace(observed, is_paused=False)
-        case Step.SLEEP:
-            return replace(observed, is_asleep=True, must_sleep=False, must_wake=False)
-        case Step.WAKE:
-            return replace(observed, is_asleep=False, must_sleep=False, must_wake=False)
-        case Step.REPORT_PAUSED:
-            return replace(observed, said=ReportedStatus.PAUSED)
-        case Step.FAIL:
-            return replace(observed, failure="", said=ReportedStatus.FAILED, has_nic=False, is_attached=False)
-        case Step.STOP | Step.KILL | Step.SHUT_DOWN:
-            ended = replace(observed, has_process=False, is_ready=False, is_paused=False, is_asleep=False)
-            return replace(ended, is_outdated=False, is_attached=False)
-        case Step.REPORT_LAPSED:
-            return replace(observed, said=ReportedStatus.UNDER_WAY, is_lapse_reported=True)
-        case Step.REPORT_STOPPED:
-            return replace(observed, said=ReportedStatus.STOPPED)
-        case Step.REMOVE | Step.RETAIN:
-            return replace(observed, has_nic=False, has_files=False, is_attached=False)
-        case Step.REPORT_GONE:
-            return replace(observed, is_gone_reported=True)
-        case Step.FORGET:
-            return Observed(has_image=observed.has_image)
-        case Step.WAIT | Step.CLAIM | Step.RELEASE | Step.PARK | Step.MOVE | Step.SETTLE | Step.TAKE | Step.CONFIRM_POLICY:
-            return observed

@@ -1,36 +1,31 @@
-"""Per-VM state that the node keeps in memory, because it cannot be observed again."""
+"""Per-VM state that the node keeps in memory, because it cannot be observed again: the guest, and small records beside it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import trio
 
 from formation.core.errors import FormationError
 from formation.core.event.jobs import JobEnded
-from formation.core.spec import Resources, Restart, VmStatus
+from formation.core.spec import Resources, VmSpec, VmStatus
 from formation.vmm.dependencies import Image
 from formation.vmm.guest.activity import ActivityMeter
-from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
 from formation.vmm.hypervisor.interface import BootedVm
-from formation.vmm.hypervisor.sleeping import SleepingVm
-from formation.vmm.plan import Goal, ReportedStatus, Step
+from formation.vmm.machine.states import Absent, Asleep, Guest, Present, Unadopted, Waking
+from formation.vmm.machine.status import Notice
+from formation.vmm.machine.steps import Step, Trait
+from formation.vmm.machine.transition import GuestEvent, apply
+from formation.vmm.plan import Goal, ReportedStatus
 
 # 1, 2, 4, 8, 16, 30, 30 s: long enough for a peer to restart or a port to be freed.
 RETRY_COUNT_MAX = 7
 RETRY_PAUSE_S_MIN = 1.0
 RETRY_PAUSE_S_MAX = 30.0
-# 1, 2, 4, … 256, 300 s: a crash loop does not overload the node, and a transient failure recovers quickly.
-RESTART_PAUSE_S_MIN = 1.0
-RESTART_PAUSE_S_MAX = 300.0
-# For `on-failure`. Ten delays add up to a quarter of an hour; after that the VM needs an operator.
-RESTART_COUNT_MAX = 10
-# Running this long resets the restart count.
-RESTART_FORGIVEN_AFTER_S = 600.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Setback:
+class Setback(NamedTuple):
     """Something that fails a definition's trial, even if the restart policy would try again."""
 
     recipe: str
@@ -39,20 +34,106 @@ class Setback:
     booted_ms: int = 0
 
 
+class Failure(NamedTuple):
+    """Why a generation does not reach its goal, until that is reported."""
+
+    generation: int = -1
+    reason: str = ""
+    is_clean: bool = False
+    """The guest or its service has ended without an error, so the VM is stopped."""
+
+
+class Reported(NamedTuple):
+    """The last status that this process has reported."""
+
+    generation: int = -1
+    status: ReportedStatus = ReportedStatus.NOTHING
+    reason: str = ""
+    """The part of its reason that came from `derive_status`."""
+    is_lapse: bool = False
+
+
+@dataclass(slots=True)
+class CurrentStep:
+    """The step that the VM's worker is running."""
+
+    step: Step
+    goal: Goal
+    scope: trio.CancelScope
+    is_draining: bool = False
+    """It still waits for requests to finish, and has not touched the guest yet."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Backoff:
+    """The retries of one request of the VM's owner."""
+
+    request: tuple[int, int] | None = None
+    """The spec's generation and boot revision."""
+    failed: tuple[Step, Goal] | None = None
+    failed_count: int = 0
+    error: str = ""
+    restart_count: int = 0
+    """Restarts since the last long run."""
+    until_s: float = 0.0
+    """The time on trio's clock before which `goal` is not retried. Other goals need not wait."""
+    goal: Goal | None = None
+
+    def delays(self, step: Step, goal: Goal) -> bool:
+        """Whether a step must still wait."""
+        is_exempt = Trait.URGENT in step.traits and self.failed != (step, goal)
+        return goal is self.goal and trio.current_time() < self.until_s and not is_exempt
+
+    def note_failure(self, step: Step, goal: Goal, error: str) -> float:
+        """Record a failed step, and return the seconds until its retry."""
+        self.failed_count = self.failed_count + 1 if self.failed == (step, goal) else 1
+        self.failed, self.error = (step, goal), error
+        return min(RETRY_PAUSE_S_MIN * 2.0 ** min(self.failed_count - 1, RETRY_COUNT_MAX), RETRY_PAUSE_S_MAX)
+
+    def note_success(self, step: Step) -> None:
+        """Reset the count if this is the step that failed. Earlier steps are repeated before each retry."""
+        if self.failed is not None and self.failed[0] is step:
+            self.failed, self.failed_count, self.error = None, 0, ""
+
+
+@dataclass(slots=True, kw_only=True)
+class Provisions:
+    """What `Provisioner` has prepared or applied."""
+
+    image: Image | None = None
+    is_attached: bool = False
+    gathered: str = ""
+    """The `boot_digest` for which `image` and the ports were prepared."""
+    prepared: str = ""
+    """The `boot_digest` whose image and secrets were fetched before the previous guest stopped."""
+    has_own_init: bool = False
+    """Whether the last booted guest runs its own init system, which takes longer to become ready."""
+    fitted_revision: int | None = None
+    """The last spec revision that was applied and reported."""
+
+
+@dataclass(slots=True, kw_only=True)
+class JobState:
+    """What `JobRunner` knows about one job."""
+
+    permitted_run: int = 0
+    """The run that this process has opened, and has not tried to boot yet; 0: none."""
+    run_end: JobEnded | None = None
+    """How the last run ended, as far as this process has seen."""
+    reported_boot_ms: int | None = None
+    """The start time of the last guest whose end was recorded."""
+    remove_at_s: float = 0.0
+    """The time on trio's clock before which the removal of a finished job is not repeated."""
+
+
 @dataclass(slots=True, kw_only=True)
 class SleepState:
     """What `Sleeper` knows about one VM."""
 
-    must_sleep: bool = False
     is_requested: bool = False
-    """A user asked for that sleep, so the guest need not be idle."""
-    must_wake: bool = False
-    is_saving: bool = False
-    is_waking: bool = False
+    """A user asked for the next sleep, so the guest need not be idle."""
     failed_wake_count: int = 0
     """The processes in a row that did not start."""
-    woken: BootedVm | None = None
-    """The process that the last wake started. Its guest was healthy when it was saved."""
     memory_mib: int = 0
     """The size of the guest at the last attempt to wake it, for a VM that no longer has a record."""
     reserved_percent: int = 100
@@ -66,62 +147,26 @@ class SleepState:
     """The time on trio's clock before which a failed save is not repeated."""
     error: FormationError | None = None
     """Why the last sleep or wake failed."""
-    problem: str = ""
-    """The reason that was last reported."""
     reported: tuple[tuple[bool, int], VmStatus] | None = None
     """The flag and share that were last reported, with the status that they replace."""
 
 
 @dataclass(slots=True, kw_only=True)
 class RuntimeState:
-    """One VM's process handle, retry state and last reported status."""
+    """One VM's state on this node."""
 
-    vm: BootedVm | None = None
-    must_adopt: bool = False
-    """A process from before the node restarted may exist, and has been neither adopted nor killed."""
-    image: Image | None = None
-    has_own_init: bool = False
-    """Whether the last booted guest runs its own init system, which takes longer to become ready."""
-    is_attached: bool = False
-    gathered: str = ""
-    """The `boot_digest` for which `image` and the ports were prepared."""
-    prepared: str = ""
-    """The `boot_digest` whose image and secrets were fetched before the previous guest stopped."""
-    boot_revision: int | None = None
-    """That of the spec to which the backoff refers."""
+    _guest: Guest = field(default_factory=Absent)
+    doing: CurrentStep | None = None
+    backoff: Backoff = field(default_factory=Backoff)
+    provisions: Provisions = field(default_factory=Provisions)
+    job: JobState = field(default_factory=JobState)
+    sleep: SleepState = field(default_factory=SleepState)
     setback: Setback | None = None
-    step_error: str = ""
-    """Why `attempted` failed."""
-    is_stopping: bool = False
-    failure: str = ""
-    failure_generation: int = -1
-    reported: ReportedStatus = ReportedStatus.NOTHING
-    reported_generation: int = -1
-    is_lapse_reported: bool = False
-    fitted_revision: int | None = None
-    """The last spec revision that was applied and reported."""
-    is_healthy: bool = False
-    """Whether the current process has passed its health check at least once."""
-    is_unhealthy: bool = False
-    """Whether it has failed the check too often since its last success."""
-    is_draining: bool = False
-    """Whether the current step is still waiting for requests to finish, and has not touched the guest yet."""
+    failure: Failure = field(default_factory=Failure)
+    reported: Reported = field(default_factory=Reported)
+    notices: dict[Notice, str] = field(default_factory=dict)
     dependency_wait: str = ""
     """What the next boot is waiting for, as a status reason; empty: nothing."""
-    remark: str = ""
-    """The reason to include in the next `running` status."""
-    has_ended_itself: bool = False
-    """Whether `failure` describes a clean power-off, after which the VM stays stopped."""
-    service_exit: ServiceExit | None = None
-    """How the service of the current or last process ended, if its guest did not restart it."""
-    permitted_run: int = 0
-    """The run of a job that this process has opened, and has not tried to boot yet; 0: none."""
-    run_end: JobEnded | None = None
-    """How the last run ended, as far as this process has seen."""
-    remove_at_s: float = 0.0
-    """The time on trio's clock before which the removal of a finished job is not repeated."""
-    restart_count: int = 0
-    """Restarts after unexpected exits since the last long run."""
     claim_needs: Resources | None = None
     """Resources reserved for a claim whose outcome the state does not show yet."""
     granted: Resources | None = None
@@ -130,91 +175,60 @@ class RuntimeState:
     """The space of its snapshots, including any that are being taken, which its status may not show yet."""
     owner_violation: str = ""
     """Why the VM does not fit the limits of the account to which it was transferred."""
-    attempt_count: int = 0
-    """Consecutive failures of `attempted`."""
-    attempted: tuple[Step, Goal, int] | None = None
-    """The step that failed last, its goal, and the spec generation."""
-    retry_at: float = 0.0
-    """The time on trio's clock before which `retry_goal` is not retried. Other goals need not wait."""
-    retry_goal: Goal | None = None
-    doing: tuple[Step, Goal] | None = None
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    sleep: SleepState = field(default_factory=SleepState)
+
+    @property
+    def guest(self) -> Guest:
+        """The guest's state. Only `post` changes it."""
+        return self._guest
+
+    def post(self, event: GuestEvent) -> bool:
+        """Apply an event, and return whether the guest's state has changed."""
+        before, self._guest = self._guest, apply(self._guest, event)
+        return self._guest != before
+
+    @property
+    def vm(self) -> BootedVm | None:
+        """The process or the saved guest."""
+        return self._guest.vm if isinstance(self._guest, Present) else None
+
+    @property
+    def live_vm(self) -> BootedVm | None:
+        """Like `vm`, but None as soon as the process has exited."""
+        return vm if (vm := self.vm) is not None and not vm.has_ended else None
+
+    @property
+    def must_adopt(self) -> bool:
+        """Whether a process from before the node restarted may exist."""
+        return isinstance(self._guest, Unadopted)
 
     @property
     def is_asleep(self) -> bool:
         """Whether `vm` is a saved guest."""
-        return isinstance(self.vm, SleepingVm)
+        return isinstance(self._guest, (Asleep, Waking))
 
     @property
     def is_dormant(self) -> bool:
         """Whether the guest is saved, and is not being resumed."""
-        return self.is_asleep and not self.sleep.is_waking
+        return isinstance(self._guest, Asleep)
 
-    @property
-    def is_waiting_for_dependencies(self) -> bool:
-        """Whether other VMs delay the next boot."""
-        return bool(self.dependency_wait)
+    def is_doing(self, trait: Trait) -> bool:
+        """Whether the worker is running a step with this trait."""
+        return self.doing is not None and trait in self.doing.step.traits
 
-    def must_wait(self, goal: Goal) -> bool:
-        """Whether this goal is still in its backoff period."""
-        return goal is self.retry_goal and trio.current_time() < self.retry_at
+    def note_request(self, spec: VmSpec) -> bool:
+        """Forget the backoff and the notices of an earlier request. Returns whether the VM's definition has changed."""
+        before, request = self.backoff.request, (spec.generation, spec.boot_revision)
+        if before != request:
+            self.backoff = Backoff(request=request)
+            self.notices.clear()
+        return before is not None and before[1] != spec.boot_revision
 
-    def pause(self, goal: Goal, pause_s: float) -> None:
-        """Delay all steps towards this goal."""
-        self.retry_at, self.retry_goal = trio.current_time() + pause_s, goal
-
-    def note_failure(self, step: Step, goal: Goal, *, generation: int, is_retryable: bool) -> bool:
-        """Record a failed step and back off exponentially. Returns whether its attempts are exhausted."""
-        if self.attempted != (step, goal, generation):
-            self.attempt_count, self.attempted = 0, (step, goal, generation)
-        self.attempt_count += 1
-        self.pause(goal, min(RETRY_PAUSE_S_MIN * 2 ** min(self.attempt_count - 1, RETRY_COUNT_MAX), RETRY_PAUSE_S_MAX))
-        return not is_retryable or self.attempt_count > RETRY_COUNT_MAX
-
-    def note_success(self, step: Step) -> None:
-        """Reset the attempt count if this is the step that failed. Earlier steps are repeated before each retry."""
-        if self.attempted is not None and self.attempted[0] is step:
-            self.attempt_count, self.attempted, self.step_error = 0, None, ""
-
-    def note_boot_revision(self, revision: int) -> bool:
-        """Clear the backoff if the VM's definition has changed, and return whether it has."""
-        before, self.boot_revision = self.boot_revision, revision
-        if before in (None, revision):
-            return False
-        self.attempt_count, self.attempted, self.retry_goal, self.restart_count, self.step_error = 0, None, None, 0, ""
-        return True
-
-    def fail(self, reason: str, *, generation: int) -> None:
+    def fail(self, reason: str, *, generation: int, is_clean: bool = False) -> None:
         """Mark this generation as failed, and clear the backoff."""
-        self.attempt_count, self.attempted, self.retry_goal = 0, None, None
-        self.failure, self.failure_generation = reason, generation
-        self.has_ended_itself = False
+        self.failure, self.backoff = Failure(generation, reason, is_clean), Backoff(request=self.backoff.request)
 
-    def note_end(self, restart: Restart, reason: str, *, ran_s: float, was_ready: bool, generation: int) -> float | None:
-        """Record an unexpected exit, and return the seconds until the restart; None if the VM stays down.
-
-        Args:
-          ran_s: how long the process ran.
-          was_ready: whether the guest became ready in that time.
-        """
-        has_powered_off = reason == POWERED_OFF
-        if ran_s >= RESTART_FORGIVEN_AFTER_S:
-            self.restart_count = 0
-        is_given_up = restart is Restart.ON_FAILURE and self.restart_count >= RESTART_COUNT_MAX
-        if not was_ready or is_given_up or restart is Restart.NEVER or (restart is Restart.ON_FAILURE and has_powered_off):
-            if is_given_up:
-                reason = f"{reason}; gave up after {self.restart_count} restarts"
-            self.fail(reason, generation=generation)
-            self.has_ended_itself = has_powered_off and was_ready
-            return None
-        pause_s = min(RESTART_PAUSE_S_MIN * 2.0**self.restart_count, RESTART_PAUSE_S_MAX)
-        self.restart_count += 1
-        self.pause(Goal.RUNNING, pause_s)
-        return pause_s
-
-    def note_reported(self, reported: ReportedStatus, *, generation: int) -> None:
+    def note_reported(self, status: ReportedStatus, *, generation: int, reason: str = "", is_lapse: bool = False) -> None:
         """Record the last reported status."""
-        self.reported, self.reported_generation = reported, generation
-        if reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED):
+        self.reported = Reported(generation, status, reason, is_lapse)
+        if status in (ReportedStatus.STOPPED, ReportedStatus.FAILED):
             self.granted = None

@@ -24,6 +24,7 @@ from formation.core.event import VmFitted
 from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.model.sharing import GROWTH_REJECTED, OPEN_POLICY, Sharing, SharingPolicy
+from formation.core.model.workload.reasons import LAPSED_REASON, SPARE_REASON
 from formation.core.spec import Cordon, Desired, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, format_duration
 from formation.net.dns.index import Names
@@ -37,16 +38,7 @@ from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.placement import OTHER_HYPERVISOR_LABEL, Placer
 from formation.vmm.allocator.replicas import ScalingDecision
 from formation.vmm.allocator.reservations import Reservations
-from formation.vmm.allocator.scoring import (
-    NOTHING,
-    Decision,
-    Verdict,
-    describe_shortfall,
-    disk_only,
-    fits,
-    free_of,
-    larger,
-)
+from formation.vmm.allocator.scoring import NOTHING, Decision, Verdict, describe_shortfall, disk_only, fits, free_of, larger
 from formation.vmm.copies.context import COPIES_FOLDER, CopyContext
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
@@ -59,26 +51,34 @@ from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Capabilities, Hypervisor, need_feature
-from formation.vmm.leases import LAPSED_REASON, Leases, shutdown_grace_s
+from formation.vmm.leases import Leases, shutdown_grace_s
 from formation.vmm.ledger import Ledger
 from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.dependency_gate import DependencyGate
 from formation.vmm.lifecycle.disk_restore import DiskRestore
 from formation.vmm.lifecycle.image_prefetch import ImagePrefetcher
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.provisioner import Provisioner
-from formation.vmm.lifecycle.reconciler import SPARE_REASON, Reconciler
+from formation.vmm.lifecycle.reconciler import Reconciler
 from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
 from formation.vmm.lifecycle.sleeper import Sleeper
+from formation.vmm.lifecycle.steps.handover import Handover
+from formation.vmm.lifecycle.steps.restarts import Restarts
+from formation.vmm.lifecycle.steps.runner import StepRunner
+from formation.vmm.lifecycle.steps.stopping import Stopper
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.trials import Trials
 from formation.vmm.lifecycle.workers import Workers
+from formation.vmm.machine.status import is_retrying
+from formation.vmm.machine.steps import Trait
 from formation.vmm.migration.originals import MovedOriginals
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.stopped import stopped_move_blocker
 from formation.vmm.migration.target import MigrationTarget
-from formation.vmm.plan import Goal, ReportedStatus, Step
+from formation.vmm.plan import Goal, ReportedStatus
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SECRETS_FOLDER, SecretStore
 
@@ -92,8 +92,6 @@ SWEEP_S_MAX = 4.0
 SWEEP_UNPLACED_COUNT_MAX = 256
 # A guard asks its guest to shut down this much later than a running node would.
 GUARD_DELAY_S = 0.5
-# Backoff after a bug in a step: long enough not to flood the log, short enough to recover from a transient cause.
-FAULT_PAUSE_S = 30.0
 
 
 class VmmService:
@@ -150,8 +148,8 @@ class VmmService:
         self._runtimes: dict[str, RuntimeState] = {}
         self._workers = Workers(
             reconcile=lambda vm_id: self._reconciler.reconcile(vm_id),
-            interrupt=self._on_scheduled,
-            rest=self._rest,
+            interrupt=lambda vm_id: self._reconciler.interrupt(vm_id),
+            rest=lambda vm_id: self._reconciler.rest(vm_id),
         )
         self._host_devices = host_devices
         self._turn = 0
@@ -287,108 +285,71 @@ class VmmService:
             copy_now=self._copy_last,
             on_changed=self._count_unused_disks,
         )
-        reporter = StatusReporter(
-            node_id=node_id,
-            state=state,
-            net=net,
-            ledger=self._ledger,
-            observer=self._observer,
-            clock=clock,
-            wake_at=self._workers.schedule_at,
-        )
-        self.jobs = JobRunner(
-            node_id=node_id,
-            state=state,
-            observer=self._observer,
-            reporter=reporter,
-            clock=clock,
-            root=data_dir,
-            wake_at=self._workers.schedule_at,
-        )
-        """The runs of jobs, and their logs."""
-        traffic = TrafficGate(
-            state=state,
-            names=names or Names(founders={}),
-            announcer=announcer or Announcer(is_member=lambda _: False),
-            runtimes=self._runtimes,
-            spawn=self._workers.spawn,
-        )
-        self._processes = ProcessSupervisor(
+        context = LifecycleContext(
             node_id=node_id,
             state=state,
             net=net,
             hypervisor=hypervisor,
-            observer=self._observer,
-            reporter=reporter,
-            traffic=traffic,
-            jobs=self.jobs,
-            find_secrets=self.secrets.find,
+            ledger=self._ledger,
+            leases=self._leases,
             clock=clock,
-            schedule=self._workers.schedule,
-            spawn=self._workers.spawn,
+            workers=self._workers,
+            admission=self._admission,
+            observer=self._observer,
+            reporter=StatusReporter(
+                node_id=node_id, state=state, net=net, ledger=self._ledger, observer=self._observer, clock=clock
+            ),
+            traffic=TrafficGate(
+                state=state,
+                names=names or Names(founders={}),
+                announcer=announcer or Announcer(is_member=lambda _: False),
+                runtimes=self._runtimes,
+                spawn=self._workers.spawn,
+            ),
+        )
+        self.jobs = JobRunner(context)
+        """The runs of jobs, and their logs."""
+        self._processes = ProcessSupervisor(
+            context, jobs=self.jobs, find_secrets=self.secrets.find, on_started=self._update_guard
         )
         provisioner = Provisioner(
-            node_id=node_id,
-            state=state,
+            context,
             pack=pack,
-            net=net,
-            hypervisor=hypervisor,
-            ledger=self._ledger,
-            leases=self._leases,
             host_devices=host_devices,
-            admission=self._admission,
-            observer=self._observer,
-            reporter=reporter,
             volumes=self._volumes,
             find_secrets=self.secrets.find,
-            on_booted=self._on_booted,
+            supervisor=self._processes,
         )
         self._sleeper = Sleeper(
-            state=state,
-            net=net,
-            hypervisor=hypervisor,
-            leases=self._leases,
+            context,
             reservations=self.reservations,
-            observer=self._observer,
-            workers=self._workers,
             resolve_image=provisioner.resolve_image,
-            on_booted=self._on_booted,
+            supervisor=self._processes,
             reserved_percent=sleep_reserved_percent,
         )
-        self._trials = Trials(node_id=node_id, state=state, observer=self._observer, spawn=self._workers.spawn)
-        self._reconciler = Reconciler(
-            node_id=node_id,
-            state=state,
-            net=net,
-            hypervisor=hypervisor,
-            ledger=self._ledger,
-            leases=self._leases,
-            migration=self._migration,
-            arrivals=self._arrivals,
-            host_devices=host_devices,
-            placer=self._places,
-            admission=self._admission,
-            observer=self._observer,
-            reporter=reporter,
+        steps = StepRunner(
+            context=context,
+            supervisor=self._processes,
             provisioner=provisioner,
+            disk_restore=DiskRestore(context, self.copies.restorer),
+            dependencies=DependencyGate(context),
+            stopper=Stopper(context, migration=self._migration, jobs=self.jobs),
+            restarts=Restarts(context, self.jobs),
+            handover=Handover(
+                context,
+                placer=self._places,
+                migration=self._migration,
+                arrivals=self._arrivals,
+                host_devices=host_devices,
+                supervisor=self._processes,
+            ),
             jobs=self.jobs,
             sleeper=self._sleeper,
-            disk_restore=DiskRestore(
-                node_id=node_id,
-                ledger=self._ledger,
-                restorer=self.copies.restorer,
-                admission=self._admission,
-                observer=self._observer,
-                reporter=reporter,
-                clock=clock,
-            ),
             volumes=self._volumes,
-            traffic=traffic,
-            on_booted=self._on_booted,
-            wake_at=self._workers.schedule_at,
-            adopt=self._processes.adopt,
+            arrivals=self._arrivals,
             on_retained=self._count_unused_disks,
         )
+        self._reconciler: Reconciler = Reconciler(context, steps=steps, migration=self._migration, trials=Trials(context))
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt the running VMs, then reconcile all VMs until cancelled. Guests keep running afterwards."""
@@ -415,7 +376,7 @@ class VmmService:
         """Schedule a reconciliation of a VM without waiting for it, and cancel a step that is no longer wanted."""
         self._scaler.invalidate()
         if (vm := self._running_vm(vm_id)) is not None:
-            self._update_guard(vm_id, vm)
+            self._update_guard(vm)
         self._workers.schedule(vm_id)
         await trio.lowlevel.checkpoint()
 
@@ -674,7 +635,7 @@ class VmmService:
 
     def _running_vm(self, vm_id: str) -> BootedVm | None:
         runtime = self._runtimes.get(vm_id)
-        return runtime.vm if runtime is not None and runtime.vm is not None and not runtime.vm.has_ended else None
+        return None if runtime is None else runtime.live_vm
 
     def _need_running_vm(self, vm_id: str) -> BootedVm:
         vm = self._running_vm(vm_id)
@@ -696,7 +657,8 @@ class VmmService:
             )
         if record.placement.node_id != self._node_id:
             return ""
-        if not shall_run(record) and not is_idle(record):
+        is_stuck = is_retrying(record.status) and self._observer.goal(vm_id) is Goal.RUNNING and not may_begin_elsewhere(record)
+        if is_stuck or not (shall_run(record) or is_idle(record)):
             return f"it is not running; to move it, first: formation vm stop {record.spec.name}"
         if why := self._places.restriction_blocker(record):
             return why
@@ -719,7 +681,7 @@ class VmmService:
     def uses_disks(self, vm_id: str) -> bool:
         """Whether a VM has, or is about to get, a process on this node."""
         runtime = self._runtimes.get(vm_id)
-        is_changing = runtime is not None and runtime.doing is not None and runtime.doing[0] in (Step.BOOT, Step.FIT)
+        is_changing = runtime is not None and runtime.is_doing(Trait.OPENS_DISKS)
         return is_changing or self._running_vm(vm_id) is not None or self._arrivals.is_receiving(vm_id)
 
     def _may_have_guest(self, vm_id: str) -> bool:
@@ -733,15 +695,6 @@ class VmmService:
         record = self._state.view.vm(vm_id)
         if record is not None and is_automatic(record.spec.copies):
             await self.copies.copier.copy_now(vm_id)
-
-    def _on_scheduled(self, vm_id: str) -> None:
-        self._trials.follow(vm_id)
-        self._sleeper.follow(vm_id)
-        self._reconciler.interrupt(vm_id)
-
-    def _on_booted(self, vm_id: str, vm: BootedVm) -> None:
-        self._processes.watch_soon(vm_id, vm)
-        self._update_guard(vm_id, vm)
 
     def _extend_lease(self, vm_id: str, until_s: float) -> bool:
         self._guarded.pop(vm_id, None)
@@ -758,11 +711,12 @@ class VmmService:
         self._leases.refresh()
         running = self._observer.running()
         self._guarded = {vm_id: known for vm_id, known in self._guarded.items() if vm_id in running}
-        for vm_id, process in running.items():
-            self._update_guard(vm_id, process)
+        for process in running.values():
+            self._update_guard(process)
 
-    def _update_guard(self, vm_id: str, vm: BootedVm) -> None:
+    def _update_guard(self, vm: BootedVm) -> None:
         """Give a guard its deadline and grace period if they changed without a renewal: by a policy, or by an upgrade."""
+        vm_id = vm.vm_id
         record, until_s = self._state.view.vm(vm_id), self._leases.guard_deadline_s(vm_id)
         if record is None or until_s is None:
             return
@@ -776,11 +730,6 @@ class VmmService:
             log.error("vm.lease_not_written", vm_id=vm_id, error=exc.message)
         else:
             self._guarded[vm_id] = (vm, until_s, grace_s)
-
-    def _rest(self, vm_id: str) -> None:
-        goal = self._observer.goal(vm_id)
-        if goal is not None:
-            self._observer.runtime(vm_id).pause(goal, FAULT_PAUSE_S)
 
     async def _sweep(self) -> None:
         """Reconcile every VM that this node holds or might claim, to recover from lost events and dead nodes."""

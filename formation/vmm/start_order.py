@@ -42,7 +42,7 @@ class Unmet:
 
 def find_unmet(
     record: VmRecord,
-    vms: Iterable[VmRecord],
+    vms: Sequence[VmRecord],
     *,
     has_run: Callable[[str], bool],
     presence_of: Callable[[VmRecord], Presence | None],
@@ -57,9 +57,7 @@ def find_unmet(
     for vm in vms:
         for name in targets_of(vm.spec) if vm.owner == record.owner else ():
             by_name.setdefault(name, []).append(vm)
-    scaling = record.spec.scaling
-    replicas = [] if scaling is None else [vm for vm in by_name.get(scaling.service, ()) if vm.spec.scaling is not None]
-    is_first_boot = not (record.status.job.runs or any(has_run(vm.vm_id) for vm in replicas or (record,)))
+    is_first_boot = not (record.status.job.runs or has_ever_run(record, vms, has_run))
     unmet = []
     for dependency in record.spec.depends_on:
         found = by_name.get(dependency.name, [])
@@ -76,6 +74,14 @@ def find_unmet(
         text = f"{dependency.name} to {_GOALS[dependency.condition]}" + (f" ({obstacle})" if obstacle else "")
         unmet.append(Unmet(text=text, wait_s_max=wait_s_max))
     return unmet
+
+
+def has_ever_run(record: VmRecord, vms: Iterable[VmRecord], has_run: Callable[[str], bool]) -> bool:
+    """Whether a VM, or any replica of its service, has been ready."""
+    if (scaling := record.spec.scaling) is None:
+        return has_run(record.vm_id)
+    replicas = (vm for vm in vms if vm.owner == record.owner and vm.spec.scaling and vm.spec.scaling.service == scaling.service)
+    return any(has_run(vm.vm_id) for vm in replicas)
 
 
 def _is_met(condition: Condition, vm: VmRecord, presence_of: Callable[[VmRecord], Presence | None]) -> bool:

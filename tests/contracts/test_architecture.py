@@ -58,6 +58,7 @@ OTHER_PURE = """
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     vmm/copies/keeping vmm/copies/objects/wire
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
+    vmm/machine/restart vmm/machine/states vmm/machine/status vmm/machine/steps vmm/machine/transition
 """
 # The real clock imports `time` in one method. The others name `Random` only as the type of an argument.
 ALLOWED = {("state/sync/peer_selection", "random"), ("p2p/limits/backoff", "random"), ("core/clock", "time")}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, get_args
 
 import typer
 
@@ -13,6 +13,9 @@ from formation.cli.framework.index import CONTENTS
 from formation.core.config import SETTINGS, default_values
 from formation.core.event import EVENT_TYPES
 from formation.core.event.base import Topic, Writer
+from formation.vmm.machine.states import Guest
+from formation.vmm.machine.transition import Signal
+from tests.unit.vmm.machine.guest_graph import transitions
 
 REWRITE = "FORMATION_REWRITE_DOCS=1 pytest tests/docs tests/unit/cli/test_mistakes.py"
 _MADE = f"<!-- Generated from the code by: {REWRITE} -->\n"
@@ -123,6 +126,29 @@ def errors_page(rows: Sequence[tuple[str, str, str, str, int]], formfiles: Seque
     lines = [_MADE, "# Errors", _ERRORS_TEXT, "## Commands", "", *table(titles, shown), "", "## Formfiles", _FORMFILES_TEXT]
     lines += table(("cause", "message", "hint"), [[_cell(cell) for cell in row] for row in formfiles])
     return "\n".join([*lines, ""])
+
+
+_LIFECYCLE_TEXT = """
+This page is for contributors; [VMs](vms.md) describes health checks and restarts for users.
+
+A node keeps one state for each VM's guest. Watchers post what they see as events, and the pure function `apply` in
+`formation/vmm/machine/transition.py` computes the next state. One worker per VM compares that state with the VM's goal
+(`formation/vmm/plan.py`) and runs the next step. Only the worker acts on a guest; the lease guard is a separate process.
+`formation/vmm/machine/` also has the restart decision, the properties of each step, and the function that derives the status.
+"""
+
+
+def lifecycle_page() -> str:
+    """Return the guest's state diagram."""
+    edges = {}
+    for before, event, after in transitions():
+        name = event.name.title().replace("_", "") if isinstance(event, Signal) else type(event).__name__
+        if type(before) is not type(after):
+            edges.setdefault(f"{type(before).__name__} --> {type(after).__name__}", set()).add(name)
+    diagram = [f"    {edge}: {', '.join(sorted(names))}" for edge, names in sorted(edges.items())]
+    states = table(("state", "meaning"), [(f"`{state.__name__}`", state.__doc__) for state in get_args(Guest)])
+    lines = [_MADE, "# The lifecycle of a guest", _LIFECYCLE_TEXT, "```mermaid", "stateDiagram-v2", "    [*] --> Absent"]
+    return "\n".join([*lines, *diagram, "```", "", *states, ""])
 
 
 def table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.docs.documents import ROOT
-from tests.docs.reference import REWRITE, commands_page, events_page, settings_page
+from tests.docs.reference import REWRITE, commands_page, events_page, lifecycle_page, settings_page
 
-PAGES = {"commands": commands_page, "events": events_page, "settings": settings_page}
+PAGES = {"commands": commands_page, "events": events_page, "lifecycle": lifecycle_page, "settings": settings_page}
 
 
 @pytest.mark.parametrize(("name", "make"), PAGES.items())

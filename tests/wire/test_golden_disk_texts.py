@@ -2,8 +2,9 @@
 
 import pytest
 
-from formation.core.failover import EMPTY_DISKS, RESTORED, failover_source, failover_why, is_handed_over, reports_empty_disks
+from formation.core.failover import EMPTY_DISKS, failover_source, failover_why, is_handed_over, reports_empty_disks
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
+from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import Placement
 from formation.vmm.disks.retained import Origin
 from formation.vmm.migration.wire import MOVING_TO

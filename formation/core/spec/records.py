@@ -86,11 +86,11 @@ class Desired(StrEnum):
 
 
 class Restart(StrEnum):
-    """The restart policy for a VM that exits unexpectedly. A VM that never became ready fails under any policy."""
+    """The restart policy for a VM that exits unexpectedly. A plain VM whose first start fails is not restarted."""
 
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
-    """Restart unless the guest powered itself off. The VM fails after many consecutive failures."""
+    """Restart unless the guest powered itself off."""
     NEVER = "never"
 
 

@@ -35,6 +35,7 @@ from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
 from formation.core.model.dns_alias import MESH_LABEL, NODES_LABEL, RESERVED_LABELS, Address, Alias, alias_in
 from formation.core.model.ip_address import unmapped
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord, VmSpec
 from formation.state.machine.claims import Lease
 
@@ -138,7 +139,9 @@ class _Owner:
 def reach_of(vm: VmRecord) -> MachineAddress:
     """Return a VM's public address and ports."""
     status = vm.status
-    if not status.address or status.phase not in _REACHED:
+    # A service whose check has never passed may work all the same, so it remains a last resort.
+    is_unproven = status.phase is VmPhase.BOOTING and parse_reason(status.reason) in (Reason.STARTING, Reason.UNHEALTHY)
+    if not status.address or not (status.phase in _REACHED or is_unproven):
         return MachineAddress()
     return reach_at(status.address, ports=status.ports, is_well=status.phase is VmPhase.RUNNING)
 

@@ -33,11 +33,12 @@ from formation.backup.reader import PointManifest, read_manifest, restore_disk
 from formation.backup.store import ObjectStore
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.event import CopyReported
-from formation.core.failover import CANNOT_RESTORE, is_handed_over
+from formation.core.failover import is_handed_over
 from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.ids import NodeId, digest_of
 from formation.core.model.copies import BackupSet, CopyStatus, Point, PointRef
 from formation.core.model.restore_choice import start_points
+from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
 from formation.core.units import GIB
 from formation.p2p.router.handlers import run_while

@@ -76,6 +76,10 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     is_restored: bool = False
     """Whether the disks were rebuilt from a point."""
     receipt: DiskReceipt | None = None
+    passed_boot_ms: int = 0
+    """The start time of the last guest that has passed its health check."""
+    was_listening: bool | None = None
+    """Whether the last confirmed definition opened its ports; None: this node has not seen it run."""
     service: str = ""
     depends_on: tuple[str, ...] = ()
     """For the order in which guests are shut down after the node has stopped, when the state is not loaded."""

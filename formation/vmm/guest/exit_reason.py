@@ -6,9 +6,9 @@ import re
 import signal
 from typing import NamedTuple
 
+from formation.core.model.workload.reasons import POWERED_OFF as POWERED_OFF
+
 REASON_LENGTH_MAX = 300
-POWERED_OFF = "the guest powered itself off"
-"""The only exit reason that is not a failure."""
 TIMED_OUT = "timed out"
 _SERVICE_EXIT = re.compile(rb"([0-9]{1,3})(?: ([a-z]+))?")
 _EXIT_CAUSES = {b"oom": "out of memory", b"timeout": TIMED_OUT}

@@ -1,8 +1,8 @@
 """Derives a service's health from the results of its health check. Does no I/O.
 
-A service is *starting* until its first success, then *healthy*, and *unhealthy* after `retries` consecutive failures. During
-`start_period_s` it is checked often, so that it becomes ready soon, and failures do not count. The guest agent runs the check
-inside the guest, so it does not depend on where ports are published.
+A service is *starting* until its first success, then *healthy*, and *unhealthy* after `retries` consecutive failures. Before
+its first success it is checked often, so that it becomes ready soon. Failures then count only after `start_period_s`, and once
+per interval. The guest agent runs the check, so it does not depend on where ports are published.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from formation.pack.guest import AGENT_PROGRAM
 
 # A check costs an emulated guest tens of milliseconds.
 START_INTERVAL_S = 1.0
+# After the start period, the pause grows to this share of the time since, up to the check's interval.
+LATE_INTERVAL_SHARE = 0.1
 
 
 class Health(StrEnum):
@@ -27,32 +29,38 @@ class Health(StrEnum):
 class HealthTracker:
     """Tracks the health of one VM process's service."""
 
-    __slots__ = ("_began_s", "_check", "_failed_count", "state")
+    __slots__ = ("_check", "_counts_at_s", "_failed_count", "_has_passed", "_late_at_s", "state")
 
-    def __init__(self, check: HealthCheck, *, now_s: float, is_known_healthy: bool = False) -> None:
-        """Start tracking. `now_s` is monotonic; `is_known_healthy` restores the state from before a node restart."""
+    def __init__(self, check: HealthCheck, *, now_s: float, state: Health = Health.STARTING) -> None:
+        """Start tracking. `now_s` is monotonic; `state` is that from before a node restart, a migration or a sleep."""
         self._check = check
-        self._began_s = now_s
+        self._late_at_s = now_s + check.start_period_s
+        self._counts_at_s = now_s + max(check.start_period_s, check.interval_s)
+        self._has_passed = state is Health.HEALTHY
         self._failed_count = 0
-        self.state = Health.HEALTHY if is_known_healthy else Health.STARTING
+        self.state = state
 
     def note(self, *, is_healthy: bool, now_s: float) -> bool:
         """Record a check's result, and return whether the state changed."""
         before = self.state
         if is_healthy:
-            self._failed_count, self.state = 0, Health.HEALTHY
-        elif not self._is_forgiven(now_s):
+            self._failed_count, self._has_passed, self.state = 0, True, Health.HEALTHY
+        elif self._has_passed or now_s >= self._counts_at_s:
+            self._counts_at_s = now_s + self._check.interval_s
             self._failed_count += 1
             if self._failed_count >= self._check.retries:
                 self.state = Health.UNHEALTHY
         return self.state is not before
 
+    def forgive(self) -> None:
+        """Forget the recent failures, because the guest was paused."""
+        self._failed_count = 0
+
     def pause_s(self, now_s: float) -> float:
         """How long to wait before the next check."""
-        return min(START_INTERVAL_S, self._check.interval_s) if self._is_forgiven(now_s) else float(self._check.interval_s)
-
-    def _is_forgiven(self, now_s: float) -> bool:
-        return self.state is Health.STARTING and now_s < self._began_s + self._check.start_period_s
+        if self._has_passed:
+            return self._check.interval_s
+        return min(max(START_INTERVAL_S, (now_s - self._late_at_s) * LATE_INTERVAL_SHARE), self._check.interval_s)
 
 
 def check_program(check: HealthCheck) -> tuple[str, ...]:

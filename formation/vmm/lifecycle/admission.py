@@ -15,9 +15,10 @@ import msgspec
 from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX, GROWTH_REJECTED, UnusedDisk
+from formation.core.model.workload.reasons import NO_ROOM_FOR_OWNER
 from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord, VmSpec
 from formation.core.units import MIB
-from formation.vmm.allocator.limits import EVICTED_BY, NO_USAGE, Usage, eviction_reason, usage_of
+from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, larger
 from formation.vmm.disks.catalog import DiskCatalog
@@ -26,9 +27,6 @@ from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
 
 BAR_LIFTED = "its node lets it run again: formation vm start {name}"
-_NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
-BAR_PREFIXES = (EVICTED_BY, _NO_ROOM_FOR_OWNER)
-"""How the results of `Admission.bar_reason` begin."""
 # In these phases the node has not reported anything under the VM's current placement.
 _UNCONFIRMED_PHASES = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.STANDBY)
 
@@ -180,14 +178,14 @@ class Admission:
             node = self._reservations.node(self._node_id)
             return eviction_reason(record.vm_id, self._node_id if node is None else node.name, vm_name=record.spec.name)
         violation = self._runtime(record).owner_violation
-        return violation and _NO_ROOM_FOR_OWNER + violation
+        return violation and NO_ROOM_FOR_OWNER + violation
 
     def _violation(self, record: VmRecord, *, had: Usage, needs: Usage) -> str:
         node = self._reservations.node(self._node_id)
         return "" if node is None else self._reservations.violation(node, record.vm_id, record.owner, had=had, needs=needs)
 
     def _runtime(self, record: VmRecord) -> RuntimeState:
-        return self._runtimes.setdefault(record.vm_id, RuntimeState())
+        return self._runtimes.get(record.vm_id) or self._runtimes.setdefault(record.vm_id, RuntimeState())
 
 
 def _with_disks(spec: VmSpec, sizes_gib: dict[str, int]) -> VmSpec:

@@ -12,15 +12,14 @@ import structlog
 import trio
 
 from formation.core.event import NetLeased
-from formation.core.model.workload.member import WAITING_PREFIX
+from formation.core.model.workload.reasons import WAITING_PREFIX
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
-from formation.net.service import NetService
-from formation.vmm.dependencies import State
-from formation.vmm.lifecycle.observer import VmObserver
-from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
-from formation.vmm.lifecycle.traffic import TrafficGate
-from formation.vmm.plan import Goal, Step, next_step
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.reporter import ReportError, status_fields
+from formation.vmm.machine.status import Notice
+from formation.vmm.machine.steps import Step
+from formation.vmm.plan import Goal, next_step
 from formation.vmm.start_order import Unmet, find_unmet
 
 log = structlog.get_logger(__name__)
@@ -41,14 +40,9 @@ def is_gated(record: VmRecord, step: Step) -> bool:
 class DependencyGate:
     """Holds VMs back before their boot."""
 
-    def __init__(
-        self, *, state: State, net: NetService, observer: VmObserver, reporter: StatusReporter, traffic: TrafficGate
-    ) -> None:
-        self._state = state
-        self._net = net
-        self._observer = observer
-        self._reporter = reporter
-        self._traffic = traffic
+    def __init__(self, context: LifecycleContext) -> None:
+        self._state, self._net, self._observer = context.state, context.net, context.observer
+        self._reporter, self._traffic = context.reporter, context.traffic
 
     async def wait(self, record: VmRecord, step: Step) -> VmRecord | None:
         """Wait until a VM may boot, and return its current record; None if it has changed, and must be planned again."""
@@ -78,7 +72,7 @@ class DependencyGate:
         if unmet:
             remark = f"booted after waiting {format_duration(now_s - began_s)} in vain for {_describe(unmet)}"
             log.warning("vm.dependencies_unmet", vm_id=vm_id, reason=remark)
-            runtime.remark = "; ".join(filter(None, (runtime.remark, remark)))
+            runtime.notices[Notice.DEPENDENCIES] = remark
         return current
 
     def _is_next(self, vm_id: str, step: Step) -> bool:

@@ -8,19 +8,18 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS, Clock
+from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError
 from formation.core.event import VmScheduled, VmStopped
-from formation.core.failover import RESTORED, failover_source, is_handed_over
-from formation.core.ids import NodeId
+from formation.core.failover import failover_source, is_handed_over
+from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.copies.restorer import Restored, Restorer
-from formation.vmm.ledger import Ledger, LedgerEntry
-from formation.vmm.lifecycle.admission import Admission
-from formation.vmm.lifecycle.observer import VmObserver
-from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
+from formation.vmm.ledger import LedgerEntry
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.plan import ReportedStatus
 
 log = structlog.get_logger(__name__)
@@ -29,24 +28,11 @@ log = structlog.get_logger(__name__)
 class DiskRestore:
     """The step that restores a VM's disks."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        ledger: Ledger,
-        restorer: Restorer,
-        admission: Admission,
-        observer: VmObserver,
-        reporter: StatusReporter,
-        clock: Clock,
-    ) -> None:
-        self._node_id = node_id
-        self._ledger = ledger
+    def __init__(self, context: LifecycleContext, restorer: Restorer) -> None:
+        self._node_id, self._ledger = context.node_id, context.ledger
+        self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
+        self._clock = context.clock
         self._restorer = restorer
-        self._admission = admission
-        self._observer = observer
-        self._reporter = reporter
-        self._clock = clock
 
     async def run(self, record: VmRecord) -> None:
         """Make one attempt. The VM has either all of its disks afterwards or none, even after a crash."""

@@ -1,4 +1,4 @@
-"""Opens and closes the runs of this node's jobs, and stops a guest whose service has ended.
+"""Opens and closes the runs of this node's jobs, and reports the exit status of services.
 
 `formation.state.machine.jobs` has the cluster's rules. This node adds two:
 
@@ -11,37 +11,31 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS, Clock
+from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.event import VmStopped
 from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
-from formation.core.ids import NodeId
 from formation.core.model.process import stop_timeout_s
-from formation.core.model.workload.runs import (
-    REASON_LENGTH_MAX,
-    TIMEOUT_EXIT_STATUS,
-    RunLogChunk,
-    RunOutcome,
-    upcoming_tick,
-)
+from formation.core.model.workload.runs import REASON_LENGTH_MAX, RunLogChunk, RunOutcome, upcoming_tick
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.state.machine.jobs import removal_time_ms
-from formation.vmm.dependencies import State, node_name
-from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit
+from formation.vmm.dependencies import node_name
 from formation.vmm.guest.run_log import RunLog, keep_runs, logged_vm_ids
 from formation.vmm.hypervisor.interface import BootedVm
-from formation.vmm.lifecycle.observer import VmObserver, is_outdated
-from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.observer import is_outdated
+from formation.vmm.lifecycle.reporter import status_fields
+from formation.vmm.machine.restart import Cause
+from formation.vmm.machine.states import End
 from formation.vmm.plan import Goal, ReportedStatus
-from formation.vmm.runtime_state import RETRY_PAUSE_S_MAX
+from formation.vmm.runtime_state import Failure
 
 log = structlog.get_logger(__name__)
 
@@ -54,34 +48,16 @@ ADOPTED_GRACE_S = 20.0
 ADMISSION_PAUSE_S = 5.0
 # A removal that is void or lost is repeated after this long.
 REMOVAL_PAUSE_S = 60.0
+_OUTCOMES = {Cause.SERVICE_EXITED: RunOutcome.EXITED, Cause.BOOT_FAILED: RunOutcome.FAILED}
 
 
 class JobRunner:
-    """Runs the steps that only jobs have.
+    """Runs the steps that only jobs have."""
 
-    Args:
-      root: the parent of all VM directories.
-      wake_at: schedules a reconciliation of a VM at a time on trio's clock.
-    """
-
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        observer: VmObserver,
-        reporter: StatusReporter,
-        clock: Clock,
-        root: Path,
-        wake_at: Callable[[str, float], None],
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._observer = observer
-        self._reporter = reporter
-        self._clock = clock
-        self._root = root
-        self._wake_at = wake_at
+    def __init__(self, context: LifecycleContext) -> None:
+        self._context, self._node_id, self._state = context, context.node_id, context.state
+        self._observer, self._reporter, self._clock = context.observer, context.reporter, context.clock
+        self._root = context.ledger.folder
         self._pruned_for: dict[str, int] = {}
         """VM id -> the newest run when its logs were last pruned."""
 
@@ -92,9 +68,9 @@ class JobRunner:
             return
         number, generation = record.status.job.next_number, record.spec.generation
         event = JobStarted(number=number, generation=generation, tick_ms=tick_ms, fence=record.placement.fence)
-        runtime.run_end, runtime.is_stopping = None, False
+        runtime.job.run_end = None
         await self._state.append_event(event, record.vm_id, level=Level.FINAL)
-        runtime.permitted_run = number
+        runtime.job.permitted_run = number
         log.info("job.started", vm_id=record.vm_id, run=number, tick_ms=tick_ms)
 
     async def end(self, record: VmRecord) -> None:
@@ -102,86 +78,84 @@ class JobRunner:
         runtime, run = self._observer.runtime(record.vm_id), record.status.job.open_run
         if run is None:
             return
-        event = self.note_end(record.vm_id, run.number, *await self._explain_end(record))
-        runtime.permitted_run, runtime.failure = 0, ""
+        event = self.note_end(record.vm_id, run.number, *self._explain_end(record))
+        runtime.job.permitted_run, runtime.failure = 0, Failure()
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         try:
             await self._state.append_event(event, record.vm_id, level=Level.FINAL)
         except ConflictError:
-            # `watch`, or an earlier process of this node, may have closed it already.
+            # `report_exit`, or an earlier process of this node, may have closed it already.
             if (now := self._state.view.vm(record.vm_id)) is not None and now.status.job.open_run == run:
                 raise
 
-    async def _explain_end(self, record: VmRecord) -> tuple[RunOutcome, str]:
+    def _explain_end(self, record: VmRecord) -> tuple[RunOutcome, str]:
         runtime, run = self._observer.runtime(record.vm_id), record.status.job.runs[-1]
-        if runtime.failure and runtime.failure_generation == run.generation:
-            return RunOutcome.FAILED, runtime.failure
-        if (runtime.is_stopping or runtime.permitted_run) and record.spec.generation != run.generation:
+        if runtime.failure.generation == run.generation:
+            return RunOutcome.FAILED, runtime.failure.reason
+        if runtime.job.permitted_run and record.spec.generation != run.generation:
             return RunOutcome.STOPPED, ""
-        if runtime.is_stopping:
-            return RunOutcome.INTERRUPTED, "its node had to stop it"
-        if runtime.vm is not None:
-            return RunOutcome.INTERRUPTED, await runtime.vm.wait_exit()
         if run.node_id != self._node_id:
             return RunOutcome.INTERRUPTED, f"its node {node_name(self._state.view, run.node_id)} was lost"
         return RunOutcome.INTERRUPTED, "its VM was gone when its node restarted, or was never booted"
 
-    def note_end(self, vm_id: str, number: int, outcome: RunOutcome, reason: str) -> JobEnded:
-        """Remember why a run has ended without an exit status, unless its end is known already. Returns what is known."""
+    def _note_guest_end(self, record: VmRecord, vm: BootedVm, end: End) -> JobEnded:
+        """Like `note_end`, for a run that had a guest."""
+        outcome, reason = _OUTCOMES.get(end.cause, RunOutcome.INTERRUPTED), end.reason
+        if end.cause is Cause.REQUESTED:
+            if (ended := vm.agent.service_exit) is not None:
+                return self.note_end(vm.vm_id, vm.run, RunOutcome.EXITED, ended.reason, ended.status)
+            is_by_owner = record.spec.generation != vm.generation
+            outcome, reason = (RunOutcome.STOPPED, "") if is_by_owner else (outcome, "its node had to stop it")
+        return self.note_end(vm.vm_id, vm.run, outcome, reason, end.exit_status)
+
+    def note_end(self, vm_id: str, number: int, outcome: RunOutcome, reason: str, exit_status: int | None = None) -> JobEnded:
+        """Remember how a run has ended, unless that is known already. Returns what is known."""
         runtime = self._observer.runtime(vm_id)
-        if runtime.run_end is None or runtime.run_end.number != number:
-            runtime.run_end = JobEnded(
-                number=number, ended_ms=self._now_ms(), outcome=outcome, reason=reason[:REASON_LENGTH_MAX]
+        if runtime.job.run_end is None or runtime.job.run_end.number != number:
+            runtime.job.run_end = JobEnded(
+                number=number,
+                ended_ms=self._now_ms(),
+                outcome=outcome,
+                exit_status=exit_status,
+                reason=reason[:REASON_LENGTH_MAX],
             )
-        return runtime.run_end
+        return runtime.job.run_end
 
     async def fail(self, record: VmRecord) -> None:
         """Spend the tick or the request of a job that could not be started, so that its history shows the failure."""
         if record.status.job.open_run is None:
             await self.begin(record)
-        self._observer.runtime(record.vm_id).permitted_run = 0
+        self._observer.runtime(record.vm_id).job.permitted_run = 0
 
-    async def reject(self, record: VmRecord, shortfall: str) -> None:
+    async def reject(self, record: VmRecord, failure: str) -> None:
         """Handle a run for which this node has no room. A tick waits until there is room, or until the next tick."""
         runtime, shown = self._observer.runtime(record.vm_id), self._state.view.vm(record.vm_id, Level.OBSERVED)
         if record.spec.job is None or not record.spec.job.schedule:
-            runtime.fail(f"its node has no room to start it: {shortfall}", generation=record.spec.generation)
+            runtime.fail(failure, generation=record.spec.generation)
             return
-        runtime.pause(Goal.RUNNING, ADMISSION_PAUSE_S)
-        self._wake_at(record.vm_id, runtime.retry_at)
+        self._context.back_off(record.vm_id, Goal.RUNNING, ADMISSION_PAUSE_S)
         # Without the amounts, which change with every other VM.
         reason = "a run is due, and waits for room on its node"
         if shown is not None and shown.status.reason != reason:
             await self._reporter.report(VmStopped(**status_fields(record), reason=reason), record.vm_id)
 
-    async def watch(self, vm: BootedVm) -> None:
-        """Wait until a guest reports the end of its service, record the exit status, and then stop the guest."""
-        record, runtime = self._state.view.vm(vm.vm_id), self._observer.runtime(vm.vm_id)
-        runtime.service_exit = None
-        with trio.move_on_after(math.inf if record is None else self._time_left_s(record, vm)):
-            await vm.agent.service_ended.wait()
-        ended = runtime.service_exit = vm.agent.service_exit or ServiceExit(TIMEOUT_EXIT_STATUS, TIMED_OUT)
-        log.info("vm.service_exited", vm_id=vm.vm_id, run=vm.run, status=ended.status)
-        event: JobEnded | VmExited
-        if vm.run:
-            event = runtime.run_end = JobEnded(
-                number=vm.run, ended_ms=self._now_ms(), outcome=RunOutcome.EXITED, exit_status=ended.status, reason=ended.reason
-            )
-        elif (record := self._state.view.vm(vm.vm_id)) and not runtime.is_stopping and not is_outdated(vm, record.spec):
-            event = VmExited(**status_fields(record), exit_status=ended.status, exit_generation=record.spec.generation)
-        else:
+    async def report_exit(self, vm: BootedVm, end: End) -> None:
+        """Record the exit status of a service or a run once, if there is one. Raises `ReportError`."""
+        record, job = self._state.view.vm(vm.vm_id), self._observer.runtime(vm.vm_id).job
+        if record is None or job.reported_boot_ms == vm.started_ms:
             return
-        while True:
-            try:
-                await self._reporter.report(event, vm.vm_id)
-                await vm.stop(ask_guest=vm.agent.service_exit is not None and not vm.is_paused)
-            except FormationError as exc:
-                log.warning("vm.exit_not_handled", vm_id=vm.vm_id, error=exc.message)
-                await trio.sleep(RETRY_PAUSE_S_MAX)
-            else:
-                return
+        if vm.run:
+            if (ended := self._note_guest_end(record, vm, end)).outcome is RunOutcome.EXITED:
+                await self._reporter.report(ended, vm.vm_id)
+        elif end.exit_status is not None and not is_outdated(vm, record.spec):
+            event = VmExited(**status_fields(record), exit_status=end.exit_status, exit_generation=record.spec.generation)
+            await self._reporter.report(event, vm.vm_id)
+        job.reported_boot_ms = vm.started_ms
 
-    def _time_left_s(self, record: VmRecord, vm: BootedVm) -> float:
+    def time_left_s(self, vm: BootedVm) -> float:
+        """Return how long a guest may run before this node ends its job."""
+        if (record := self._state.view.vm(vm.vm_id)) is None:
+            return math.inf
         job, run = record.spec.job, record.status.job.open_run
         if job is None or not job.timeout_s or not vm.run:
             return math.inf
@@ -198,7 +172,7 @@ class JobRunner:
                 continue
             tick_ms = upcoming_tick(record.spec.job, record.status.job, now_ms=now_ms)
             if tick_ms is not None and tick_ms - now_ms <= period_s * 1000:
-                self._wake_at(record.vm_id, trio.current_time() + (tick_ms - now_ms + 1) / 1000)
+                self._context.workers.schedule_at(record.vm_id, trio.current_time() + (tick_ms - now_ms + 1) / 1000)
             self._remove_if_due(record, now_ms)
         with suppress(OSError):
             await self._prune_logs()
@@ -206,8 +180,8 @@ class JobRunner:
     def _remove_if_due(self, record: VmRecord, now_ms: int) -> None:
         runtime, at_ms = self._observer.runtime(record.vm_id), removal_time_ms(record.spec, record.status.job)
         # One second later, because consensus time may lag.
-        if at_ms is not None and at_ms + 1000 <= now_ms and runtime.remove_at_s <= trio.current_time():
-            runtime.remove_at_s = trio.current_time() + REMOVAL_PAUSE_S
+        if at_ms is not None and at_ms + 1000 <= now_ms and runtime.job.remove_at_s <= trio.current_time():
+            runtime.job.remove_at_s = trio.current_time() + REMOVAL_PAUSE_S
             with suppress(FormationError):
                 self._state.append_event_nowait(JobRemoved(), record.vm_id)
 

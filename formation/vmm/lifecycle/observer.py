@@ -12,8 +12,9 @@ from collections.abc import Callable
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.failover import is_handed_over
+from formation.core.failover import failover_source, is_handed_over
 from formation.core.ids import NodeId
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import due_tick
 from formation.core.spec import Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
 from formation.net.service import NetService
@@ -23,14 +24,19 @@ from formation.vmm.dependencies import State
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.disks.retention import Retention
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, migration_blocker
+from formation.vmm.guest.health import Health
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
-from formation.vmm.lifecycle.admission import BAR_PREFIXES, Admission
+from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.machine.restart import Cause, decide_restart
+from formation.vmm.machine.states import Asleep, Booting, Ended, Failing, Present, Running, Stopping
+from formation.vmm.machine.status import derive_status, is_retrying
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, Observed, ReportedStatus
 from formation.vmm.runtime_state import RuntimeState
+from formation.vmm.start_order import has_ever_run
 
 # A state that has been in sync with a quorum for this long has caught up: a VM that it lacks does not exist.
 CAUGHT_UP_AFTER_S = 20.0
@@ -95,11 +101,11 @@ class VmObserver:
 
     def runtime(self, vm_id: str) -> RuntimeState:
         """Return the VM's in-memory state, creating it if needed."""
-        return self.runtimes.setdefault(vm_id, RuntimeState())
+        return self.runtimes.get(vm_id) or self.runtimes.setdefault(vm_id, RuntimeState())
 
     def running(self) -> dict[str, BootedVm]:
         """Return the VMs with a live process, by id."""
-        return {vm_id: m.vm for vm_id, m in self.runtimes.items() if m.vm is not None and not m.vm.has_ended}
+        return {vm_id: vm for vm_id, runtime in self.runtimes.items() if (vm := runtime.live_vm) is not None}
 
     def refresh(self) -> None:
         """Record whether the state is in sync with a quorum. Call it regularly."""
@@ -180,12 +186,11 @@ class VmObserver:
     def _has_nothing_to_run(self, record: VmRecord) -> bool:
         if record.spec.job is None or record.status.job.open_run is not None:
             return False
-        vm = self.runtime(record.vm_id).vm
-        return (vm is None or vm.has_ended) and self.due_tick(record) is None
+        return self.runtime(record.vm_id).live_vm is None and self.due_tick(record) is None
 
     def _may_boot_run(self, record: VmRecord) -> bool:
         """Whether this process has opened a job's run for its current spec, and has not tried to boot it."""
-        run, permitted = record.status.job.open_run, self.runtime(record.vm_id).permitted_run
+        run, permitted = record.status.job.open_run, self.runtime(record.vm_id).job.permitted_run
         return run is not None and (run.number, run.generation) == (permitted, record.spec.generation)
 
     def _unplaced_goal(self, vm_id: str, record: VmRecord) -> Goal:
@@ -223,6 +228,8 @@ class VmObserver:
 
     def _moves_soon(self, record: VmRecord) -> bool:
         """Whether a VM that is not running has disks here that it can migrate with once it runs."""
+        if is_retrying(record.status):
+            return False
         has_run_here = record.status.boot_ms > 0 and record.vm_id in self._hypervisor.inventory()
         return has_run_here and not migration_blocker(record.spec)[0] and not self._migration.why_not(record.vm_id)
 
@@ -245,10 +252,10 @@ class VmObserver:
         runtime = self.runtime(vm_id)
         record = self._state.view.vm(vm_id)
         generation = record.spec.generation if record is not None else -1
-        vm = runtime.vm if runtime.vm is not None and not runtime.vm.has_ended else None
+        guest, vm = runtime.guest, runtime.live_vm
         held = self._ledger.get(vm_id)
         placement = record.placement if record is not None else None
-        is_gathered = record is None or runtime.gathered == boot_digest(record.spec)
+        is_gathered = record is None or runtime.provisions.gathered == boot_digest(record.spec)
         is_to_be_restored = record is not None and is_restore_pending(held, record.spec)
         has_files = vm_id in self._hypervisor.inventory()
         reported = self.reported(vm_id, generation)
@@ -268,40 +275,47 @@ class VmObserver:
             is_held=self.is_held(vm_id) or self._must_report_gone(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
             is_admitted=record is None or self._admission.granted(record).vcpus > 0,
-            has_image=runtime.image is not None and is_gathered,
+            has_image=runtime.provisions.image is not None and is_gathered,
             has_nic=self._net.lease(vm_id) is not None,
             has_files=has_files,
             must_restore=record is not None and vm is None and self.retention.head_to_restore(record) is not None,
             must_retain=has_files and self.retention.must_retain(vm_id),
-            is_attached=runtime.is_attached and is_gathered,
+            is_attached=runtime.provisions.is_attached and is_gathered,
             is_coming=self._arrivals.is_receiving(vm_id),
             has_come=self._arrivals.has_come(vm_id),
             must_adopt=runtime.must_adopt,
+            must_abort=isinstance(guest, Failing),
+            must_reap=isinstance(guest, Ended) or vm is not runtime.vm,
+            is_crashing=isinstance(guest, Booting) and parse_reason(guest.service.problem).is_failing,
+            is_stopping=isinstance(guest, Stopping),
             has_process=vm is not None,
-            is_ready=vm is not None and vm.boot_ms is not None and (runtime.is_healthy or _has_no_health_check(record)),
+            is_ready=isinstance(guest, Present)
+            and not isinstance(guest, Booting)
+            and guest.service.health is not Health.STARTING,
             is_paused=vm is not None and vm.is_paused,
             is_asleep=vm is not None and runtime.is_asleep,
-            must_sleep=runtime.sleep.must_sleep,
-            must_wake=runtime.sleep.must_wake,
+            must_sleep=isinstance(guest, Running) and guest.must_sleep,
+            must_wake=isinstance(guest, Asleep) and guest.must_wake,
             is_outdated=vm is not None and record is not None and (is_outdated(vm, record.spec) or is_to_be_restored),
             is_prepared=vm is None
             or record is None
             or not vm.recipe
-            or boot_digest(record.spec) in (vm.recipe, runtime.prepared),
+            or boot_digest(record.spec) in (vm.recipe, runtime.provisions.prepared),
             is_fitted=record is None or self.fitted_revision(vm_id) == record.spec.revision,
-            failure=runtime.failure if runtime.failure_generation == generation else "",
-            said=ReportedStatus.UNDER_WAY if is_address_stale else reported,
+            failure=runtime.failure.reason if runtime.failure.generation == generation else "",
+            said=reported,
+            is_status_stale=is_address_stale or (record is not None and self._is_reason_stale(record)),
             is_gone_reported=vm_id in self._reported_gone,
-            is_lapse_reported=runtime.is_lapse_reported,
+            is_lapse_reported=runtime.reported.is_lapse,
             is_bar_reported=record is not None and is_down and self._is_bar_shown(record),
             is_bar_outdated=record is not None and is_down and self._is_bar_outdated(record),
         )
 
     def _is_bar_outdated(self, record: VmRecord) -> bool:
-        if not record.status.reason.startswith(BAR_PREFIXES) or self._admission.bar_reason(record):
+        if parse_reason(record.status.reason) is not Reason.BARRED or self._admission.bar_reason(record):
             return False
         shown = self._state.view.vm(record.vm_id, Level.OBSERVED)
-        return shown is not None and shown.status.reason.startswith(BAR_PREFIXES)
+        return shown is not None and parse_reason(shown.status.reason) is Reason.BARRED
 
     def _is_bar_shown(self, record: VmRecord) -> bool:
         reason = self._admission.bar_reason(record)
@@ -312,7 +326,7 @@ class VmObserver:
         """Whether a ready VM's ports must be configured again, or the node restarted before it reported their address."""
         if self._net.has_stale_ports(vm_id):
             return True
-        if self.runtime(vm_id).reported_generation == generation:
+        if self.runtime(vm_id).reported.generation == generation:
             return False
         lease, shown = self._net.lease(vm_id), self._state.view.vm(vm_id, Level.OBSERVED)
         return lease is not None and shown is not None and shown.status.address != lease.address
@@ -320,18 +334,47 @@ class VmObserver:
     def reported(self, vm_id: str, generation: int) -> ReportedStatus:
         """Return the last status reported for this generation, from memory or from the state."""
         runtime = self.runtime(vm_id)
-        if runtime.reported_generation == generation:
-            return runtime.reported
+        if runtime.reported.generation == generation:
+            return runtime.reported.status
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
         if shown is None or shown.status.generation != generation or shown.status.since_ms == 0:
             return ReportedStatus.NOTHING
         return _STATUS_BY_PHASE.get(shown.status.phase, ReportedStatus.UNDER_WAY)
 
+    def reported_reason(self, record: VmRecord) -> str:
+        """Return the part of the last reported reason that describes the guest, from memory or from the state."""
+        reported = self.runtime(record.vm_id).reported
+        if reported.generation == record.spec.generation:
+            return reported.reason
+        shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        kind = parse_reason(shown.reason)
+        is_about_guest = kind.is_guest_report or kind in (Reason.STARTING, Reason.UNHEALTHY, Reason.STALLED)
+        return shown.reason if is_about_guest and shown.generation == record.spec.generation else ""
+
+    def _is_reason_stale(self, record: VmRecord) -> bool:
+        runtime = self.runtime(record.vm_id)
+        guest = runtime.guest
+        return isinstance(guest, Present) and derive_status(guest, runtime.notices).reason != self.reported_reason(record)
+
+    def is_established(self, record: VmRecord) -> bool:
+        """Whether a VM's restart policy applies: it is a service of an app, or it has run before, on any node."""
+        if record.spec.job is not None:
+            return False
+        # A new placement starts without a status, so its cause is the evidence.
+        has_failed_over = record.placement is not None and bool(failover_source(record.placement))
+        is_known = record.spec.app is not None or has_failed_over or record.spec.recovery is not None
+        return is_known or has_ever_run(record, self._state.view.vms(), self._state.view.has_run)
+
+    def is_retried(self, record: VmRecord) -> bool:
+        """Whether a VM is booted again if its boot fails."""
+        has_worked = self.is_established(record)
+        return decide_restart(record.spec.restart, Cause.BOOT_FAILED, has_worked=has_worked, attempts=0) is not None
+
     def fitted_revision(self, vm_id: str) -> int:
         """Return the last applied spec revision, from memory or from the state."""
         runtime = self.runtime(vm_id)
-        if runtime.fitted_revision is not None:
-            return runtime.fitted_revision
+        if runtime.provisions.fitted_revision is not None:
+            return runtime.provisions.fitted_revision
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
         return 0 if shown is None else shown.status.revision
 
@@ -339,10 +382,6 @@ class VmObserver:
         """Return the fence of the VM's placement, for log messages."""
         placement = (record := self._state.view.vm(vm_id)) and record.placement
         return placement.fence if placement else None
-
-
-def _has_no_health_check(record: VmRecord | None) -> bool:
-    return record is None or record.spec.health is None or record.spec.job is not None
 
 
 def is_restore_pending(held: LedgerEntry | None, spec: VmSpec) -> bool:

@@ -15,24 +15,25 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
-from formation.core.model.sharing import GROWTH_REJECTED
+from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.units import MIB
-from formation.net.service import NetService
 from formation.pack.guest.own_init import has_own_init
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
-from formation.vmm.dependencies import Image, Pack, State
+from formation.vmm.dependencies import Image, Pack
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.disks.volumes import NamedVolumes
-from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
-from formation.vmm.leases import Leases
-from formation.vmm.ledger import Ledger, LedgerEntry
-from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.hypervisor.interface import BootedVm, BootRequest
+from formation.vmm.ledger import LedgerEntry
+from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
-from formation.vmm.lifecycle.observer import VmObserver, is_restore_pending
-from formation.vmm.lifecycle.reporter import ReportError, StatusReporter, status_fields
+from formation.vmm.lifecycle.observer import is_restore_pending
+from formation.vmm.lifecycle.reporter import ReportError, status_fields
+from formation.vmm.lifecycle.supervisor import ProcessSupervisor
+from formation.vmm.machine.status import Notice, new_service
+from formation.vmm.machine.transition import Started
 from formation.vmm.plan import ReportedStatus
 from formation.vmm.runtime_state import Setback
 
@@ -42,47 +43,33 @@ log = structlog.get_logger(__name__)
 FETCH_DEADLINE_S = 600.0
 
 
+class InvalidRequestError(FormationError):
+    """The owner has named a snapshot or disks that the VM cannot have. No retry can help."""
+
+
 class Provisioner:
     """Runs the steps from a placement to a running VM, and applies later spec changes.
 
     Args:
       host_devices: assigns GPUs and dedicated CPUs; None if there are none.
       find_secrets: returns the secrets to pass to a VM at boot.
-      on_booted: called with each new process, so that it is watched.
     """
 
     def __init__(
         self,
+        context: LifecycleContext,
         *,
-        node_id: NodeId,
-        state: State,
         pack: Pack,
-        net: NetService,
-        hypervisor: Hypervisor,
-        ledger: Ledger,
-        leases: Leases,
         host_devices: HostDevices | None,
-        admission: Admission,
-        observer: VmObserver,
-        reporter: StatusReporter,
         volumes: NamedVolumes,
         find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
-        on_booted: Callable[[str, BootedVm], None],
+        supervisor: ProcessSupervisor,
     ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._pack = pack
-        self._net = net
-        self._hypervisor = hypervisor
-        self._ledger = ledger
-        self._leases = leases
-        self._host_devices = host_devices
-        self._admission = admission
-        self._observer = observer
-        self._reporter = reporter
-        self._volumes = volumes
-        self._find_secrets = find_secrets
-        self._on_booted = on_booted
+        self._node_id, self._state, self._net = context.node_id, context.state, context.net
+        self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
+        self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
+        self._pack, self._host_devices, self._volumes = pack, host_devices, volumes
+        self._find_secrets, self._supervisor = find_secrets, supervisor
 
     async def hold(self, record: VmRecord) -> None:
         """Add the VM to the ledger, and report it as scheduled."""
@@ -118,7 +105,7 @@ class Provisioner:
                 if not exc.retryable:
                     runtime.setback = Setback(recipe=boot_digest(spec), reason=exc.message)
                 raise
-        runtime.prepared = boot_digest(spec)
+        runtime.provisions.prepared = boot_digest(spec)
 
     async def resolve_image(self, record: VmRecord) -> Image:
         """Return the VM's image, pulling it if necessary."""
@@ -149,8 +136,8 @@ class Provisioner:
             pulled_from=image.pulled_from,
         )
         self._reporter.report_nowait(event, record.vm_id)
-        self._observer.runtime(record.vm_id).image = image
-        self._observer.runtime(record.vm_id).gathered = boot_digest(record.spec)
+        self._observer.runtime(record.vm_id).provisions.image = image
+        self._observer.runtime(record.vm_id).provisions.gathered = boot_digest(record.spec)
         self._observer.runtime(record.vm_id).note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
 
     async def attach(self, record: VmRecord) -> None:
@@ -158,15 +145,14 @@ class Provisioner:
         lease = await self._net.attach_nic(record.vm_id, record.spec.publish, record.spec.local_ports)
         self._reporter.report_local_ports(record)
         self._reporter.report_nowait(NetLeased(**status_fields(record), address=lease.address, ports=lease.ports), record.vm_id)
-        self._observer.runtime(record.vm_id).is_attached = True
+        self._observer.runtime(record.vm_id).provisions.is_attached = True
         self._observer.runtime(record.vm_id).note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
 
     async def boot(self, record: VmRecord) -> None:
         """Apply pending volume and snapshot changes, and start the VM's process."""
         runtime = self._observer.runtime(record.vm_id)
-        runtime.is_attached = False  # Ports are checked again before the next boot, even if this one fails.
-        runtime.is_stopping = runtime.is_lapse_reported = runtime.is_healthy = False
-        assert runtime.image is not None
+        runtime.provisions.is_attached = False  # Ports are checked again, even if this boot fails.
+        assert runtime.provisions.image is not None
         await self._volumes.release(record.vm_id)
         record, rest = self._admission.grant_boot(record, incoming=self._incoming_disks(record))
         spec = record.spec
@@ -176,7 +162,10 @@ class Provisioner:
         if spec.copies is not None and not (retention.has_disks(record.vm_id) or self._state.status().is_level):
             # A node whose data directory was wiped may not have learned of the VM's points yet.
             raise ReportError("this node's state is not up to date, so it cannot tell whether the VM has a copy")
-        await retention.prepare_boot(record)
+        try:
+            await retention.prepare_boot(record)
+        except (ConflictError, NotFoundError) as exc:
+            raise InvalidRequestError(exc.message, hint=exc.hint) from exc
         entry = retention.catalog.get(record.vm_id)
         if notice := retention.notice(record):
             await self._reporter.report(
@@ -201,27 +190,28 @@ class Provisioner:
         secrets = await self._find_secrets(record) if spec.secrets else None
         request = boot_request(
             record,
-            image=runtime.image,
+            image=runtime.provisions.image,
             nic=self._net.lease(record.vm_id),
             runs_until_s=self._leases.runs_until_s(record.vm_id),
             secrets=secrets,
         )
-        is_restored, resumed = self.is_to_be_restored(record), NOTHING
+        is_restored, resumed = self._is_to_be_restored(record), NOTHING
         if is_restored:
             # A restored guest has the hardware of its snapshot, so the current spec must be applied again.
             applied_revision = min(applied_revision, spec.revision - 1)
             request, resumed = await self._restored(request, record)
         if self._host_devices is not None:
             request = await self._host_devices.equip(request, record.spec, others=self._observer.running().values())
-        runtime.has_own_init = has_own_init(runtime.image.manifest.config)
+        runtime.provisions.has_own_init = has_own_init(runtime.provisions.image.manifest.config)
         # The image may be pruned later, so the next boot resolves it again.
-        runtime.image = None
+        runtime.provisions.image = None
         log.info("vm.boots", vm_id=record.vm_id, fence=self._observer.fence(record.vm_id))
         report_ipv4_at_boot(request, self._state)
         # Even a start that fails may have let the guest run.
-        runtime.permitted_run = 0
-        runtime.vm = await self._start(request, restore=spec.restore)
-        self._on_booted(record.vm_id, runtime.vm)
+        runtime.job.permitted_run = 0
+        vm = await self._start(request, restore=spec.restore)
+        runtime.post(Started(vm, new_service(spec)))
+        self._supervisor.watch_soon(vm)
         if is_restored:
             # Later boots keep the current disks. A crash before this line restores the snapshot again.
             held = self._ledger.get(record.vm_id)
@@ -230,18 +220,18 @@ class Provisioner:
         if self._host_devices is not None:
             # Another VM may have been given dedicated CPUs meanwhile.
             await self._host_devices.spread(self._observer.running().values())
-        name, has = runtime.vm.capabilities.name, larger(self._admission.size_of(record), resumed)
+        name, has = vm.capabilities.name, larger(self._admission.size_of(record), resumed)
         await self._reporter.report(
             VmCreated(**status_fields(record), hypervisor=name, revision=applied_revision, has=has, rest=rest), record.vm_id
         )
         self._admission.release_surplus(record, has)
-        runtime.fitted_revision = applied_revision
+        runtime.provisions.fitted_revision = applied_revision
         await self._reporter.report(VmBooted(**status_fields(record)), record.vm_id)
 
     def _incoming_disks(self, record: VmRecord) -> Path | None:
         """Return the snapshot or the retained set from which the next boot takes its disks."""
         spec, retention = record.spec, self._observer.retention
-        if self.is_to_be_restored(record):
+        if self._is_to_be_restored(record):
             return self._hypervisor.snapshot_path(record.vm_id, spec.restore)
         if not retention.is_first_boot(record):
             return None
@@ -266,7 +256,7 @@ class Provisioner:
             removed=entry.snapshots.removed,
             reserve=partial(self._admission.grant_snapshot, record),
         )
-        if runtime.vm is None:
+        if (vm := runtime.vm) is None:
             fitted = HotplugResult(has=spec.resources)
             if shortfall := self._admission.grant(record, disk_only(self._admission.size_of(record))):
                 fitted = HotplugResult(has=record.status.has or NOTHING, rest=GROWTH_REJECTED + shortfall)
@@ -278,14 +268,14 @@ class Provisioner:
             available, missing = (spec, "") if lack else await self._take_volumes(record)
             deferred = "; ".join(filter(None, (deferred, missing)))
             fitted = await apply_to_running(
-                self._hypervisor, runtime.vm, available, had=had, shortfall=lack, removed=entry.volumes.removed
+                self._hypervisor, vm, available, had=had, shortfall=lack, removed=entry.volumes.removed
             )
         fitted = replace(fitted, rest="; ".join(filter(None, (deferred, fitted.rest))))
         await self._observer.retention.note_deleted(record.vm_id)
         log.info("vm.fitted", vm_id=record.vm_id, revision=spec.revision, rest=fitted.rest)
         snapshots = await trio.to_thread.run_sync(self._hypervisor.snapshots, record.vm_id)
         await self._note_snapshot_sizes(record.vm_id, snapshots, had)
-        if GROWTH_REJECTED not in fitted.rest:
+        if not is_growth_rejected(fitted.rest):
             fitted = replace(fitted, has=larger(fitted.has, disk_only(self._admission.size_of(record))))
         event = VmFitted(
             **status_fields(record),
@@ -296,7 +286,7 @@ class Provisioner:
             unkept="; ".join(unkept),
         )
         await self._reporter.report(event, record.vm_id)
-        runtime.fitted_revision = spec.revision
+        runtime.provisions.fitted_revision = spec.revision
         runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
         self._admission.release_surplus(record, fitted.has)
 
@@ -324,12 +314,12 @@ class Provisioner:
     async def return_devices(self, vm_id: str) -> None:
         """Return a VM's GPUs and dedicated CPUs to the host, unless it is running."""
         runtime = self._observer.runtimes.get(vm_id)
-        if self._host_devices is None or (runtime is not None and runtime.vm is not None and not runtime.vm.has_ended):
+        if self._host_devices is None or (runtime is not None and runtime.live_vm is not None):
             return
         if await self._host_devices.give_back(vm_id):
             await self._host_devices.spread(self._observer.running().values())
 
-    def is_to_be_restored(self, record: VmRecord) -> bool:
+    def _is_to_be_restored(self, record: VmRecord) -> bool:
         """Whether the next boot restores a snapshot. Each restore request is carried out only once."""
         return is_restore_pending(self._ledger.get(record.vm_id), record.spec)
 
@@ -345,7 +335,9 @@ class Provisioner:
         log.warning("vm.memory_not_restored", vm_id=request.vm_id, snapshot=restore, error=why)
         await self._hypervisor.bring_disks(request.vm_id, restore, of=request.vm_id)
         vm = await self._hypervisor.boot_vm(replace(request, snapshot=None))
-        self._observer.runtime(request.vm_id).remark = f"booted from the disks of snapshot {restore}, without its memory: {why}"
+        self._observer.runtime(request.vm_id).notices[Notice.MEMORY] = (
+            f"booted from the disks of snapshot {restore}, without its memory: {why}"
+        )
         return vm
 
     async def _restored(self, request: BootRequest, record: VmRecord) -> tuple[BootRequest, Resources]:
@@ -353,7 +345,7 @@ class Provisioner:
         name = record.spec.restore
         kept = {one.name: one for one in await trio.to_thread.run_sync(self._hypervisor.snapshots, request.vm_id)}
         if name not in kept:
-            raise NotFoundError(
+            raise InvalidRequestError(
                 f"the VM's node has no snapshot {name}", hint="start it from its current disks with: formation vm start"
             )
         if kept[name].has_memory:
@@ -364,7 +356,7 @@ class Provisioner:
             if not shortfall:
                 return replace(request, snapshot=self._hypervisor.snapshot_path(request.vm_id, name)), size
             remark = f"booted from the disks of snapshot {name}, without its memory: {shortfall}"
-            self._observer.runtime(record.vm_id).remark = remark
+            self._observer.runtime(record.vm_id).notices[Notice.MEMORY] = remark
         await self._hypervisor.bring_disks(request.vm_id, name, of=request.vm_id)
         return request, NOTHING
 
@@ -376,7 +368,7 @@ class Provisioner:
         is_ours = source is not None and source.owner == record.owner
         here = {one.name for one in await trio.to_thread.run_sync(self._hypervisor.snapshots, vm_id)} if is_ours else ()
         if name not in here:
-            raise NotFoundError(
+            raise InvalidRequestError(
                 f"the VM's node has no snapshot {name} to clone from", hint="clone the VM again with: formation vm clone"
             )
         await self._hypervisor.bring_disks(record.vm_id, name, of=vm_id)

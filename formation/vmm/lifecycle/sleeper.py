@@ -1,6 +1,6 @@
 """Puts idle VMs to sleep, and wakes them for their traffic.
 
-The background tasks only set a VM's `must_sleep` or `must_wake`. Its worker runs the steps, so they never overlap with another
+The background tasks only post `IDLE` and `TRAFFIC_ARRIVED`. The worker runs the steps, so they never overlap with another
 change. Nothing here waits for the cluster: the status flag is reported afterwards, and again whenever it differs.
 """
 
@@ -20,21 +20,24 @@ from formation.core.event import VmSlept
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import VmPhase, VmRecord, why_cannot_sleep
 from formation.net.held_traffic import relay
-from formation.net.service import NetService
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.allocator.reservations import Reservations
-from formation.vmm.dependencies import Image, State
+from formation.vmm.dependencies import Image
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
-from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
+from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.hypervisor.sleeping import InUseError, SleepingVm, UnusableMemoryError
-from formation.vmm.leases import Leases
-from formation.vmm.lifecycle.observer import VmObserver
+from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import status_fields
-from formation.vmm.lifecycle.workers import Workers
-from formation.vmm.plan import Goal, ReportedStatus, Step, next_step
+from formation.vmm.lifecycle.supervisor import ProcessSupervisor
+from formation.vmm.machine.states import Asleep, Guest, Running, Saving
+from formation.vmm.machine.status import Notice
+from formation.vmm.machine.steps import Step
+from formation.vmm.machine.transition import Saved, Signal, Started
+from formation.vmm.plan import Goal, ReportedStatus, next_step
+from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)
 
@@ -70,34 +73,23 @@ class Sleeper:
 
     Args:
       resolve_image: returns a VM's image.
-      on_booted: called with each new process, so that it is watched.
       reserved_percent: the share of a sleeping VM's memory and vCPUs that stays reserved.
     """
 
     def __init__(
         self,
+        context: LifecycleContext,
         *,
-        state: State,
-        net: NetService,
-        hypervisor: Hypervisor,
-        leases: Leases,
         reservations: Reservations,
-        observer: VmObserver,
-        workers: Workers,
         resolve_image: Callable[[VmRecord], Awaitable[Image]],
-        on_booted: Callable[[str, BootedVm], None],
+        supervisor: ProcessSupervisor,
         reserved_percent: int,
     ) -> None:
-        self._state = state
-        self._net = net
-        self._hypervisor = hypervisor
-        self._leases = leases
-        self._reservations = reservations
-        self._observer = observer
-        self._workers = workers
-        self._resolve_image = resolve_image
-        self._on_booted = on_booted
-        self._reserved_percent = reserved_percent
+        self._context, self._state, self._net = context, context.state, context.net
+        self._hypervisor, self._leases, self._observer = context.hypervisor, context.leases, context.observer
+        self._workers = context.workers
+        self._reservations, self._resolve_image = reservations, resolve_image
+        self._supervisor, self._reserved_percent = supervisor, reserved_percent
         self._saving = trio.CapacityLimiter(SAVE_CONCURRENCY_MAX)
 
     def follow(self, vm_id: str) -> None:
@@ -119,7 +111,7 @@ class Sleeper:
     def is_asleep(self, vm_id: str) -> bool:
         """Whether a VM's guest does not run because it sleeps, or is being saved."""
         runtime = self._observer.runtimes.get(vm_id)
-        return runtime is not None and (runtime.is_asleep or runtime.sleep.is_saving)
+        return runtime is not None and (runtime.is_asleep or isinstance(runtime.guest, Saving))
 
     @contextmanager
     def keep_awake(self, vm_id: str) -> Iterator[None]:
@@ -138,15 +130,19 @@ class Sleeper:
         runtime, name = self._observer.runtime(record.vm_id), record.spec.name
         if why := why_cannot_sleep(record.spec):
             raise ConflictError(f"{name} cannot sleep: {why}", hint="formation vm stop")
-        if runtime.is_asleep and not runtime.sleep.must_wake:
+        if isinstance(runtime.guest, Asleep) and not runtime.guest.must_wake:
             return
-        if record.spec.trial is not None or not self._is_settled(record.vm_id):
+        if record.spec.trial is None and self._is_settled(record.vm_id):
+            runtime.post(Signal.IDLE)
+        if not _is_falling_asleep(runtime.guest):
             raise ConflictError(f"{name} can sleep only while it is running and ready", hint=f"formation vm wait {name}")
-        runtime.sleep.must_sleep = runtime.sleep.is_requested = True
+        runtime.sleep.is_requested = True
         try:
-            await self._await_request(record, "sleep", lambda: not (runtime.sleep.must_sleep or runtime.sleep.is_saving))
+            await self._await_request(record, "sleep", lambda: not (_is_falling_asleep(runtime.guest) or _is_saving(runtime)))
         finally:
-            runtime.sleep.must_sleep = runtime.sleep.is_requested = False
+            runtime.sleep.is_requested = False
+            if isinstance(runtime.guest, Running):
+                runtime.post(Signal.ABANDONED)
         if not runtime.is_asleep:
             raise ConflictError(f"{name} did not sleep: its state changed", hint=f"formation vm show {name}")
 
@@ -155,11 +151,11 @@ class Sleeper:
         runtime = self._observer.runtime(record.vm_id)
         if not self.is_asleep(record.vm_id):
             return
-        runtime.sleep.must_wake = True
-        if runtime.sleep.is_saving:
+        runtime.post(Signal.TRAFFIC_ARRIVED)
+        if isinstance(runtime.guest, Saving) and runtime.doing is not None:
             if runtime.sleep.meter is not None:
                 runtime.sleep.meter.touch()
-            runtime.scope.cancel()
+            runtime.doing.scope.cancel()
         await self._await_request(record, "wake", lambda: not self.is_asleep(record.vm_id) and self._has_started(record.vm_id))
 
     async def sleep(self, record: VmRecord) -> None:
@@ -171,28 +167,34 @@ class Sleeper:
             image = await self._resolve_image(record)
             async with self._saving:
                 request = boot_request(record, image=image, nic=self._net.lease(record.vm_id), runs_until_s=0.0)
-                sleep.must_wake, sleep.is_saving, began_s = False, True, trio.current_time()
+                runtime.post(Signal.SAVE_BEGAN)
+                if not isinstance(saving := runtime.guest, Saving):
+                    return
+                began_s = trio.current_time()
                 sleeping = await self._hypervisor.sleep_vm(request, prepare=partial(self._prepare, record, vm))
-            runtime.vm = sleeping
+            runtime.post(Saved(sleeping, saving.service))
             with trio.CancelScope(shield=True):
                 await vm.stop(ask_guest=False)
             log.info("vm.asleep", vm_id=record.vm_id, took_ms=round((trio.current_time() - began_s) * 1000))
-            self._note_problem(record.vm_id, "")
+            runtime.notices[Notice.SLEEP] = ""
         except FormationError as exc:
             sleep.error = exc
             if not isinstance(exc, InUseError):
                 log.warning("vm.not_asleep", vm_id=record.vm_id, error=exc.message)
                 sleep.retry_at_s = trio.current_time() + SAVE_RETRY_S
                 if not sleep.is_requested:
-                    self._note_problem(record.vm_id, f"it cannot sleep: {exc.message}")
+                    runtime.notices[Notice.SLEEP] = f"it cannot sleep: {exc.message}"
         finally:
-            sleep.must_sleep = sleep.is_requested = sleep.is_saving = False
+            sleep.is_requested = False
+            if not runtime.is_asleep:
+                runtime.post(Signal.ABANDONED)
             self.follow(record.vm_id)
 
     async def wake(self, vm_id: str) -> None:
         """Resume a sleeping VM, or give up its memory so that it boots. Raises `FormationError` if it still sleeps."""
         runtime, goal = self._observer.runtime(vm_id), self._observer.goal(vm_id)
-        sleeping, sleep, began_s = runtime.vm, runtime.sleep, trio.current_time()
+        asleep, sleeping, sleep, began_s = runtime.guest, runtime.vm, runtime.sleep, trio.current_time()
+        assert isinstance(asleep, Asleep)
         assert isinstance(sleeping, SleepingVm)
         if goal is Goal.GONE and not self._observer.retention.is_deleted_here(vm_id):
             await self._give_up_memory(sleeping, "the VM has run on another node since")
@@ -201,11 +203,12 @@ class Sleeper:
         if shortfall := self._reservations.wake_shortfall(vm_id):
             await self._refuse(sleeping, goal, shortfall)
             return
-        sleep.is_waking = True
+        runtime.post(Signal.WAKE_BEGAN)
         try:
             last_run_s = began_s + LAST_RUN_S + (sleeping.saved.stop_timeout_s or 0)
             runs_until_s = last_run_s if goal is Goal.GONE else self._leases.runs_until_s(vm_id)
             vm = await sleeping.wake(self._net.lease(vm_id), runs_until_s=runs_until_s)
+            runtime.post(Started(vm, asleep.service))
         except FormationError as exc:
             sleep.failed_wake_count += 1
             if not isinstance(exc, UnusableMemoryError) and sleep.failed_wake_count < WAKE_ATTEMPT_COUNT_MAX:
@@ -213,16 +216,17 @@ class Sleeper:
             await self._give_up_memory(sleeping, exc.message)
             return
         finally:
-            sleep.is_waking = False
-        runtime.vm = sleep.woken = vm
-        sleep.must_wake, sleep.failed_wake_count = False, 0
+            runtime.post(Signal.ABANDONED)
+        sleep.failed_wake_count = 0
         log.info("vm.awake", vm_id=vm_id, took_ms=round((trio.current_time() - began_s) * 1000))
         await self._hand_over(sleeping, vm)
 
     async def _hand_over(self, sleeping: SleepingVm, vm: BootedVm) -> None:
-        vm_id, lost = vm.vm_id, sleeping.lost_ports
+        vm_id, lost, runtime = vm.vm_id, sleeping.lost_ports, self._observer.runtime(vm.vm_id)
         self._net.postpone_recheck(vm_id)
-        self._note_problem(vm_id, f"another process has its port {lost[0]}; restart the VM once it is free" if lost else "")
+        runtime.notices[Notice.SLEEP] = (
+            f"another process has its port {lost[0]}; restart the VM once it is free" if lost else ""
+        )
         try:
             for _ in range(round(HAND_OVER_S / POLL_S)):
                 for connection in sleeping.traffic.accept():
@@ -232,7 +236,7 @@ class Sleeper:
             for connection in sleeping.traffic.accept():
                 self._workers.spawn(relay, connection)
             await sleeping.end()
-            self._on_booted(vm_id, vm)
+            self._supervisor.watch_soon(vm)
         await sleeping.discard()
 
     async def _refuse(self, sleeping: SleepingVm, goal: Goal | None, shortfall: str) -> None:
@@ -246,11 +250,12 @@ class Sleeper:
         error = ConflictError(f"its node has no room for it: {shortfall}", hint="stop another VM there, or let one sleep")
         log.warning("vm.not_awake", vm_id=sleeping.vm_id, error=error.message)
         sleeping.traffic.reject()
-        runtime.sleep.must_wake, runtime.sleep.error = False, error
+        runtime.post(Signal.ABANDONED)
+        runtime.sleep.error = error
         if not self._is_settled(sleeping.vm_id):
             # A change needs the guest, so the reconciler tries again.
             raise error
-        self._note_problem(sleeping.vm_id, f"it cannot wake: {error.message}")
+        runtime.notices[Notice.SLEEP] = f"it cannot wake: {error.message}"
 
     async def _give_up_memory(self, sleeping: SleepingVm, why: str) -> None:
         """Leave a VM without a guest, so that it boots if it should run. Its clients wait for that."""
@@ -258,8 +263,9 @@ class Sleeper:
         log.warning("vm.memory_not_restored", vm_id=vm_id, error=why)
         await sleeping.discard()
         self._workers.spawn(self._relay_after_boot, vm_id, sleeping.traffic.accept())
-        runtime.vm, runtime.sleep.must_wake, runtime.sleep.problem, runtime.sleep.failed_wake_count = None, False, "", 0
-        runtime.remark = f"booted from its disks, because its saved memory is unusable: {why}"
+        runtime.post(Signal.CLEARED)
+        runtime.sleep.failed_wake_count = 0
+        runtime.notices = {Notice.MEMORY: f"booted from its disks, because its saved memory is unusable: {why}"}
         if (record := self._state.view.vm(vm_id)) is not None:
             runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         await sleeping.end()
@@ -298,13 +304,18 @@ class Sleeper:
                     await vm.wait_exit()
                 if vm.has_ended:
                     return
-                if runtime.sleep.is_saving:
+                if isinstance(runtime.guest, Saving):
                     continue
-                if vm.is_paused or runtime.sleep.session_count or record.spec.trial or why_cannot_sleep(record.spec):
+                if (
+                    vm.is_paused
+                    or vm.stall_reason
+                    or runtime.sleep.session_count
+                    or record.spec.trial
+                    or why_cannot_sleep(record.spec)
+                ):
                     meter.touch()
                 elif (left_s := await meter.left_s(after_s)) <= 0 and trio.current_time() >= runtime.sleep.retry_at_s:
-                    runtime.sleep.must_sleep = runtime.vm is vm
-                    self._workers.schedule(vm.vm_id)
+                    self._context.post(vm, Signal.IDLE)
         finally:
             if runtime.sleep.meter is meter:
                 runtime.sleep.meter = None
@@ -317,25 +328,25 @@ class Sleeper:
 
         async def watch() -> None:
             # Its previous process must have released the ports.
-            while runtime.sleep.is_saving:  # noqa: ASYNC110
+            while _is_saving(runtime):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
             try:
                 if (nic := self._net.lease(vm_id)) is not None:
                     await sleeping.traffic.hold(nic)
+                # The guest must take part if the node's address has changed.
+                must_wake = self._net.must_move_ports(vm_id)
             except FormationError as exc:
                 log.warning("vm.traffic_not_held", vm_id=vm_id, error=exc.message)
-                runtime.sleep.must_wake = True
-            # The guest must take part if the node's address has changed.
-            runtime.sleep.must_wake |= self._net.must_move_ports(vm_id)
+                must_wake = True
             while True:
-                if runtime.sleep.must_wake:
-                    self._workers.schedule(vm_id)
+                if must_wake:
+                    self._context.post(sleeping, Signal.TRAFFIC_ARRIVED)
                     await trio.sleep(REJECT_PAUSE_S)
-                else:
-                    await sleeping.traffic.wait()
-                    runtime.sleep.must_wake = runtime.vm is sleeping
-                    if not runtime.sleep.must_wake:
-                        await trio.sleep_forever()
+                # During a wake, the sockets belong to the worker.
+                while runtime.vm is not sleeping or not isinstance(runtime.guest, Asleep) or runtime.guest.must_wake:  # noqa: ASYNC110
+                    await trio.sleep(REJECT_PAUSE_S)
+                await sleeping.traffic.wait()
+                must_wake = True
 
         try:
             with suppress(CallerGoneError):
@@ -373,13 +384,6 @@ class Sleeper:
         seen = self._observer.observe(vm_id)
         return seen.is_ready or seen.said in (ReportedStatus.FAILED, ReportedStatus.STOPPED)
 
-    def _note_problem(self, vm_id: str, problem: str) -> None:
-        """Show a problem as the VM's reason, or withdraw the last one."""
-        runtime, record = self._observer.runtime(vm_id), self._state.view.vm(vm_id)
-        if record is not None and problem != runtime.sleep.problem:
-            runtime.remark = runtime.sleep.problem = problem
-            runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
-
     def _report(self, record: VmRecord) -> None:
         shown = self._state.view.vm(record.vm_id, Level.OBSERVED)
         if shown is None or shown.status.phase is not VmPhase.RUNNING:
@@ -396,3 +400,12 @@ class Sleeper:
                 runtime.sleep.reported = (wanted, shown.status)
         elif not is_pending:
             runtime.sleep.reported = None
+
+
+def _is_falling_asleep(guest: Guest) -> bool:
+    return isinstance(guest, Saving) or (isinstance(guest, Running) and guest.must_sleep)
+
+
+def _is_saving(runtime: RuntimeState) -> bool:
+    """Whether the step SLEEP is under way. It ends the guest's last process after the guest is `Asleep`."""
+    return runtime.doing is not None and runtime.doing.step is Step.SLEEP

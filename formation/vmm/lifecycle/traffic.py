@@ -17,15 +17,18 @@ import structlog
 import trio
 
 from formation.core.model.ingress import publication_in
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmRecord
 from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
+from formation.vmm.guest.health import Health
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.port_check import accepts_connections
+from formation.vmm.machine.states import Failing, Present
 from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)
@@ -44,10 +47,6 @@ TURN_POLL_S = 0.5
 # 0.25, 0.5, … 4 s between port checks. Each costs an emulated guest tens of milliseconds.
 PORT_CHECK_PAUSE_S_MIN = 0.25
 PORT_CHECK_PAUSE_S_MAX = 4.0
-
-# How the guest's reports begin. It withdraws them when the service has recovered.
-_CRASH_LOOP = "crash loop: "
-_NOT_LISTENING = "the service does not listen "
 
 
 @dataclass(slots=True)
@@ -101,7 +100,9 @@ class TrafficGate:
     def update(self, vm_id: str) -> None:
         """Announce a VM's current state. Call it whenever that may have changed."""
         guest = self._guest(vm_id)
-        self._announcer.set_started(vm_id, guest is not None and guest.vm.boot_ms is not None and not guest.vm.is_paused)
+        # As in Compose, a service that keeps ending or has not opened its port has started all the same.
+        has_started = guest is not None and (guest.vm.boot_ms is not None or bool(guest.vm.agent.problem))
+        self._announcer.set_started(vm_id, guest is not None and has_started and not guest.vm.is_paused)
         self._announcer.set_serving(vm_id, guest is not None and self._is_serving(guest, self._runtimes[vm_id]))
         if guest is not None and guest.vm.is_paused:
             if guest.record.spec.desired is Desired.PAUSED:
@@ -194,12 +195,18 @@ class TrafficGate:
         return guest
 
     def _is_serving(self, guest: _Guest, runtime: RuntimeState) -> bool:
-        vm = guest.vm
-        if vm.boot_ms is None or vm.is_paused:
+        vm, state = guest.vm, runtime.guest
+        if (
+            not isinstance(state, Present)
+            or isinstance(state, Failing)
+            or vm.boot_ms is None
+            or vm.is_paused
+            or vm.stall_reason
+        ):
             return False
         if guest.record.spec.health is not None:
-            return runtime.is_healthy and not runtime.is_unhealthy
-        ports, problem = self._published_ports(guest), vm.agent.problem or ""
+            return state.service.health is Health.HEALTHY and guest.record.spec.job is None
+        ports, problem = self._published_ports(guest), parse_reason(vm.agent.problem)
         if runtime.is_asleep:
             # It cannot be checked, and must get the request that wakes it.
             guest.open_ports |= ports
@@ -207,11 +214,11 @@ class TrafficGate:
         for port in ports - guest.checked_ports:
             guest.checked_ports.add(port)
             self._spawn(self._check_port, guest, port)
-        if problem.startswith(_CRASH_LOOP):
+        if problem is Reason.CRASH_LOOP:
             return False
         # The guest reports only on the exposed ports, and the published ones may be others.
         # One open port is enough, or publishing an unused one would take all replicas out at once.
-        return bool(ports & guest.open_ports) if ports else not problem.startswith(_NOT_LISTENING)
+        return bool(ports & guest.open_ports) if ports else problem is not Reason.NOT_LISTENING
 
     def _published_ports(self, guest: _Guest) -> set[int]:
         """Return the guest ports to which ingress nodes send requests, or did until just now."""

@@ -6,27 +6,27 @@ again after a restart of the node or a failover. A verdict is sent until it is f
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import structlog
 import trio
 
 from formation.core.errors import FormationError
 from formation.core.event import VmTrialEnded
-from formation.core.ids import NodeId
-from formation.core.model.sharing import GROWTH_REJECTED
+from formation.core.model.sharing import is_growth_rejected
+from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.trial import REASON_LENGTH_MAX, STABLE_S, Trial
-from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
+from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration
 from formation.pack.guest import BUSYBOX_PROGRAM, old_root_path
 from formation.state.change_feed import Level
-from formation.vmm.dependencies import State
 from formation.vmm.devices.boot_request import boot_digest
+from formation.vmm.guest.health import Health
 from formation.vmm.hypervisor.interface import BootedVm
-from formation.vmm.lifecycle.observer import VmObserver
-from formation.vmm.plan import Goal, Step
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.machine.states import Guest, Present, Running
+from formation.vmm.machine.steps import Step, Trait
+from formation.vmm.plan import Goal
 from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)
@@ -36,11 +36,6 @@ POLL_INTERVAL_S = 0.25
 RETRY_PAUSE_S = 2.0
 # What is left then is removed at the next boot.
 CLEAN_UP_TIMEOUT_S = 600.0
-
-_NOT_LISTENING = "the service does not listen"
-_CRASHES = ("the service ", "crash loop: ")
-# These take as long as the image, the disks or the previous service need, and have their own limits.
-_UNTIMED_STEPS = frozenset({Step.PREPARE, Step.FETCH, Step.RESTORE, Step.STOP})
 
 
 @dataclass(slots=True, kw_only=True)
@@ -53,19 +48,15 @@ class _Progress:
     guest: BootedVm | None = None
     """The process to which `stable_s` refers."""
     booted_ms: int = 0
-    was_listening: bool = False
-    """Whether the previous definition's service had opened its ports."""
     failure: str = ""
 
 
 class Trials:
-    """Follows each trial in a task of its own, so that no slow step can delay a revert. `spawn` starts a background task."""
+    """Follows each trial in a task of its own, so that no slow step can delay a revert."""
 
-    def __init__(self, *, node_id: NodeId, state: State, observer: VmObserver, spawn: Callable[..., Any]) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._observer = observer
-        self._spawn = spawn
+    def __init__(self, context: LifecycleContext) -> None:
+        self._node_id, self._state, self._observer = context.node_id, context.state, context.observer
+        self._spawn = context.workers.spawn
         self._following: set[str] = set()
 
     def follow(self, vm_id: str) -> None:
@@ -88,7 +79,7 @@ class Trials:
             while (found := self._on_trial(vm_id)) is not None:
                 record, trial = found
                 if progress is None or progress.trial != trial:
-                    progress = _Progress(trial=trial, was_listening=progress is not None and progress.was_listening)
+                    progress = _Progress(trial=trial)
                 if not progress.failure and self._observer.goal(vm_id) is Goal.RUNNING:
                     self._observe(record, progress)
                 if progress.failure or progress.stable_s >= STABLE_S:
@@ -100,10 +91,7 @@ class Trials:
     def _observe(self, record: VmRecord, progress: _Progress) -> None:
         """Advance a trial by one interval. Counting intervals keeps a stalled node from blaming the VM."""
         spec, runtime, digest = record.spec, self._observer.runtime(record.vm_id), boot_digest(record.spec)
-        vm = runtime.vm if runtime.vm is not None and not runtime.vm.has_ended else None
-        if vm is not None and vm.recipe != digest:
-            progress.was_listening |= vm.boot_ms is not None and not (vm.agent.problem or "").startswith(_NOT_LISTENING)
-            vm = None
+        vm = runtime.live_vm if runtime.vm is not None and runtime.vm.recipe == digest else None
         if vm is not progress.guest:
             progress.guest, progress.stable_s = vm, 0.0
         if vm is not None:
@@ -116,24 +104,35 @@ class Trials:
             progress.failure, progress.booted_ms = runtime.setback.reason, progress.booted_ms or runtime.setback.booted_ms
         elif is_reported and status.phase in (VmPhase.FAILED, VmPhase.STOPPED):
             progress.failure = status.reason or "the VM stopped"
-        elif vm is not None and GROWTH_REJECTED in status.rest and _is_too_small(record):
+        elif vm is not None and is_growth_rejected(status.rest) and _is_too_small(record):
             progress.failure = status.rest
-        elif vm is not None and (failure := _service_failure(vm, runtime)):
+        elif vm is not None and (failure := _service_failure(runtime.guest)):
             progress.failure = failure
-        elif vm is not None and _is_serving(vm, runtime, spec, must_listen=progress.was_listening):
+        elif vm is not None and self._is_serving(record, runtime.guest):
             progress.stable_s += POLL_INTERVAL_S
         elif self._is_timed(runtime):
             progress.waited_s += POLL_INTERVAL_S
             if progress.waited_s >= progress.trial.timeout_s:
-                cause = (vm and vm.agent.problem) or runtime.step_error or (status.reason if is_reported else "")
+                cause = (vm and vm.agent.problem) or runtime.backoff.error or (status.reason if is_reported else "")
                 late = f"it was not ready and healthy within {format_duration(progress.trial.timeout_s)}"
                 progress.failure = f"{late}: {cause}" if cause else late
 
     def _is_timed(self, runtime: RuntimeState) -> bool:
         """Whether the present delay counts against the new definition."""
-        is_working = runtime.doing is not None and runtime.doing[0] in _UNTIMED_STEPS and not runtime.attempt_count
-        is_restoring = runtime.attempted is not None and runtime.attempted[0] is Step.RESTORE
-        return self._state.status().has_quorum and not (is_working or is_restoring or runtime.is_waiting_for_dependencies)
+        failed = runtime.backoff.failed
+        is_working = failed[0] is Step.RESTORE if failed else runtime.is_doing(Trait.UNTIMED)
+        is_stalled = runtime.vm is not None and runtime.vm.stall_reason
+        return self._state.status().has_quorum and not (is_working or is_stalled or runtime.dependency_wait)
+
+    def _is_serving(self, record: VmRecord, guest: Guest) -> bool:
+        if not isinstance(guest, Running) or guest.service.health is not Health.HEALTHY or guest.vm.stall_reason:
+            return False
+        is_listening = parse_reason(guest.vm.agent.problem) is not Reason.NOT_LISTENING
+        if is_listening or record.spec.health is not None or not record.spec.host_ports:
+            return True
+        # Many services never open the ports that their image exposes, so that counts only if the previous one may have.
+        was_listening = self._observer.retention.catalog.get(record.vm_id).was_listening
+        return not (self._observer.is_established(record) if was_listening is None else was_listening)
 
     async def _end(self, record: VmRecord, progress: _Progress) -> None:
         assert record.placement is not None
@@ -155,21 +154,13 @@ class Trials:
             self._spawn(_remove_old_root, progress.guest, old_root)
 
 
-def _service_failure(vm: BootedVm, runtime: RuntimeState) -> str:
-    problem = vm.agent.problem or ""
-    if problem.startswith(_CRASHES) and not problem.startswith(_NOT_LISTENING):
+def _service_failure(guest: Guest) -> str:
+    """Return why a service has failed. One that has not been healthy yet gets the trial's whole time, as for a migration."""
+    assert isinstance(guest, Present)
+    service, problem = guest.service, guest.vm.agent.problem or guest.service.problem
+    if (kind := parse_reason(problem)).is_failing or kind is Reason.WORKER_KILLED:
         return problem
-    return (runtime.remark or "it became unhealthy") if runtime.is_healthy and runtime.is_unhealthy else ""
-
-
-def _is_serving(vm: BootedVm, runtime: RuntimeState, spec: VmSpec, *, must_listen: bool) -> bool:
-    if vm.boot_ms is None or runtime.is_stopping:
-        return False
-    if spec.health is not None:
-        return runtime.is_healthy
-    # Many services never open the ports that their image exposes, so that counts only if the previous one did.
-    is_needed = must_listen and bool(spec.host_ports)
-    return not (is_needed and (vm.agent.problem or "").startswith(_NOT_LISTENING))
+    return service.check_error if service.has_passed and service.health is Health.UNHEALTHY else ""
 
 
 def _is_too_small(record: VmRecord) -> bool:

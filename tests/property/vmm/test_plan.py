@@ -1,31 +1,34 @@
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from formation.vmm.plan import Goal, Observed, ReportedStatus, Step, apply_step, next_step, plan
+from formation.vmm.machine.steps import Step
+from formation.vmm.plan import Goal, Observed, ReportedStatus, next_step
+from tests.unit.vmm.machine.forecast import OPEN_STEPS, apply_step, plan
 
-observations = st.builds(
-    Observed,
-    is_held=st.booleans(),
-    has_image=st.booleans(),
-    has_nic=st.booleans(),
-    has_files=st.booleans(),
-    is_attached=st.booleans(),
-    must_adopt=st.booleans(),
-    has_process=st.booleans(),
-    is_ready=st.booleans(),
-    is_paused=st.booleans(),
-    is_outdated=st.booleans(),
-    failure=st.sampled_from(["", "why"]),
-    said=st.sampled_from(ReportedStatus),
-    is_gone_reported=st.booleans(),
+
+def possible(seen: Observed) -> Observed:
+    """Clear the facts about a guest that its state rules out."""
+    is_asleep = seen.is_asleep and seen.has_process
+    is_awake = seen.has_process and not is_asleep
+    return replace(
+        seen,
+        is_held=seen.is_held or seen.is_recorded or is_asleep,
+        is_asleep=is_asleep,
+        must_reap=seen.must_reap and not seen.has_process,
+        must_abort=seen.must_abort and is_awake,
+        is_stopping=seen.is_stopping and is_awake,
+    )
+
+
+_values = {"failure": st.sampled_from(["", "why"]), "said": st.sampled_from(ReportedStatus)}
+observations = st.builds(Observed, **{each.name: _values.get(each.name, st.booleans()) for each in fields(Observed)}).map(
+    possible
 )
 goals = st.sampled_from(Goal)
-# Steps whose outcome depends on other nodes.
-OPEN_STEPS = (Step.WAIT, Step.CLAIM, Step.RELEASE, Step.PARK, Step.MOVE, Step.SETTLE, Step.TAKE, Step.CONFIRM_POLICY)
 
 
 @given(goals, observations)
@@ -90,7 +93,7 @@ def test_no_plan_deletes_disks_that_must_be_retained(goal: Goal, observed: Obser
 def test_a_failed_generation_stays_failed(observed: Observed) -> None:
     """A generation that was reported as failed is neither started nor reported again."""
     steps = plan(Goal.RUNNING, apply_step(observed, Step.FAIL))
-    assert set(steps) <= {Step.ADOPT, Step.KILL}
+    assert not set(steps) & {Step.HOLD, Step.FETCH, Step.ATTACH, Step.BOOT, Step.RESUME, Step.REPORT_READY, Step.FAIL}
 
 
 @given(goals, observations)

@@ -99,6 +99,8 @@ class FakeView:
         self.app_records: tuple[AppRecord, ...] = ()
         self.keys: dict[str, tuple[bytes, ...]] = {}
         self.deleted: set[str] = set()
+        self.ready: set[str] = set()
+        """The VMs that were reported as ready. A fake guest boots in 0 ms."""
         self.dismissed: set[str] = set()
         self.claims = Claims()
         self.last_placements: dict[str, Placement] = {}
@@ -167,7 +169,7 @@ class FakeView:
         return set_id in self.removed_backups
 
     def has_run(self, vm_id: str) -> bool:
-        return vm_id in self.vm_records and self.vm_records[vm_id].status.boot_ms > 0
+        return vm_id in self.ready or (vm_id in self.vm_records and self.vm_records[vm_id].status.boot_ms > 0)
 
     def apps(self) -> tuple[AppRecord, ...]:
         return self.app_records
@@ -340,6 +342,8 @@ class FakeState:
                 del said["phase"], said["generation"], said["reason"]
             else:
                 said["since_ms"] = self.clock.now_ns() // 1_000_000
+            if "boot_ms" in said:
+                self.view.ready.add(vm_id)
             status = msgspec.structs.replace(vm.status, **said)
             self.view.vm_records[vm_id] = msgspec.structs.replace(vm, status=status)
 

@@ -14,10 +14,11 @@ import trio
 import trio.testing
 
 from formation.core.errors import UnavailableError
+from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import PLACEMENT_TTL_MS, Desired, VmPhase
 from formation.testing.hypervisor import FakeHost, FakeHypervisor, FakeVm
 from formation.vmm.hypervisor.interface import BootRequest
-from formation.vmm.leases import CLAIM_DEADLINE_S, LAPSED_REASON, RENEW_INTERVAL_S, Leases
+from formation.vmm.leases import CLAIM_DEADLINE_S, RENEW_INTERVAL_S, Leases
 from formation.vmm.ledger import LedgerEntry
 from tests.runner.tiers import sweep
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record

@@ -2,7 +2,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from formation.vmm.plan import Goal, Observed, ReportedStatus, Step, plan
+from formation.vmm.machine.steps import Step
+from formation.vmm.plan import Goal, Observed, ReportedStatus
+from tests.unit.vmm.machine.forecast import plan
 
 HELD = Observed(is_held=True)
 RUNNING = Observed(

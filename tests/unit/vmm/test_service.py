@@ -17,7 +17,8 @@ from formation.vmm.guest.exit_reason import POWERED_OFF
 from formation.vmm.hypervisor.interface import MissingHypervisor, PortLostError
 from formation.vmm.leases import CLAIM_DEADLINE_S
 from formation.vmm.lifecycle.supervisor import STARVED_FACTOR_MAX
-from formation.vmm.runtime_state import RESTART_COUNT_MAX, RESTART_FORGIVEN_AFTER_S, RESTART_PAUSE_S_MAX, RETRY_COUNT_MAX
+from formation.vmm.machine.restart import RESTART_FORGIVEN_AFTER_S, RESTART_PAUSE_S_MAX
+from formation.vmm.runtime_state import RETRY_COUNT_MAX
 from tests.unit.vmm.fakes import BIG, VM, FakeClock, Rig, make_rig, node, record
 
 HAPPY = ["vm.claimed", "vm.scheduled", "image.ready", "net.leased", "vm.created", "vm.booted", "vm.ready"]
@@ -153,12 +154,12 @@ async def test_unexpected_exit_fails_the_generation(tmp_path: Path, autojump_clo
 async def test_crashed_vm_is_restarted_with_backoff(
     restart: Restart, tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """A VM that keeps crashing fails in the end, unless its policy is `always`."""
+    """The pause is capped, and no number of crashes ends the restarts."""
     rig = make_rig(tmp_path, fake_hypervisor())
     rig.view.vm_records[VM] = record(restart=restart)
     async with running(rig):
         pauses = []
-        for number in range(RESTART_COUNT_MAX):
+        for number in range(12):
             await until_phase(rig, VmPhase.RUNNING)
             await trio.sleep(1)
             rig.hypervisor.world.processes[VM].crash("the guest's kernel panicked")
@@ -169,14 +170,9 @@ async def test_crashed_vm_is_restarted_with_backoff(
                 while VM not in rig.hypervisor.world.processes:  # noqa: ASYNC110 - mocked time
                     await trio.sleep(0.05)
             pauses.append(trio.current_time() - died)
-            assert pauses[number] >= min(2.0**number, RESTART_PAUSE_S_MAX)
-        assert pauses == sorted(pauses)
-        assert pauses[-1] < RESTART_PAUSE_S_MAX + 10
+            assert pauses[number] == pytest.approx(min(2.0**number, RESTART_PAUSE_S_MAX), abs=0.5)
         await until_phase(rig, VmPhase.RUNNING)
-        rig.hypervisor.world.processes[VM].crash("the guest's kernel panicked")
-        await until_phase(rig, VmPhase.FAILED if restart is Restart.ON_FAILURE else VmPhase.FETCHING)
-        reason = rig.view.vm_records[VM].status.reason
-        assert ("gave up after 10 restarts" in reason) == (restart is Restart.ON_FAILURE)
+    assert "vm.failed" not in rig.state.verbs()
 
 
 @pytest.mark.deep("faults")
@@ -184,7 +180,7 @@ async def test_backoff_is_reset_after_a_long_run(tmp_path: Path, autojump_clock:
     rig = make_rig(tmp_path, fake_hypervisor())
     rig.view.vm_records[VM] = record()
     async with running(rig):
-        for _ in range(RESTART_COUNT_MAX * 2):
+        for _ in range(20):
             await until_phase(rig, VmPhase.RUNNING)
             await trio.sleep(RESTART_FORGIVEN_AFTER_S + 1)
             rig.hypervisor.world.processes[VM].crash("killed")
@@ -257,7 +253,7 @@ async def test_time_waiting_for_a_cpu_extends_the_boot_deadline_up_to_a_limit(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     rig = make_rig(tmp_path, fake_hypervisor(ready=False))
-    rig.view.vm_records[VM] = record()
+    rig.view.vm_records[VM] = record(restart=Restart.NEVER)
     async with running(rig):
         await until_phase(rig, VmPhase.BOOTING)
         rig.hypervisor.world.processes[VM].waited_s = 115.0
@@ -343,7 +339,7 @@ async def test_boot_that_always_fails_hits_the_retry_limit(tmp_path: Path, autoj
 async def test_retryable_errors_are_retried_up_to_a_limit(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     rig = make_rig(tmp_path, fake_hypervisor())
     rig.pack.faults = [UnavailableError("holder away")] * 3
-    rig.view.vm_records[VM] = record()
+    rig.view.vm_records[VM] = record(restart=Restart.NEVER)
     async with running(rig):
         await until_phase(rig, VmPhase.RUNNING)
         rig.pack.faults = [UnavailableError("holder away")] * (RETRY_COUNT_MAX + 1)

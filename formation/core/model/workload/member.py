@@ -9,8 +9,7 @@ import msgspec
 
 # The largest public Compose files have about 40 services.
 DEPENDENCY_COUNT_MAX = 32
-WAITING_PREFIX = "waiting for "
-"""How the status reason of a VM begins while its dependencies delay its boot."""
+
 
 Name = Annotated[str, msgspec.Meta(max_length=63)]
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from enum import Enum, auto
 
-from formation.core.failover import CANNOT_RESTORE, RESTORED
-from formation.core.model.workload.member import WAITING_PREFIX
-
+WAITING_PREFIX = "waiting for "
+RESTORED = "restored from point"
+CANNOT_RESTORE = "cannot restore"
 NOT_HEALTHY_YET = "the service is not healthy yet: "
 CHECK_FAILED = "the health check failed "
 STALLED = "the guest is paused: "

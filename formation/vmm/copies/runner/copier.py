@@ -28,7 +28,7 @@ from formation.vmm.copies.runner.progress import CopyReporter
 from formation.vmm.copies.runner.staging import Base, Stager
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
-from formation.vmm.plan import Step
+from formation.vmm.machine.steps import Trait
 
 log = structlog.get_logger(__name__)
 
@@ -37,8 +37,6 @@ SWEEP_S = 1.0
 BOOT_WAIT_S = 30.0
 # Backoff after a bug in a job.
 FAULT_PAUSE_S = 30.0
-# These steps create, replace or remove disks.
-_DISK_STEPS = frozenset({Step.BOOT, Step.REMOVE, Step.RETAIN})
 
 
 @dataclass(slots=True, kw_only=True)
@@ -189,7 +187,7 @@ class Copier:
             return True
         if (runtime := self._context.runtimes.get(vm_id)) is None:
             return False
-        if runtime.must_adopt or (runtime.doing is not None and runtime.doing[0] in _DISK_STEPS):
+        if runtime.must_adopt or runtime.is_doing(Trait.REPLACES_DISKS):
             return True
         vm, now_ms = runtime.vm, self._context.clock.now_ns() // NS_PER_MS
         return vm is not None and vm.boot_ms is None and 0 <= now_ms - vm.started_ms < BOOT_WAIT_S * 1000

@@ -10,8 +10,8 @@ from formation.backup.keyring import Keyring, open_keyring, seal_keyring
 from formation.backup.writer import write_point
 from formation.core.event import KeysSealed, PointNamed, PointRecorded, VmCopiesSet, VmRecoveredFromPoint
 from formation.core.event.volumes import VolumeKept
-from formation.core.failover import RESTORED
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.workload.reasons import RESTORED
 from formation.core.scaling import Scaling
 from formation.state.change_feed import Level
 from formation.vmm.copies.restorer import UNREACHABLE_S_MAX

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from formation.core.event import VmClaimed, VmDesired
+from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import PLACEMENT_TTL_MS, Desired
 from formation.node.queries.node import UNKNOWN_AFTER_S
 from formation.node.queries.tolerance import tolerance_of
 from formation.state.service import Level
-from formation.vmm.leases import LAPSED_REASON
 from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested, running
 
 pytestmark = pytest.mark.slow

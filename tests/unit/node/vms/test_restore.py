@@ -31,12 +31,13 @@ from formation.core.event import (
     event_body,
 )
 from formation.core.event.copies import sign_receipt
-from formation.core.failover import EMPTY_DISKS, RESTORED
+from formation.core.failover import EMPTY_DISKS
 from formation.core.intent import Intent, sign_intent
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.model.secret import Secret, Secrets, encode_secrets, private_secret
 from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.model.workload.private import PrivateConfig, PrivateFile
+from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import FailoverPolicy, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.vmm.copies.keys import KEEP_UNUSED_S, PROTOCOL, KeyRequest

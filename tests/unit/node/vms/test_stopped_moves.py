@@ -7,7 +7,8 @@ from formation.core.errors import ConflictError
 from formation.core.event import (
     SnapshotWished,
 )
-from formation.core.failover import EMPTY_DISKS, RESTORED
+from formation.core.failover import EMPTY_DISKS
+from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import Cordon, Desired
 from formation.vmm.copies.keys import SWEEP_S
 from tests.runner.tiers import sweep

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.event import VmDesired, VmRecovered, VmRedefined, VmTrialEnded, VmTrialRequested, VmUpdated
 from formation.core.health import HealthCheck
+from formation.core.model.guest_exec import Frame, Kind
 from formation.core.model.workload.trial import STABLE_S
-from formation.core.spec import Desired, PortMap, definition_of
+from formation.core.spec import Desired, PortMap, Restart, definition_of
 from formation.state.change_feed import Level
 from formation.testing.hypervisor import FakeVm
 from tests.sim.machines import cluster
@@ -156,11 +157,54 @@ async def test_a_trial_waits_for_a_start_and_survives_a_node_restart(tmp_path, a
         assert "not ready and healthy" in await verdict(nodes, vm_id)
 
 
-async def test_a_failed_vm_starts_with_its_new_definition(tmp_path, autojump_clock):
+async def report(vm, problem):
+    await vm.agent.wait_handshake()
+    await vm.guest.send_frame(Frame(Kind.WORD, f"problem {problem}".encode()))
+
+
+async def test_a_killed_worker_process_fails_the_trial(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
+        old = guest(nodes, vm_id)
+        await redefine(nodes, vm_id, env={"A": "b"})
+        await report(await next_guest(nodes, vm_id, old), "out of memory: the kernel killed the process worker")
+        assert "out of memory" in await verdict(nodes, vm_id)
+
+
+@pytest.mark.parametrize("was_listening", [True, False])
+async def test_a_node_restart_does_not_forget_whether_the_old_service_listened(was_listening, tmp_path, autojump_clock):
+    closed = "the service does not listen on its exposed port 80"
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id = await nodes.run_vm(publish=(PortMap(80, "tcp", 0),))
+        old = guest(nodes, vm_id)
+        await report(old, "" if was_listening else closed)
+        await trio.sleep(1)
+        await redefine(nodes, vm_id, env={"A": "b"})
+        await report(await next_guest(nodes, vm_id, old), closed)
+        await trio.sleep(1)
+        await nodes.kill(0)
+        await nodes.boot_machines(0)
+        assert (closed in await verdict(nodes, vm_id)) == was_listening
+
+
+async def test_a_slow_migration_gets_the_whole_trial(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id = await nodes.run_vm()
+        old = guest(nodes, vm_id)
+        await redefine(nodes, vm_id, health=HealthCheck(command=("check",), interval_s=1, start_period_s=0))
+        new = await next_guest(nodes, vm_id, old)
+        await trio.sleep(20)
+        new.guest.programs["check"] = new.guest.programs["echo"]
+        assert await verdict(nodes, vm_id) == ""
+
+
+@pytest.mark.parametrize(("restart", "phase"), [(Restart.NEVER, "failed"), (Restart.ON_FAILURE, "booting")])
+async def test_a_failed_vm_starts_with_its_new_definition(restart, phase, tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id = await nodes.run_vm(restart=restart)
         await redefine(nodes, vm_id, env=BROKEN, timeout_s=0)
-        await nodes.phase(vm_id, "failed")
+        await eventually(lambda: "status 3" in nodes.record(vm_id).status.reason)
+        assert nodes.record(vm_id).status.phase == phase
         await redefine(nodes, vm_id, env={})
         assert await verdict(nodes, vm_id) == ""
 

@@ -22,8 +22,16 @@ def test_service_that_never_passes_becomes_unhealthy() -> None:
     assert tracker.state is Health.UNHEALTHY
 
 
+def test_frequent_checks_before_the_first_success_do_not_use_up_the_retries() -> None:
+    tracker, now_s = HealthTracker(HealthCheck(port=80, interval_s=30, start_period_s=0), now_s=0), 0.0
+    assert [tracker.pause_s(at_s) for at_s in (0, 50, 5000)] == [START_INTERVAL_S, 5, 30]
+    while not tracker.note(is_healthy=False, now_s=now_s):
+        now_s += tracker.pause_s(now_s)
+    assert 90 <= now_s < 110
+
+
 def test_only_consecutive_failures_count() -> None:
-    tracker = HealthTracker(CHECK, now_s=0, is_known_healthy=True)
+    tracker = HealthTracker(CHECK, now_s=0, state=Health.HEALTHY)
     for is_healthy in (False, False, True, False, False):
         assert not tracker.note(is_healthy=is_healthy, now_s=1)
     assert [tracker.note(is_healthy=is_healthy, now_s=2) for is_healthy in (False, True)] == [True, True]

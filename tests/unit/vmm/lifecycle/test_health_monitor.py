@@ -8,6 +8,7 @@ import trio.testing
 
 from formation.core.health import HealthCheck
 from formation.core.spec import Restart, VmPhase
+from formation.net.dns.index import reach_of
 from formation.testing.guest_agent import FakeProgram
 from tests.unit.vmm.fakes import VM, Rig, make_rig, record
 from tests.unit.vmm.lifecycle.test_pause import process
@@ -105,15 +106,59 @@ async def test_unhealthy_service_without_restart_keeps_running_with_a_reason(
         assert (status.phase, status.reason) == (VmPhase.RUNNING, "")
 
 
-async def test_service_that_never_becomes_healthy_fails(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
-    """The restart policy does not apply, because another start would end the same way."""
+@pytest.mark.parametrize("restart", list(Restart))
+async def test_service_that_has_not_been_healthy_is_left_running(restart, tmp_path, autojump_clock) -> None:
+    """It may be importing data. A node restart changes nothing, and it is ready whenever its check passes."""
     rig = make_rig(tmp_path, fake_hypervisor())
-    rig.view.vm_records[VM] = record(health=CHECK, restart=Restart.ALWAYS)
+    rig.view.vm_records[VM] = record(health=CHECK, restart=restart)
     async with running(rig):
         await until_process(rig)
-        await until_phase(rig, VmPhase.FAILED)
-        assert rig.view.vm_records[VM].status.reason == "the health check failed 3 times: status 127"
-        assert VM not in rig.hypervisor.world.processes
+        first = process(rig)
+        await trio.sleep(120)
+    again = make_rig(tmp_path, fake_hypervisor(rig.hypervisor.world), view=rig.view)
+    async with running(again):
+        await trio.sleep(120)
+        status = rig.view.vm_records[VM].status
+        assert (status.phase, status.reason) == (VmPhase.BOOTING, "the health check failed 3 times: status 127")
+        assert reach_of(rig.view.vm_records[VM]).ports
+        answer(again, 0)
+        await until_phase(again, VmPhase.RUNNING)
+        assert (process(again), rig.view.vm_records[VM].status.reason) == (first, "")
+
+
+async def test_slow_start_after_a_crash_is_not_cut_off(tmp_path, autojump_clock) -> None:
+    """The health of the previous boot does not count."""
+    rig = make_rig(tmp_path, fake_hypervisor())
+    rig.view.vm_records[VM] = record(health=CHECK)
+    async with running(rig):
+        await until_process(rig)
+        answer(rig, 0)
+        await until_phase(rig, VmPhase.RUNNING)
+        process(rig).crash("the power was cut")
+        await until_process(rig)
+        second = process(rig)
+        await trio.sleep(200)
+        assert not second.has_ended
+        answer(rig, 0)
+        await until_phase(rig, VmPhase.RUNNING)
+
+
+async def test_guest_that_a_full_disk_has_paused_is_left_alone_and_shows_why(tmp_path, autojump_clock) -> None:
+    rig = make_rig(tmp_path, fake_hypervisor())
+    rig.view.vm_records[VM] = record(health=CHECK)
+    async with running(rig):
+        await until_process(rig)
+        answer(rig, 0)
+        await until_phase(rig, VmPhase.RUNNING)
+        first = process(rig)
+        first.stall_reason = "its node's disk is full"
+        answer(rig, 0, after_s=1000)
+        await trio.sleep(200)
+        assert rig.view.vm_records[VM].status.reason == "the guest is paused: its node's disk is full"
+        first.stall_reason = ""
+        answer(rig, 0)
+        await trio.sleep(60)
+        assert (process(rig), rig.view.vm_records[VM].status.reason) == (first, "")
 
 
 async def test_restarted_node_continues_health_checks(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:

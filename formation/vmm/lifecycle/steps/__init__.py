@@ -1,0 +1,1 @@
+"""Runs the steps that `formation.vmm.plan` chooses. Only a VM's worker calls them."""

@@ -1,0 +1,140 @@
+"""Brings a VM to this node or away from it: claims and migrations."""
+
+from __future__ import annotations
+
+import structlog
+
+from formation.core.errors import FormationError, HostError
+from formation.core.event import VmMoved, VmScheduled
+from formation.core.spec import VmRecord
+from formation.core.units import format_duration
+from formation.vmm.allocator.placement import Placer
+from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.ledger import LedgerEntry
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.reporter import status_fields
+from formation.vmm.lifecycle.supervisor import ProcessSupervisor
+from formation.vmm.machine.states import Service
+from formation.vmm.machine.status import Notice
+from formation.vmm.machine.transition import Started
+from formation.vmm.migration.source import Migration
+from formation.vmm.migration.target import MigrationTarget
+from formation.vmm.plan import Goal, ReportedStatus
+from formation.vmm.runtime_state import RETRY_PAUSE_S_MIN
+
+log = structlog.get_logger(__name__)
+
+
+class Handover:
+    """Runs the steps CLAIM, MOVE, SETTLE and TAKE. `host_devices` is None on a node without GPUs and dedicated CPUs."""
+
+    def __init__(
+        self,
+        context: LifecycleContext,
+        *,
+        placer: Placer,
+        migration: Migration,
+        arrivals: MigrationTarget,
+        host_devices: HostDevices | None,
+        supervisor: ProcessSupervisor,
+    ) -> None:
+        self._context, self._node_id, self._state = context, context.node_id, context.state
+        self._net, self._ledger, self._leases = context.net, context.ledger, context.leases
+        self._observer, self._reporter = context.observer, context.reporter
+        self._placer, self._migration, self._arrivals = placer, migration, arrivals
+        self._host_devices, self._supervisor = host_devices, supervisor
+
+    async def claim(self, record: VmRecord) -> None:
+        """Claim the VM's lease."""
+        runtime = self._observer.runtime(record.vm_id)
+        # A VM whose lease expired here stays with its disks.
+        is_ours = record.placement is not None and record.placement.node_id == self._node_id
+        why = record.placement.why if is_ours and record.placement is not None else self._placer.choose(record)
+        if why is None:
+            return
+        # Reserve the capacity now, so that concurrent claims cannot both use it. It stays reserved while the outcome is
+        # unknown.
+        runtime.claim_needs = record.spec.resources
+        if not is_ours:
+            runtime.granted = record.spec.resources
+        try:
+            is_held = await self._leases.claim(record.vm_id, why=why)
+        finally:
+            if not self._leases.is_claim_pending(record.vm_id):
+                runtime.claim_needs = None
+        if not is_held:
+            # The state will soon show the winning claim. Back off in case it does not.
+            self._context.back_off(record.vm_id, Goal.LAPSED if is_ours else Goal.CLAIM, RETRY_PAUSE_S_MIN)
+            return
+        log.info("vm.placed", vm_id=record.vm_id, fence=self._observer.fence(record.vm_id))
+        if self._observer.goal(record.vm_id) is Goal.LAPSED:
+            raise HostError(
+                "the new lease has already expired by this host's clock", hint="synchronize the nodes' clocks with NTP"
+            )
+
+    async def move(self, record: VmRecord) -> None:
+        """Send the VM to another node."""
+        runtime = self._observer.runtime(record.vm_id)
+        # Whatever the outcome, the status must be reported again.
+        runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
+        try:
+            await self._migration.send(record, runtime.live_vm)
+        except FormationError as exc:
+            runtime.notices[Notice.MIGRATION] = f"migration failed: {exc.message}"
+            raise
+
+    async def settle(self, record: VmRecord) -> None:
+        """Transfer the lease of a VM that is paused on two nodes, or find out which one holds it."""
+        vm_id, runtime = record.vm_id, self._observer.runtime(record.vm_id)
+        if record.placement is not None and record.placement.node_id != self._node_id:
+            await self._arrivals.query_source(record)
+        elif await self._migration.settle(vm_id, runtime.vm):
+            runtime.notices[Notice.MIGRATION] = "migration failed: it was interrupted"
+            runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
+
+    async def take(self, record: VmRecord) -> None:
+        """Resume a VM that was migrated here, and report its arrival."""
+        runtime, placement = self._observer.runtime(record.vm_id), record.placement
+        assert placement is not None
+        came = await self._arrivals.take(record)
+        if came.vm is not None and came.vm is not runtime.vm:
+            # It keeps its traffic, but this node has not seen its check pass.
+            runtime.post(Started(came.vm, Service()))
+            self._supervisor.watch_soon(came.vm)
+        runtime.granted = None
+        if self._host_devices is not None and came.vm is not None:
+            await self._host_devices.welcome(record.vm_id, record.spec, running=self._observer.running().values())
+        await self._observer.retention.note_received(record)
+        # Any requested restore has already happened on the source.
+        restored = record.spec.boot_generation
+        held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, restored=restored)
+        await self._ledger.add(record.vm_id, held)
+        holder = self._state.view.node(came.holder)
+        whence = holder.name if holder is not None else came.holder
+        runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
+        times = {"took_ms": came.took_ms, "stood_ms": came.stood_ms, "handed_ms": came.handed_ms}
+        log.info("vm.came", vm_id=record.vm_id, holder=came.holder, **times)
+        if came.vm is None:
+            reason = f"migrated from {whence}, but its memory was lost; rebooting from its disks"
+            await self._reporter.report(
+                VmScheduled(**status_fields(record), node_id=self._node_id, reason=reason), record.vm_id
+            )
+            return
+        self._reporter.report_local_ports(record)
+        lease = self._net.lease(record.vm_id)
+        took, stood = format_duration(came.took_ms / 1000), format_duration(came.stood_ms / 1000)
+        # The timings are unknown if this node restarted meanwhile.
+        how_long = f" in {took}; paused for {stood}" if came.took_ms else ""
+        reason = runtime.notices[Notice.MIGRATION] = f"live-migrated from {whence}{how_long}"
+        event = VmMoved(
+            **status_fields(record),
+            reason=reason,
+            address=lease.address if lease is not None else "",
+            ports=lease.ports if lease is not None else (),
+            boot_ms=came.vm.boot_ms or 0,
+            from_node=came.holder,
+            took_ms=came.took_ms,
+            stood_ms=came.stood_ms,
+        )
+        await self._reporter.report(event, record.vm_id)
+        runtime.note_reported(ReportedStatus.READY, generation=record.spec.generation, reason=reason)
