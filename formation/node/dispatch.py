@@ -116,7 +116,7 @@ class Dispatch:
         elif change.record is RecordKind.NODE or (change.verb == "volume.released" and change.level is Level.FINAL):
             await self._reconcile_all(only_unplaced=True)
         elif change.verb == "committee.proposed" and change.level is Level.FINAL:
-            self._vmm.refresh_deadlines()
+            self._vmm.deadlines.refresh()
         elif change.verb == "image.ready" and change.node_id == self._node_id:
             self._images_changed.set()
 

@@ -258,7 +258,7 @@ class IntentSubmitter:
             self._check_name(spec.name, vm.vm_id, vm.owner)
         elif isinstance(event, NetworkAttached):
             self._check_networks((event.name,), vm.owner)
-        elif lack := self._reads.vmm.capacity_shortfall(vm, spec):
+        elif lack := self._reads.vmm.why.capacity_shortfall(vm, spec):
             assert vm.placement is not None
             raise ConflictError(
                 f"node {self._reads.node_name(vm.placement.node_id)} lacks the capacity for this change: {lack}",

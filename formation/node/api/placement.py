@@ -89,7 +89,7 @@ class PlacementApi:
         return {"cordon": cordon}
 
     def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> dict[str, Any]:
-        decision, verdicts = self._reads.vmm.explain(vm_id, owner, spec)
+        decision, verdicts = self._reads.vmm.why.explain(vm_id, owner, spec)
         return {
             "next_node": "" if decision.node_id is None else self._reads.node_name(decision.node_id),
             "next_why": decision.why,

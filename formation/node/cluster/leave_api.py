@@ -112,7 +112,7 @@ class LeaveApi:
         names = [
             vm.spec.name
             for vm in reads.state.view.vms()
-            if (vm.placement is not None and vm.placement.node_id == reads.node_id) or reads.vmm.stay_reason(vm.vm_id)
+            if (vm.placement is not None and vm.placement.node_id == reads.node_id) or reads.vmm.why.stay_reason(vm.vm_id)
         ]
         if names:
             listed = format_names(names, count_max=_NAMED_COUNT_MAX)

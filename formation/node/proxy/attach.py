@@ -220,18 +220,18 @@ class Attach:
         vmm = self._reads.vmm
         if request.kind == "exec":
             async with self._awake(vm):
-                yield partial(serve_session, vmm.guest_agent(vm.vm_id))
-        elif vmm.is_asleep(vm.vm_id):
+                yield partial(serve_session, vmm.guests.guest_agent(vm.vm_id))
+        elif vmm.guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
         else:
-            yield partial(serve_session, vmm.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
+            yield partial(serve_session, vmm.guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:
-        with self._reads.vmm.keep_awake(vm.vm_id):
-            if self._reads.vmm.is_asleep(vm.vm_id):
-                await self._reads.vmm.wake_vm(vm.vm_id)
+        with self._reads.vmm.guests.keep_awake(vm.vm_id):
+            if self._reads.vmm.guests.is_asleep(vm.vm_id):
+                await self._reads.vmm.guests.wake_vm(vm.vm_id)
             yield
 
     async def _reach(self, vm: VmRecord, request: AttachRequest) -> ByteStream | None:
@@ -264,7 +264,7 @@ class Attach:
         """
         if vm.placement is not None and vm.placement.node_id == self._reads.node_id:
             async with self._awake(vm):
-                await self._reads.vmm.write_console(vm.vm_id, data)
+                await self._reads.vmm.guests.write_console(vm.vm_id, data)
             return
         streams = self._consoles.get(vm.vm_id)
         if not streams:
@@ -290,7 +290,7 @@ class Attach:
                 yield reader.chunks()
                 return
             await stack.enter_async_context(self._awake(vm))
-            console = await self._reads.vmm.open_console(vm.vm_id)
+            console = await self._reads.vmm.guests.open_console(vm.vm_id)
             stack.push_async_callback(close_console, console)
             yield _chunks(console)
 
@@ -381,7 +381,7 @@ class Attach:
         async def type_in() -> None:
             while data := await stream.receive_some(CHUNK_SIZE_BYTES):
                 if request.kind == "console":
-                    await self._reads.vmm.write_console(vm_id, data)
+                    await self._reads.vmm.guests.write_console(vm_id, data)
             # The caller disconnected.
             nursery.cancel_scope.cancel()
 

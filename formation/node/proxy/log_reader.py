@@ -31,9 +31,9 @@ class LogReader:
 
     async def open(self, line_count: int) -> None:
         """Read the last lines, and attach to the console right after them if the log is followed. Raises `NotFoundError`."""
-        self._was_asleep = self._vmm.is_asleep(self._vm_id)
+        self._was_asleep = self._vmm.guests.is_asleep(self._vm_id)
         if self._follow and not self._was_asleep:
-            self._live = await self._vmm.follow_log(self._vm_id, before_start=partial(self._read_stored, line_count))
+            self._live = await self._vmm.guests.follow_log(self._vm_id, before_start=partial(self._read_stored, line_count))
         if self._live is None:
             await self._read_stored(line_count)
 
@@ -45,11 +45,11 @@ class LogReader:
             while self._live is not None and (chunk := await self._live.receive_some(CHUNK_SIZE_BYTES)):
                 yield timed_chunk(chunk, self._now_ms(), before=before) if self._is_timed else chunk
                 before = chunk
-            if not (self._follow and (self._was_asleep or self._vmm.is_asleep(self._vm_id))):
+            if not (self._follow and (self._was_asleep or self._vmm.guests.is_asleep(self._vm_id))):
                 return
             await self.aclose()
             self._since_ms = max(self._since_ms, self._now_ms() + 1)
-            while self._vmm.is_asleep(self._vm_id):  # noqa: ASYNC110 - watching must not involve the VM's worker
+            while self._vmm.guests.is_asleep(self._vm_id):  # noqa: ASYNC110 - watching must not involve the VM's worker
                 await trio.sleep(WAKE_POLL_INTERVAL_S)
             await self.open(LOG_TAIL_LINES_MAX)
             if self._stored:
@@ -63,10 +63,10 @@ class LogReader:
 
     async def _read_stored(self, line_count: int) -> None:
         if self._since_ms or self._is_timed:
-            timed = await self._vmm.read_log(self._vm_id, line_count, is_timed=True)
+            timed = await self._vmm.guests.read_log(self._vm_id, line_count, is_timed=True)
             self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed)
         else:
-            self._stored = await self._vmm.read_log(self._vm_id, line_count)
+            self._stored = await self._vmm.guests.read_log(self._vm_id, line_count)
 
     def _now_ms(self) -> int:
         return self._clock.now_ns() // NS_PER_MS

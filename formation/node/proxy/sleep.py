@@ -155,4 +155,4 @@ class SleepApi:
 
     async def _carry_out(self, vm: VmRecord, verb: str) -> None:
         vmm = self._reads.vmm
-        await (vmm.wake_vm if verb == WAKE_VERB else vmm.sleep_vm)(vm.vm_id)
+        await (vmm.guests.wake_vm if verb == WAKE_VERB else vmm.guests.sleep_vm)(vm.vm_id)

@@ -274,9 +274,9 @@ class NodeQueries:
         """Return a VM's reported phase, and the reason for it."""
         phase, reason = record.status.phase, record.status.reason
         if record.placement is None:
-            reason = self.vmm.pending_reason(record.vm_id) or reason
+            reason = self.vmm.why.pending_reason(record.vm_id) or reason
             phase = VmPhase.STANDBY if parse_reason(reason) is Reason.SPARE else VmPhase.PENDING
-        elif waiting := self.vmm.dependency_wait(record.vm_id):
+        elif waiting := self.vmm.why.dependency_wait(record.vm_id):
             # Without a quorum, the status still shows the time before a power cut.
             phase, reason = VmPhase.BOOTING, waiting
         elif phase not in _ENDED or record.status.generation < record.spec.generation:
@@ -286,7 +286,7 @@ class NodeQueries:
             if silent_s > UNKNOWN_AFTER_S and not self.liveness.is_live(holder):
                 phase = VmPhase.UNKNOWN
                 reason = f"its node {self.node_name(holder)} has been unreachable for {format_duration(silent_s)}"
-                if next_ := self.vmm.failover_reason(record.vm_id):
+                if next_ := self.vmm.why.failover_reason(record.vm_id):
                     reason = f"{reason}; {next_}"
             elif expiry := self._expiry_reason(record):
                 phase, reason = VmPhase.PLACING, expiry
@@ -297,14 +297,14 @@ class NodeQueries:
         if phase is not VmPhase.RUNNING or record.placement is None:
             return False
         if record.placement.node_id == self.node_id:
-            return self.vmm.is_asleep(record.vm_id)
+            return self.vmm.guests.is_asleep(record.vm_id)
         return is_sleeping(self.state.view.vm(record.vm_id, Level.OBSERVED) or record)
 
     def vm(self, record: VmRecord) -> dict[str, Any]:
         """Return a VM's API representation: its record plus the derived `phase`, `reason` and node name."""
         shown: dict[str, Any] = msgspec.to_builtins(record)
         phase, reason = self.phase(record)
-        shown["stays"] = self.vmm.stay_reason(record.vm_id)
+        shown["stays"] = self.vmm.why.stay_reason(record.vm_id)
         shown["phase"] = phase.value
         shown["status"]["is_asleep"] = self.is_asleep(record, phase)
         shown["mesh_address"], shown["mesh_ipv4"] = self.mesh_address(record), self.mesh_ipv4(record)
@@ -357,7 +357,7 @@ class NodeQueries:
 
     def _service(self, record: VmRecord) -> dict[str, Any] | None:
         """Return the scaling status of a replica's service, or None if the VM is not a replica."""
-        count = self.vmm.scaling(record.vm_id)
+        count = self.vmm.why.scaling(record.vm_id)
         if count is None or record.spec.scaling is None:
             return None
         return {
@@ -374,7 +374,7 @@ class NodeQueries:
         heard = self.state.view.vm(record.vm_id, Level.OBSERVED)
         if heard is not None and parse_reason(heard.status.reason) is Reason.LAPSED:
             return heard.status.reason
-        return self.vmm.expiry_reason(record.vm_id)
+        return self.vmm.why.expiry_reason(record.vm_id)
 
     def find_vm(self, wanted: str) -> VmRecord:
         """Resolve a VM's id, name or unique prefix.

@@ -10,7 +10,7 @@ from formation.vmm.allocator.limits import NO_USAGE, eviction_reason, usage_of
 
 def check_start(reads: NodeQueries, vm: VmRecord) -> None:
     """Raise `ConflictError` if a stopped VM's node would not start it."""
-    if vm.placement is None or not (shortfall := reads.vmm.start_shortfall(vm)):
+    if vm.placement is None or not (shortfall := reads.vmm.why.start_shortfall(vm)):
         return
     name, node = vm.spec.name, reads.node_name(vm.placement.node_id)
     if vm.vm_id in reads.vmm.reservations.sharing(vm.placement.node_id).policy.evicted:

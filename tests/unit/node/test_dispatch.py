@@ -48,6 +48,7 @@ class Woken:
 
     def __init__(self) -> None:
         self.vm_ids: list[str] = []
+        self.deadlines = self
         self.refresh_count = 0
         self.may_return = trio.Event()
         self.may_return.set()
@@ -56,7 +57,7 @@ class Woken:
         self.vm_ids.append(vm_id)
         await self.may_return.wait()
 
-    def refresh_deadlines(self) -> None:
+    def refresh(self) -> None:
         self.refresh_count += 1
 
 

@@ -89,7 +89,7 @@ async def test_without_renewal_the_process_ends_before_the_lease(
         assert checker.ended_at is not None
         assert TTL_S - RENEW_INTERVAL_S - 3 <= checker.ended_at - begun <= TTL_S
         assert VM in rig.hypervisor.world.disks
-        assert rig.service.expiry_reason(VM) == LAPSED_REASON
+        assert rig.service.why.expiry_reason(VM) == LAPSED_REASON
         status = rig.view.vm_records[VM].status
         assert (status.phase, status.reason) == (VmPhase.FETCHING, LAPSED_REASON)
     assert "vm.failed" not in rig.state.verbs()
@@ -134,7 +134,7 @@ async def test_vm_runs_again_when_the_quorum_returns(outage_s: float, tmp_path: 
         await trio.sleep(60)
         assert (rig.hypervisor.world.processes[VM] is process) == (not is_long)
         assert checker.violations == []
-        assert rig.service.expiry_reason(VM) == ""
+        assert rig.service.why.expiry_reason(VM) == ""
         status = rig.view.vm_records[VM].status
         assert (status.phase, status.reason) == (VmPhase.RUNNING, "")
         assert rig.state.verbs().count("vm.ready") == 1 + is_long
@@ -216,7 +216,7 @@ async def test_stopped_vm_stays_stopped_when_its_lease_expires(tmp_path: Path, a
         await until_phase(rig, VmPhase.STOPPED)
         fail_renewals(rig)
         await trio.sleep(TTL_S + 60)
-        assert rig.service.expiry_reason(VM) == ""
+        assert rig.service.why.expiry_reason(VM) == ""
         assert rig.state.verbs()[len(HAPPY) : len(HAPPY) + 2] == ["vm.stopping", "vm.stopped"]
         assert set(rig.state.verbs()[len(HAPPY) + 2 :]) == {"vm.claimed"}
         rig.state.certify()

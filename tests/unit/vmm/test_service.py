@@ -460,7 +460,7 @@ async def test_vm_does_not_start_until_its_claim_is_final(tmp_path: Path, autoju
         claims = rig.state.verbs()
         assert set(claims) == {"vm.claimed"}
         assert len(claims) <= 120 / CLAIM_DEADLINE_S
-        assert "quorum" in rig.service.pending_reason(VM)
+        assert "quorum" in rig.service.why.pending_reason(VM)
         rig.state.certify()
         await until_phase(rig, VmPhase.RUNNING)
     assert rig.state.verbs()[-len(HAPPY) :] == HAPPY
@@ -480,7 +480,7 @@ async def test_concurrent_claims_never_exceed_capacity(tmp_path: Path, autojump_
         await trio.sleep(20)
         assert len(rig.hypervisor.world.processes) == 2
         waiting = [vm_id for vm_id in ids if rig.view.vm_records[vm_id].placement is None]
-        assert "no node has enough capacity" in rig.service.pending_reason(waiting[0])
+        assert "no node has enough capacity" in rig.service.why.pending_reason(waiting[0])
         assert rig.service.host_report()["free"]["memory_mib"] == 0
 
 
@@ -497,7 +497,7 @@ async def test_chosen_node_that_dies_is_replaced(tmp_path: Path, autojump_clock:
         await trio.sleep(10)
         waiting = [vm_id for vm_id in names if rig.view.vm_records[vm_id].placement is None]
         assert waiting
-        assert "waiting for name-n2" in rig.service.pending_reason(waiting[0])
+        assert "waiting for name-n2" in rig.service.why.pending_reason(waiting[0])
         live.clear()
         await trio.sleep(10)
         assert all(rig.view.vm_records[vm_id].placement is not None for vm_id in names)
@@ -510,7 +510,7 @@ async def test_node_without_hypervisor_claims_nothing(tmp_path: Path, autojump_c
     async with running(rig):
         await trio.sleep(20)
         assert rig.state.verbs() == []
-        assert rig.service.pending_reason(VM) == "no live node can run VMs"
+        assert rig.service.why.pending_reason(VM) == "no live node can run VMs"
         assert rig.service.host_report()["hint"] == "apt install qemu-system-x86"
 
 
@@ -521,17 +521,17 @@ async def test_console_replays_its_tail_streams_output_and_accepts_input(
     rig.view.vm_records[VM] = record()
     async with running(rig):
         with pytest.raises(ConflictError):
-            await rig.service.open_console(VM)
+            await rig.service.guests.open_console(VM)
         await until_phase(rig, VmPhase.RUNNING)
         process = rig.hypervisor.world.processes[VM]
         await process.console.feed(b"one\ntwo\n")
-        console = await rig.service.open_console(VM, tail_lines=1)
+        console = await rig.service.guests.open_console(VM, tail_lines=1)
         assert await console.receive_some(100) == b"two\r\n"
         await process.console.feed(b"three\n")
         assert await console.receive_some(100) == b"three\n"
-        await rig.service.write_console(VM, b"ls\n")
+        await rig.service.guests.write_console(VM, b"ls\n")
         assert process.typed == b"ls\n"
-        assert await rig.service.read_log(VM, 2) == b"two\nthree\n"
+        assert await rig.service.guests.read_log(VM, 2) == b"two\nthree\n"
         process.crash("end")
         assert await console.receive_some(100) == b""
         await console.aclose()

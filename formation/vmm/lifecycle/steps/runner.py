@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from typing import assert_never
 
 import trio
@@ -11,6 +10,11 @@ import trio
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmPaused
 from formation.core.spec import Desired, VmRecord
+from formation.vmm.allocator.placement import Placer
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.copies.restorer import Restorer
+from formation.vmm.dependencies import Pack
+from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.admission import BAR_LIFTED
@@ -26,8 +30,10 @@ from formation.vmm.lifecycle.steps.restarts import Restarts
 from formation.vmm.lifecycle.steps.stopping import Stopper
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.steps import Step
+from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import ReportedStatus
+from formation.vmm.secrets import SecretStore
 
 # More concurrent pulls would only share the bandwidth.
 FETCH_CONCURRENCY_MAX = 4
@@ -35,33 +41,57 @@ FETCH_CONCURRENCY_MAX = 4
 BOOT_CONCURRENCY_MAX = 4
 
 
-@dataclass(kw_only=True)
 class StepRunner:
-    """Runs any step."""
+    """Runs any step.
 
-    context: LifecycleContext
-    supervisor: ProcessSupervisor
-    provisioner: Provisioner
-    disk_restore: DiskRestore
-    dependencies: DependencyGate
-    stopper: Stopper
-    restarts: Restarts
-    handover: Handover
-    jobs: JobRunner
-    sleeper: Sleeper
-    volumes: NamedVolumes
-    arrivals: MigrationTarget
-    on_retained: Callable[[], Awaitable[None]]
-    """Called after disks were retained, so that they count before the next claim."""
-    _fetching: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(FETCH_CONCURRENCY_MAX))
-    _booting: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(BOOT_CONCURRENCY_MAX))
+    Args:
+      on_started: called with each new process.
+      on_retained: called after disks were retained, so that they count before the next claim.
+    """
+
+    def __init__(
+        self,
+        context: LifecycleContext,
+        *,
+        pack: Pack,
+        secrets: SecretStore,
+        placer: Placer,
+        reservations: Reservations,
+        migration: Migration,
+        arrivals: MigrationTarget,
+        volumes: NamedVolumes,
+        restorer: Restorer,
+        host_devices: HostDevices | None,
+        sleep_reserved_percent: int,
+        on_started: Callable[[BootedVm], None],
+        on_retained: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._context, self._volumes, self._arrivals, self._on_retained = context, volumes, arrivals, on_retained
+        self.jobs = jobs = JobRunner(context)
+        self.supervisor = supervisor = ProcessSupervisor(context, jobs=jobs, find_secrets=secrets.find, on_started=on_started)
+        self.provisioner = Provisioner(
+            context, pack=pack, host_devices=host_devices, volumes=volumes, find_secrets=secrets.find, supervisor=supervisor
+        )
+        self.sleeper = Sleeper(
+            context,
+            reservations=reservations,
+            resolve_image=self.provisioner.resolve_image,
+            supervisor=supervisor,
+            reserved_percent=sleep_reserved_percent,
+        )
+        self._handover = Handover(
+            context, placer=placer, migration=migration, arrivals=arrivals, host_devices=host_devices, supervisor=supervisor
+        )
+        self.stopper, self.restarts = Stopper(context, migration=migration, jobs=jobs), Restarts(context, jobs)
+        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context)
+        self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:
         """Run a step once. Raises `FormationError`."""
-        context = self.context
+        context = self._context
         record = context.state.view.vm(vm_id)
         if record is not None and is_gated(record, step):
-            record = await self.dependencies.wait(record, step)
+            record = await self._dependencies.wait(record, step)
         match step:
             case Step.ADOPT:
                 await self.supervisor.adopt(vm_id)
@@ -78,15 +108,15 @@ class StepRunner:
             case Step.WAKE:
                 await self.sleeper.wake(vm_id)
             case Step.REMOVE:
-                await self.volumes.release(vm_id)
-                await self.arrivals.drop(vm_id)
+                await self._volumes.release(vm_id)
+                await self._arrivals.drop(vm_id)
                 await context.hypervisor.remove_vm(vm_id)
                 await context.net.detach_nic(vm_id)
             case Step.RETAIN:
-                await self.volumes.release(vm_id)
+                await self._volumes.release(vm_id)
                 await context.observer.retention.retain(vm_id)
-                await self.on_retained()
-                await self.arrivals.drop(vm_id)
+                await self._on_retained()
+                await self._arrivals.drop(vm_id)
                 await context.net.detach_nic(vm_id)
             case Step.REPORT_GONE:
                 await context.reporter.report_gone(vm_id)
@@ -97,7 +127,7 @@ class StepRunner:
             case _ if record is None:
                 return  # Deleted or changed meanwhile; the next round handles that.
             case Step.CLAIM:
-                await self.handover.claim(record)
+                await self._handover.claim(record)
             case Step.CONFIRM_POLICY:
                 if not await context.leases.confirm_policy(record):
                     raise ConflictError("the failover policy was not confirmed")
@@ -114,7 +144,7 @@ class StepRunner:
             case Step.HOLD:
                 await self.provisioner.hold(record)
             case Step.RESTORE:
-                await self.disk_restore.run(record)
+                await self._disk_restore.run(record)
             case Step.PREPARE:
                 async with self._fetching:
                     await self.provisioner.prepare(record)
@@ -140,11 +170,11 @@ class StepRunner:
                 await context.reporter.report(VmPaused(**status_fields(record)), vm_id)
                 context.observer.runtime(vm_id).note_reported(ReportedStatus.PAUSED, generation=record.spec.generation)
             case Step.MOVE:
-                await self.handover.move(record)
+                await self._handover.move(record)
             case Step.SETTLE:
-                await self.handover.settle(record)
+                await self._handover.settle(record)
             case Step.TAKE:
-                await self.handover.take(record)
+                await self._handover.take(record)
             case Step.FAIL:
                 await self.restarts.fail(record)
             case Step.FIT:
@@ -163,19 +193,19 @@ class StepRunner:
                 assert_never(step)
 
     async def _admit(self, record: VmRecord) -> None:
-        if not (shortfall := self.context.admission.grant_start(record)):
+        if not (shortfall := self._context.admission.grant_start(record)):
             return
         reason = f"its node has no room to start it: {shortfall}"
         if record.spec.job is not None:
             await self.jobs.reject(record, reason)
-        elif record.status.has is None and self.context.observer.is_retried(record):
+        elif record.status.has is None and self._context.observer.is_retried(record):
             # The VM is new on this node, as after a failover, so this is not the rejection of an owner's start.
             raise ConflictError(reason)
         else:
-            await self.context.reporter.report_rejected(record, reason, is_start=True)
+            await self._context.reporter.report_rejected(record, reason, is_start=True)
 
     async def _report_barred(self, record: VmRecord) -> None:
-        context = self.context
+        context = self._context
         reported = context.observer.reported(record.vm_id, record.spec.generation)
         is_start = record.spec.desired is Desired.RUNNING and reported in (ReportedStatus.NOTHING, ReportedStatus.FAILED)
         if reason := context.admission.bar_reason(record):
@@ -184,7 +214,7 @@ class StepRunner:
             await context.reporter.report_rejected(record, BAR_LIFTED.format(name=record.spec.name), is_start=False)
 
     def _running(self, vm_id: str) -> BootedVm:
-        vm = self.context.observer.runtime(vm_id).vm
+        vm = self._context.observer.runtime(vm_id).vm
         if vm is None:
             raise HostError(f"the process of {vm_id} has exited")
         return vm

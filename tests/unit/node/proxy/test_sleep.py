@@ -82,13 +82,13 @@ async def test_only_an_operator_of_the_vm_may_put_it_to_sleep_or_wake_it(tmp_pat
         permit = nodes.sign(object_id=vm_id, verb=EXEC_VERB).signed.raw
         with pytest.raises(DeniedError):
             await nodes[PEER].p2p.request(nodes.keys[HOLDER].node_id, PROTOCOL, permit, response_size_max_bytes=4096)
-        assert not nodes[HOLDER].vmm.is_asleep(vm_id)
+        assert not nodes[HOLDER].vmm.guests.is_asleep(vm_id)
 
         await submit(nodes, GrantGiven(account=OTHER.account_id, level=int(Role.OPERATOR)), vm_id)
         assert (await post(nodes, vm_id, "sleep", key=OTHER)).status == 200
         # The holder's own operator needs no permit.
         assert (await nodes.client(HOLDER).post("/v1/vms/web/wake")).status == 200
-        assert not nodes[HOLDER].vmm.is_asleep(vm_id)
+        assert not nodes[HOLDER].vmm.guests.is_asleep(vm_id)
 
 
 async def test_an_old_or_unreachable_holder_is_named(tmp_path: Path) -> None:
@@ -110,25 +110,25 @@ async def test_exec_and_the_console_wake_a_vm_and_keep_it_awake(tmp_path: Path, 
         vmm = nodes[HOLDER].vmm
         await submit(nodes, VmSleepSet(sleep_after_s=1), vm_id)
         # In virtual time. The setting applies at once, not at the next renewal of the lease.
-        await eventually(lambda: vmm.is_asleep(vm_id), timeout_s=15)
+        await eventually(lambda: vmm.guests.is_asleep(vm_id), timeout_s=15)
         async with session(nodes, vm_id, asked, "cat") as cat:
             await trio.sleep(5)
             cat.send(Kind.DATA, b"still here")
             cat.send(Kind.END)
             assert await cat.output() == (b"still here", 0)
-        await eventually(lambda: vmm.is_asleep(vm_id))
+        await eventually(lambda: vmm.guests.is_asleep(vm_id))
         headers = {"formation_permit": nodes.permit(vm_id, verb=EXEC_VERB)}
         async with nodes.client(asked).open("GET", "/v1/vms/web/console", headers=headers) as call:
             assert await call.started() == 200
             await trio.sleep(5)
-            assert not vmm.is_asleep(vm_id)
-        await eventually(lambda: vmm.is_asleep(vm_id))
+            assert not vmm.guests.is_asleep(vm_id)
+        await eventually(lambda: vmm.guests.is_asleep(vm_id))
 
 
 async def test_watching_does_not_wake_a_vm_and_a_followed_log_continues(tmp_path: Path) -> None:
     async with cluster(tmp_path) as (nodes, vm_id):
         vmm, client, headers = nodes[HOLDER].vmm, nodes.client(PEER), {"formation_permit": nodes.permit(vm_id)}
-        await vmm.sleep_vm(vm_id)
+        await vmm.guests.sleep_vm(vm_id)
         assert b"web is sleeping" in (await client.post("/v1/vms/web/use", **headers)).body
         stored = (await client.get("/v1/vms/web/logs", **headers)).body
         assert stored.endswith(b"one\n")
@@ -137,12 +137,12 @@ async def test_watching_does_not_wake_a_vm_and_a_followed_log_continues(tmp_path
             # The first line of each pair is written before the reader notices the wake.
             for first, second in ((b"two\n", b"three\n"), (b"four\n", b"five\n")):
                 await trio.sleep(1.2)
-                assert vmm.is_asleep(vm_id)
-                await vmm.wake_vm(vm_id)
+                assert vmm.guests.is_asleep(vm_id)
+                await vmm.guests.wake_vm(vm_id)
                 for line in (first, second):
                     await nodes.worlds[HOLDER].processes[vm_id].console.feed(line)
                     await call.until(line)
-                await vmm.sleep_vm(vm_id)
+                await vmm.guests.sleep_vm(vm_id)
             await submit(nodes, VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
             assert await call.piece() == b""
         assert call.answer.body == stored + b"two\nthree\nfour\nfive\n"

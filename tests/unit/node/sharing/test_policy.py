@@ -159,7 +159,7 @@ async def test_new_accounts_share_the_total_of_unlisted_accounts(tmp_path: Path)
         await trio.sleep(SETTLE_S)
         assert "the unlisted accounts' total limit is 1 vCPUs, with 1 in use" in nodes.shown(second)["reason"]
         shown = await nodes.allow("others", "deny")
-        assert "only listed accounts are allowed" in nodes[0].vmm.pending_reason(second)
+        assert "only listed accounts are allowed" in nodes[0].vmm.why.pending_reason(second)
         assert [(row["account"], row["over"]) for row in shown["usage"] if row["over"]] == [
             (OTHER.account_id, ["vcpus", "memory", "disk"])
         ]

@@ -430,7 +430,7 @@ async def test_a_drain_moves_the_data_or_leaves_the_vm(tmp_path, autojump_clock)
             nodes[index].vmm._hypervisor.faults["receive"] = [ConflictError("the port is taken")]
         await nodes[first].vmm.set_cordon(Cordon.DRAINING)
         await trio.sleep(30)
-        assert "the port is taken" in nodes[first].vmm.stay_reason(vm_id)
+        assert "the port is taken" in nodes[first].vmm.why.stay_reason(vm_id)
         nodes.check()
         del nodes.protected[vm_id]
         for index in others(first):
@@ -462,7 +462,7 @@ async def test_a_parked_replica_keeps_its_volumes(tmp_path, autojump_clock, volu
             (home,) = (index for index, world in enumerate(nodes.worlds) if parked in world.disks)
             # Without the sweep, which would move the other replica if it is on the same node.
             await nodes[home].vmm._places.set_cordon(Cordon.DRAINING)
-            assert "with volumes on this node" in nodes[home].vmm.stay_reason(parked)
+            assert "with volumes on this node" in nodes[home].vmm.why.stay_reason(parked)
             await nodes[home].vmm._places.set_cordon(Cordon.OPEN)
         for vm_id in replicas:
             await nodes.submit(VmScaled(scaling=scaling(2)), vm_id)

@@ -53,7 +53,7 @@ class Guest:
         return self.vmm._hypervisor
 
     async def sleep(self):
-        await self.vmm.sleep_vm(self.vm_id)
+        await self.vmm.guests.sleep_vm(self.vm_id)
         assert self.process is None
 
     async def call(self):
@@ -77,7 +77,7 @@ async def test_a_vm_sleeps_only_once_it_is_idle_and_wakes_with_its_memory(tmp_pa
             guest.packet_count += 1
             await trio.sleep(AFTER_S - 2)
             assert guest.process is not None
-        with guest.vmm.keep_awake(guest.vm_id):
+        with guest.vmm.guests.keep_awake(guest.vm_id):
             await trio.sleep(3 * AFTER_S)
         await trio.sleep(AFTER_S - 2)
         assert guest.process is not None
@@ -209,7 +209,7 @@ async def test_a_stop_and_a_move_wake_the_guest_first(tmp_path, autojump_clock):
         assert not guest.hypervisor.faults["wake"]
         assert not guest.world.saved
         with pytest.raises(ConflictError, match="not running"):
-            await guest.vmm.sleep_vm(guest.vm_id)
+            await guest.vmm.guests.sleep_vm(guest.vm_id)
 
 
 async def test_a_cancelled_request_leaves_the_guest_running(tmp_path, autojump_clock):
@@ -217,7 +217,7 @@ async def test_a_cancelled_request_leaves_the_guest_running(tmp_path, autojump_c
         guest = await running_guest(nodes)
         process = guest.process
         with trio.move_on_after(0) as request:
-            await guest.vmm.sleep_vm(guest.vm_id)
+            await guest.vmm.guests.sleep_vm(guest.vm_id)
         assert request.cancelled_caught
         await trio.sleep(60)
         assert (guest.process, reason(nodes, guest.vm_id)) == (process, "")
@@ -229,7 +229,7 @@ async def test_a_move_fails_if_the_guest_has_no_room_to_wake(tmp_path, autojump_
         guest = await running_guest(nodes)
         await guest.sleep()
         with monkeypatch.context() as patch:
-            patch.setattr(guest.vmm._sleeper._reservations, "wake_shortfall", lambda _: "it needs more memory")
+            patch.setattr(guest.vmm._steps.sleeper._reservations, "wake_shortfall", lambda _: "it needs more memory")
             with pytest.raises(ConflictError, match="no room"):
                 await guest.vmm.move_vm(guest.vm_id)
         await trio.sleep(60)
@@ -240,7 +240,7 @@ async def test_a_move_fails_if_the_guest_has_no_room_to_wake(tmp_path, autojump_
 @pytest.mark.parametrize("percent", [100, 25])
 async def test_memory_is_overcommitted_only_by_the_setting(tmp_path, autojump_clock, percent):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._sleeper._reserved_percent = percent
+        nodes[0].vmm._steps.sleeper._reserved_percent = percent
         first = await running_guest(nodes, memory_mib=6000)
         await first.sleep()
         second_id = await nodes.submit(requested(NO_IMAGE, "second", memory_mib=6000))
@@ -253,7 +253,7 @@ async def test_memory_is_overcommitted_only_by_the_setting(tmp_path, autojump_cl
         await eventually(lambda: is_sleeping(nodes.record(first.vm_id)))
         assert first.hypervisor.traffic[first.vm_id].rejected_count == 1
         with pytest.raises(ConflictError, match=r"it needs 6000 ?MiB of memory|it needs 5.9"):
-            await first.vmm.wake_vm(first.vm_id)
+            await first.vmm.guests.wake_vm(first.vm_id)
         await Guest(nodes, second_id).sleep()
         assert (await first.call()).memory == "cache"
         await eventually(lambda: reason(nodes, first.vm_id) == "")
@@ -264,7 +264,7 @@ async def test_memory_is_overcommitted_only_by_the_setting(tmp_path, autojump_cl
 
 async def crowded(nodes, **fields):
     """Return a sleeping guest, and one that has taken its memory."""
-    nodes[0].vmm._sleeper._reserved_percent = 0
+    nodes[0].vmm._steps.sleeper._reserved_percent = 0
     first = await running_guest(nodes, memory_mib=6000, **fields)
     await first.sleep()
     return first, await running_guest(nodes, name="second", memory_mib=6000)
@@ -279,7 +279,7 @@ async def test_a_higher_reserved_share_does_not_let_every_vm_wake(tmp_path, auto
         await eventually(lambda: nodes.record(first.vm_id).status.reserved_percent == 100)
         await second.call()
         with pytest.raises(ConflictError, match="no room"):
-            await first.vmm.wake_vm(first.vm_id)
+            await first.vmm.guests.wake_vm(first.vm_id)
 
 
 async def test_a_change_that_waits_for_memory_says_so_and_keeps_the_guest(tmp_path, autojump_clock):
@@ -296,7 +296,7 @@ async def test_a_change_that_waits_for_memory_says_so_and_keeps_the_guest(tmp_pa
 
 async def test_a_guest_that_is_unhealthy_after_a_late_wake_is_restarted(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._sleeper._reserved_percent = 0
+        nodes[0].vmm._steps.sleeper._reserved_percent = 0
         first = await running_guest(nodes, memory_mib=6000, health=HealthCheck(port=80, interval_s=2), restart="always")
         failing = first.process.guest.programs
         await first.sleep()
@@ -315,7 +315,7 @@ async def test_a_guest_that_is_unhealthy_after_a_late_wake_is_restarted(tmp_path
 
 async def test_deleted_vms_wake_in_turn_to_shut_down(tmp_path, autojump_clock, monkeypatch):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._sleeper._reserved_percent, guests, stops, stop = 0, [], [], FakeVm.stop
+        nodes[0].vmm._steps.sleeper._reserved_percent, guests, stops, stop = 0, [], [], FakeVm.stop
         for name in ("one", "two", "three"):
             await nodes.submit(VolumeCreated(name=name, size_gib=1), USER.account_id)
             volume = VolumeSpec(name=name, size_gib=1, path="/data")

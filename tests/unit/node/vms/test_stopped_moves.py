@@ -74,7 +74,7 @@ async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(
         await nodes[heir].vmm.set_cordon(Cordon.DRAINING)
         await trio.sleep(10)
         assert nodes.holder(vm_id) == heir
-        assert "snapshots" in nodes[heir].vmm.stay_reason(vm_id)
+        assert "snapshots" in nodes[heir].vmm.why.stay_reason(vm_id)
 
 
 @pytest.mark.parametrize("failover_s", sweep([20, 0], "faults"))

@@ -86,7 +86,7 @@ async def test_the_next_vm_follows_the_volume_and_waits_for_its_release(tmp_path
         second = await request(nodes, "second")
         await trio.sleep(30)
         assert nodes.holder(second) is None
-        assert "formation volume recover data" in nodes[0].vmm.pending_reason(second)
+        assert "formation volume recover data" in nodes[0].vmm.why.pending_reason(second)
         assert (await shown(nodes))["state"] == "releasing"
 
         await nodes.boot_machines(3)

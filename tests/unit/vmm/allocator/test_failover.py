@@ -120,7 +120,7 @@ async def test_vm_without_failover_waits_for_its_node(tmp_path: Path, autojump_c
         nodes.lose(first)
         await trio.sleep(1000)
         assert nodes.run_by() == [first]
-        assert nodes.rigs[other].service.failover_reason(VM).startswith("waiting for that node")
+        assert nodes.rigs[other].service.why.failover_reason(VM).startswith("waiting for that node")
         nodes.find(first)
         assert await nodes.run_alone() == first
         assert "vm.failed" not in nodes.rigs[first].state.verbs()
@@ -182,7 +182,7 @@ async def test_stopped_vm_fails_over_only_when_started(tmp_path: Path, autojump_
         await trio.sleep(200)
         assert nodes.run_by() == []
         assert view.vm_records[VM].placement.node_id == first  # type: ignore[union-attr] # it was placed
-        assert nodes.rigs[other].service.failover_reason(VM) == ""
+        assert nodes.rigs[other].service.why.failover_reason(VM) == ""
         await want(Desired.RUNNING)
         assert await nodes.run_alone() != first
 
@@ -198,9 +198,9 @@ async def test_failover_reason_gives_the_time_or_the_obstacle(tmp_path: Path, au
             record_of[name] = msgspec.structs.replace(record_of[name], capacity=full)
         nodes.lose(first)
         await trio.sleep(5)
-        assert "fails over in" in nodes.rigs[others[0]].service.failover_reason(VM)
+        assert "fails over in" in nodes.rigs[others[0]].service.why.failover_reason(VM)
         await trio.sleep(100)
-        assert "no node has enough capacity" in nodes.rigs[others[0]].service.failover_reason(VM)
+        assert "no node has enough capacity" in nodes.rigs[others[0]].service.why.failover_reason(VM)
         assert nodes.run_by() == []
         nodes.find(first)
         assert await nodes.run_alone() == first
@@ -306,10 +306,10 @@ async def test_drained_node_keeps_a_vm_that_cannot_move(tmp_path: Path, autojump
     async with cluster(tmp_path, failover_s=0) as nodes:
         first = await nodes.run_alone()
         await drain(nodes, first)
-        assert nodes.rigs[first].service.stay_reason(VM) == ""
+        assert nodes.rigs[first].service.why.stay_reason(VM) == ""
         await trio.sleep(100)
         assert nodes.run_by() == [first]
-        assert nodes.rigs[first].service.stay_reason(VM) == "migration failed: no streams here"
+        assert nodes.rigs[first].service.why.stay_reason(VM) == "migration failed: no streams here"
         assert nodes.rigs[first].view.vm_records[VM].status.reason == "migration failed: no streams here"
         assert "vm.stopping" not in nodes.rigs[first].state.verbs()
         view = nodes.rigs[first].view
@@ -319,7 +319,7 @@ async def test_drained_node_keeps_a_vm_that_cannot_move(tmp_path: Path, autojump
         ):
             vm = view.vm_records[VM]
             view.vm_records[VM] = msgspec.structs.replace(vm, spec=msgspec.structs.replace(vm.spec, **changes))
-            assert why in nodes.rigs[first].service.stay_reason(VM)
-            assert not nodes.rigs[next(name for name in NODES if name != first)].service.stay_reason(VM)
+            assert why in nodes.rigs[first].service.why.stay_reason(VM)
+            assert not nodes.rigs[next(name for name in NODES if name != first)].service.why.stay_reason(VM)
     again = make_rig(tmp_path / first, FakeHypervisor(clock=FakeClock()), node_id=first)
     assert again.service.cordon is Cordon.DRAINING

@@ -58,7 +58,7 @@ async def test_40_of_64_vms_run_with_capacity_for_40(tmp_path: Path, autojump_cl
     waiting = [each for each in view.vm_records if each not in running]
     assert len(waiting) == 24
     for each in waiting:
-        assert "1 vCPUs requested, 0 free" in rigs["n1"].service.pending_reason(each)
+        assert "1 vCPUs requested, 0 free" in rigs["n1"].service.why.pending_reason(each)
     for each in sorted(running)[:5]:
         view.deleted.add(each)
         del view.vm_records[each]
@@ -78,7 +78,7 @@ async def test_group_requested_at_once_is_placed_apart(tmp_path: Path, autojump_
     assert sorted(ours) == sorted(NODES)
     assert len({running[vm.vm_id] for vm in vms[6:]}) == 2
     waiting = next(vm.vm_id for vm in vms[:6] if vm.vm_id not in running)
-    assert rigs["n1"].service.pending_reason(waiting) == "every eligible node already has a VM of group db"
+    assert rigs["n1"].service.why.pending_reason(waiting) == "every eligible node already has a VM of group db"
 
 
 async def test_explain_ignores_the_vms_own_usage(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
@@ -86,7 +86,7 @@ async def test_explain_ignores_the_vms_own_usage(tmp_path: Path, autojump_clock:
     vm = record(vm_id(1), require={"node": "name-n3"})
     rigs, view = cluster(tmp_path, [vm], capacity)
     assert await settle(rigs, view) == {vm.vm_id: "n3"}
-    decision, verdicts = rigs["n1"].service.explain(vm.vm_id, vm.owner, vm.spec)
+    decision, verdicts = rigs["n1"].service.why.explain(vm.vm_id, vm.owner, vm.spec)
     assert decision.node_id == "n3"
     assert {verdict.node_id: verdict.fits for verdict in verdicts} == {"n1": False, "n2": False, "n3": True, "n4": False}
     assert verdicts[0].why == "label node is name-n1, not name-n3"
@@ -106,4 +106,4 @@ async def test_vms_with_the_same_host_port_go_to_different_nodes(
     running = await settle(rigs, view)
     assert sorted(running.values()) == sorted(NODES)
     (waiting,) = {vm.vm_id for vm in vms} - running.keys()
-    assert rigs["n1"].service.pending_reason(waiting) == f"port {port}/tcp is used by another VM on every eligible node"
+    assert rigs["n1"].service.why.pending_reason(waiting) == f"port {port}/tcp is used by another VM on every eligible node"

@@ -70,7 +70,7 @@ class Cluster:
 
     def why(self) -> str:
         """Return the first node's reason for the replica count."""
-        count = self.rigs["n1"].service.scaling(replica_id(1))
+        count = self.rigs["n1"].service.why.scaling(replica_id(1))
         assert count is not None
         return count.why
 
@@ -133,7 +133,7 @@ async def test_standby_replica_uses_no_capacity(tmp_path: Path, autojump_clock: 
         let_go = nodes.view.vm_records[replica_id(4)]
         assert let_go.placement is None
         assert let_go.status.phase is VmPhase.STANDBY
-        assert nodes.rigs["n2"].service.pending_reason(let_go.vm_id) == "its service does not need it now"
+        assert nodes.rigs["n2"].service.why.pending_reason(let_go.vm_id) == "its service does not need it now"
         nodes.load = lambda: 3.0
         await trio.sleep(400)
         assert len(nodes.running()) == 4
@@ -285,4 +285,4 @@ async def test_service_beyond_cluster_capacity_reports_the_shortfall(
         nodes.load = lambda: 5.0
         await trio.sleep(600)
         assert len(nodes.running()) == 4
-        assert "no node has enough capacity" in nodes.rigs["n1"].service.pending_reason(replica_id(5))
+        assert "no node has enough capacity" in nodes.rigs["n1"].service.why.pending_reason(replica_id(5))

@@ -44,7 +44,10 @@ async def test_gpus_are_assigned_to_vms_and_reused(tmp_path: Path, autojump_cloc
     given = {vm_id: vm.request.gpus for vm_id, vm in world.processes.items()}
     assert sorted(given.values()) == [("0000:01:00.0",), ("0000:02:00.0",)]
     (waiting,) = {A, B, C} - given.keys()
-    assert rig.service.pending_reason(waiting) == "no node has enough capacity; closest is name-n1: 1 RTX5090 requested, 0 free"
+    assert (
+        rig.service.why.pending_reason(waiting)
+        == "no node has enough capacity; closest is name-n1: 1 RTX5090 requested, 0 free"
+    )
 
     gone, stopped = sorted(given)
     view.deleted.add(gone)

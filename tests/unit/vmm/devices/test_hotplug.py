@@ -128,4 +128,4 @@ async def test_resizes_cannot_exceed_node_capacity(tmp_path: Path, autojump_cloc
         assert sorted(processes[vm_id].size.vcpus for vm_id in (VM, other)) == [1, 3]
         vm = next(vm for vm in rig.view.vms() if processes[vm.vm_id].size.vcpus == 1)
         assert vm.status.rest == "the node lacks capacity: 3 vCPUs requested, 1 free"
-        assert rig.service.capacity_shortfall(vm, msgspec.structs.replace(vm.spec, vcpus=1)) == ""
+        assert rig.service.why.capacity_shortfall(vm, msgspec.structs.replace(vm.spec, vcpus=1)) == ""

@@ -101,7 +101,7 @@ async def test_vm_is_placed_on_the_node_that_offers_its_shares(tmp_path: Path, a
         (process,) = [vm for rig in rigs.values() for vm in rig.hypervisor.world.processes.values()]
         assert process is rigs["n2"].hypervisor.world.processes[VM]
         assert process.request.shares == (MEDIA, SCRATCH)
-        _, verdicts = rigs["n1"].service.explain(VM, "did:key:z", view.vm_records[VM].spec)
+        _, verdicts = rigs["n1"].service.why.explain(VM, "did:key:z", view.vm_records[VM].spec)
         assert [verdict.why for verdict in verdicts if not verdict.fits] == [
             "offers no share scratch",
             "offers no writable share scratch",
@@ -123,5 +123,5 @@ async def test_vm_waits_if_no_node_offers_its_share(tmp_path: Path, autojump_clo
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.service.run)
         await trio.sleep(30)
-        assert rig.service.pending_reason(VM) == "no eligible node offers a share scratch"
+        assert rig.service.why.pending_reason(VM) == "no eligible node offers a share scratch"
         nursery.cancel_scope.cancel()

@@ -101,8 +101,8 @@ def why_not_yet(on: FaultyCluster) -> str:
         return "it is deleted"
     services = [rig.service for rig in on.rigs.values()]
     if vm.placement is None:
-        return next(filter(None, (service.pending_reason(VM) for service in services)), "")
-    return vm.status.reason or next(filter(None, (service.expiry_reason(VM) for service in services)), "")
+        return next(filter(None, (service.why.pending_reason(VM) for service in services)), "")
+    return vm.status.reason or next(filter(None, (service.why.expiry_reason(VM) for service in services)), "")
 
 
 async def settle(on: FaultyCluster, desired: Desired | None) -> list[str]:

@@ -263,7 +263,7 @@ async def test_drain_migrates_a_vm_without_failover(tmp_path: Path, autojump_clo
         await trio.sleep(AFTER_S)
         await on.settle()
         assert (on.holder, on.guest(second).memory) == (second, MEMORY)
-        assert on.rigs[second].service.stay_reason(VM) == on.reason == "migration failed: no memory"
+        assert on.rigs[second].service.why.stay_reason(VM) == on.reason == "migration failed: no memory"
 
 
 async def test_drain_migrates_a_vm_without_stopping_it(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
@@ -279,7 +279,7 @@ async def test_drain_migrates_a_vm_without_stopping_it(tmp_path: Path, autojump_
         last = next(name for name in NODES if name not in (source, second))
         on.rigs[last].hypervisor.faults["receive"] = [UnavailableError("busy") for _ in range(TRY_COUNT_MAX)]
         await drain(on, second)
-        await on.until(lambda: "busy" in on.rigs[second].service.stay_reason(VM))
+        await on.until(lambda: "busy" in on.rigs[second].service.why.stay_reason(VM))
         await trio.sleep(60)
         assert on.runs_on() == (second,)
         assert on.guest(second).memory == MEMORY

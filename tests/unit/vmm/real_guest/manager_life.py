@@ -94,7 +94,7 @@ async def main() -> None:
         while "vm.booted" not in rig.state.verbs():  # noqa: ASYNC110 - a process
             await trio.sleep(0.02)
         if moment[0] == "stop":
-            die_at(rig.service._need_running_vm(VM), *moment)
+            die_at(rig.service.guests.require(VM), *moment)
         delete_vm(rig)
         await rig.service.reconcile_vm(VM)
         await trio.sleep(60)

@@ -143,7 +143,7 @@ async def test_guest_lifecycle_across_node_restarts(tmp_path: Path) -> None:
         await machine.until_phase(VmPhase.RUNNING)
         assert view.vm_records[VM].status.ports == ports
         assert b"200" in (await machine.get_page()).splitlines()[0]
-        assert await vmm.read_log(VM, 100)
+        assert await vmm.guests.read_log(VM, 100)
         del view.vm_records[VM]
         view.deleted.add(VM)
         await vmm.reconcile_vm(VM)

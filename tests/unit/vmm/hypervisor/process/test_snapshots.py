@@ -194,7 +194,7 @@ async def test_clone_starts_on_the_source_node_with_a_copy_of_the_disks(
         process(rig).memory = "its own"
         await snapshot(rig, "a")
         rig.view.vm_records[CLONE] = record(CLONE, name="copy", source=f"{VM}/a")
-        decision, verdicts = rig.service.explain(CLONE, "did:key:z", rig.view.vm_records[CLONE].spec)
+        decision, verdicts = rig.service.why.explain(CLONE, "did:key:z", rig.view.vm_records[CLONE].spec)
         assert (decision.node_id, len(verdicts)) == ("n1", 1)
         await rig.service.reconcile_vm(CLONE)
         with trio.fail_after(60):

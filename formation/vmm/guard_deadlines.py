@@ -1,0 +1,61 @@
+"""Writes the deadlines at which the guards of running VMs end them."""
+
+from __future__ import annotations
+
+import structlog
+
+from formation.core.errors import HostError
+from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.leases import shutdown_grace_s
+from formation.vmm.lifecycle.context import LifecycleContext
+
+log = structlog.get_logger(__name__)
+
+# A guard asks its guest to shut down this much later than a running node would.
+GUARD_DELAY_S = 0.5
+
+
+class GuardDeadlines:
+    """Keeps the guards in step with the leases."""
+
+    def __init__(self, context: LifecycleContext) -> None:
+        self._state, self._hypervisor = context.state, context.hypervisor
+        self._leases, self._observer = context.leases, context.observer
+        self._guarded: dict[str, tuple[BootedVm, float, float]] = {}
+        """VM id -> (process, deadline, shutdown grace) as last written for its guard."""
+
+    def extend(self, vm_id: str, until_s: float) -> bool:
+        """Give a guard a new deadline, and return whether it was written."""
+        self._guarded.pop(vm_id, None)
+        try:
+            self._hypervisor.extend_lease(vm_id, until_s)
+        except HostError as exc:
+            # The guard kills the VM at the previous deadline, and this node then boots it again.
+            log.error("vm.lease_not_written", vm_id=vm_id, error=exc.message)
+            return False
+        return True
+
+    def refresh(self) -> None:
+        """Update the guards of all running VMs. A committee change can give deadlines to VMs that had none."""
+        self._leases.refresh()
+        running = self._observer.running()
+        self._guarded = {vm_id: known for vm_id, known in self._guarded.items() if vm_id in running}
+        for process in running.values():
+            self.update(process)
+
+    def update(self, vm: BootedVm) -> None:
+        """Give a guard its deadline and grace period if they changed without a renewal: by a policy, or by an upgrade."""
+        vm_id = vm.vm_id
+        record, until_s = self._state.view.vm(vm_id), self._leases.guard_deadline_s(vm_id)
+        if record is None or until_s is None:
+            return
+        # If the node is running, it requests the shutdown before the guard does.
+        grace_s = max(0.0, shutdown_grace_s(record.spec) - GUARD_DELAY_S)
+        if self._guarded.get(vm_id) == (vm, until_s, grace_s) or not self.extend(vm_id, until_s):
+            return
+        try:
+            self._hypervisor.set_shutdown_grace(vm_id, grace_s)
+        except HostError as exc:
+            log.error("vm.lease_not_written", vm_id=vm_id, error=exc.message)
+        else:
+            self._guarded[vm_id] = (vm, until_s, grace_s)
