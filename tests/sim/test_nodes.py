@@ -19,6 +19,8 @@ REGRESSIONS = {
     "the first write to a copied directory comes during an update": 702,
     "a full disk pauses a guest that has a health check": 1881,
     "the disk is full at the first boot after a restore": 504,
+    "a service hangs during a live migration": 4785,
+    "a hung service is idle for long enough to sleep": 1062,
 }
 KNOWN_FAULTS = {"stale-status-with-wrong-clock": 1133, "stale-status-with-full-disk": 2546}
 # Three nodes, with a failover and an update.

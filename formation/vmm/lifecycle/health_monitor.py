@@ -27,7 +27,7 @@ from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.states import Present, Running
 from formation.vmm.machine.steps import Trait
-from formation.vmm.machine.transition import HealthChanged
+from formation.vmm.machine.transition import HealthChanged, Signal
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secret_uses import digests_of
 
@@ -60,7 +60,9 @@ async def watch_health(
                 log.info("vm.health", vm_id=vm.vm_id, state=tracker.state, why=why)
             if not why:
                 context.post(vm, HealthChanged(Health.HEALTHY, probe.obstacle, has_passed=not probe.obstacle))
-            elif tracker.state is not Health.HEALTHY and (is_changed or trio.current_time() >= post_at_s):
+            elif tracker.state is Health.HEALTHY:
+                context.post(vm, Signal.CHECK_FAILED)
+            elif is_changed or trio.current_time() >= post_at_s:
                 post_at_s = trio.current_time() + ERROR_INTERVAL_S
                 prefix = NOT_HEALTHY_YET if tracker.state is Health.STARTING else f"{CHECK_FAILED}{check.retries} times: "
                 context.post(vm, HealthChanged(tracker.state, prefix + why, may_restart=spec.restart is not Restart.NEVER))

@@ -16,6 +16,8 @@ class Service:
     health: Health = Health.HEALTHY
     has_passed: bool = False
     """Whether its check is known to have passed in this boot. Until then, no check may stop it."""
+    is_suspect: bool = False
+    """Its last check has failed. It stays awake for the verdict, because each wake starts the count anew."""
     check_error: str = ""
     problem: str = ""
     """The guest's report, as far as it may be published yet."""

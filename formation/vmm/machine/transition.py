@@ -38,6 +38,8 @@ class Signal(Enum):
     READY = auto()
     PAUSED = auto()
     RESUMED = auto()
+    CHECK_FAILED = auto()
+    """A healthy service has failed a check, and has retries left."""
     IDLE = auto()
     TRAFFIC_ARRIVED = auto()
     SAVE_BEGAN = auto()
@@ -142,7 +144,9 @@ def _apply_to_present(guest: Present, event: GuestEvent) -> Guest | None:
 def _apply_to_sleep(guest: Present, event: GuestEvent) -> Guest | None:
     vm, service = guest.vm, guest.service
     match guest, event:
-        case Running(), Signal.IDLE if service.health is Health.HEALTHY:
+        case Running(), Signal.CHECK_FAILED:
+            return Running(vm, replace(service, is_suspect=True))
+        case Running(), Signal.IDLE if service.health is Health.HEALTHY and not service.is_suspect:
             return Running(vm, service, must_sleep=True)
         case Running(), Signal.SAVE_BEGAN:
             return Saving(vm, service)
@@ -164,7 +168,7 @@ def _apply_to_sleep(guest: Present, event: GuestEvent) -> Guest | None:
 
 def _change_health(guest: Running, change: HealthChanged) -> Guest:
     has_passed = guest.service.has_passed or change.has_passed
-    service = replace(guest.service, health=change.health, has_passed=has_passed, check_error=change.error)
+    service = replace(guest.service, health=change.health, has_passed=has_passed, is_suspect=False, check_error=change.error)
     if change.health is Health.UNHEALTHY and has_passed and change.may_restart:
         return Failing(guest.vm, service, End(Cause.UNHEALTHY, change.error))
     return Running(guest.vm, service, guest.must_sleep and change.health is Health.HEALTHY)

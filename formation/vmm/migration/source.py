@@ -42,14 +42,15 @@ import trio
 
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, FormationError, HostError, QuorumError, UnavailableError
-from formation.core.event import VmMoving
+from formation.core.event import VmBooted, VmMoving
 from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.restriction import permits
-from formation.core.spec import NodeRecord, VmRecord
+from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.p2p.router.framing import request_on, send_frame
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.p2p.transport import ByteStream
+from formation.state.change_feed import Level
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.retention import Handover
@@ -269,14 +270,21 @@ class Migration:
             await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
             self._promised[vm_id] = Handover(to=NodeId(to.node_id), point=point)
 
+    def _departure(self, record: VmRecord, to: NodeRecord) -> VmMoving | VmBooted:
+        """Return the status during a migration. It tells the target whether the service has been healthy in this boot."""
+        shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        trace_id, generation = record.trace_id, record.spec.generation
+        if record.spec.health is not None and shown.phase is not VmPhase.RUNNING:
+            return VmBooted(trace_id=trace_id, generation=generation, reason=shown.reason)
+        return VmMoving(trace_id=trace_id, generation=generation, reason=MOVING_TO + to.name, to_node=to.node_id)
+
     async def _send_to(self, record: VmRecord, vm: BootedVm, to: NodeRecord, began_s: float) -> None:
         vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self._ledger.get(record.vm_id)
         assert record.placement is not None
         assert held is not None
         log.info("vm.moves", vm_id=vm_id, to=to_id)
         # This is durable on return, so the current lane is known after a restart (rule 2).
-        event = VmMoving(trace_id=record.trace_id, generation=record.spec.generation, reason=MOVING_TO + to.name, to_node=to_id)
-        await self._state.append_event(event, vm_id)
+        await self._state.append_event(self._departure(record, to), vm_id)
         stream = await self._streams.open_stream(to_id, PROTOCOL)
         try:
             offer = Offer(PlacementRef(vm_id, *record.placement.fence), vm.generation, vm.capabilities.name, vm.recipe)

@@ -6,7 +6,7 @@ import structlog
 
 from formation.core.errors import FormationError, HostError
 from formation.core.event import VmMoved, VmScheduled
-from formation.core.spec import VmRecord
+from formation.core.spec import VmPhase, VmRecord
 from formation.core.units import format_duration
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.devices.passthrough import HostDevices
@@ -98,8 +98,9 @@ class Handover:
         assert placement is not None
         came = await self._arrivals.take(record)
         if came.vm is not None and came.vm is not runtime.vm:
-            # It keeps its traffic, but this node has not seen its check pass.
-            runtime.post(Started(came.vm, Service()))
+            # The status is still the source's, which reports `running` only after the check has passed in this boot.
+            has_passed = record.spec.health is not None and record.status.phase is VmPhase.RUNNING
+            runtime.post(Started(came.vm, Service(has_passed=has_passed)))
             self._supervisor.watch_soon(came.vm)
         runtime.granted = None
         if self._host_devices is not None and came.vm is not None:

@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from formation.core.codec import encode
+from formation.core.health import HealthCheck
 from formation.node.proxy.migrate import PERMIT_VERB
 from formation.testing.hypervisor import FakeVm
 from tests.unit.node.asgi import Answer
-from tests.unit.node.nodes import OTHER, Nodes, eventually, running
+from tests.unit.node.nodes import OTHER, Nodes, eventually, requested, running
 
 Clock = trio.abc.Clock
 MEMORY = "41 requests served"
@@ -147,3 +149,27 @@ async def test_an_owner_can_request_a_migration_through_any_node(tmp_path: Path,
         # The holder's local operator needs no permit.
         assert (await post(on, target, {"to": f"n{source}"})).json()["node"] == f"n{source}"
         await eventually(lambda: on.watcher.runs_on() == (source,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_passed", [False, True])
+async def test_a_failing_check_stops_a_migrated_guest_only_if_it_has_passed(tmp_path, autojump_clock, monkeypatch, has_passed):
+    error = "" if has_passed else "importing"
+
+    async def check(_probe):
+        return error
+
+    monkeypatch.setattr("formation.vmm.lifecycle.health_monitor._Probe.run", check)
+    async with running(tmp_path, voters=2, hosts=frozenset({0, 1})) as nodes:
+        event = requested(await nodes.build(), "web")
+        event = replace(event, health=HealthCheck(command=("check",), interval_s=5, start_period_s=0))
+        vm_id = (await nodes.client(0).post("/v1/intents", nodes.sign(event).signed.raw)).json()["object_id"]
+        await trio.sleep(30)
+        on, error = Stage(nodes, vm_id, Watcher(nodes, vm_id)), "importing"
+        source = on.holder
+        await nodes[source].vmm.move_vm(vm_id)
+        await eventually(lambda: on.watcher.runs_on() == (1 - source,))
+        guest = on.guest(1 - source)
+        await trio.sleep(60)
+        assert guest.has_ended == has_passed
+        await nodes.phase(vm_id, "booting")
