@@ -36,12 +36,17 @@ PROGRAM = "qemu-system-x86_64"
 CLOUD_HYPERVISOR_ENV = "FORMATION_CLOUD_HYPERVISOR"
 """Path of the binary, if it is not in PATH."""
 CLOUD_HYPERVISOR_HINT = f"install version {VERSION_MIN} or later in PATH, or set ${CLOUD_HYPERVISOR_ENV} to its path"
-VERSION_DEADLINE_S = 10.0
+# QEMU responds in 30 ms, but first loads about 50 libraries. That is slow on a busy disk, as just after a host boots.
+VERSION_DEADLINE_S = 120.0
 READY_DEADLINE_S = {"kvm": 60.0, "tcg": 120.0}
 """Boot deadline. Linux boots in 1 s under KVM and in 5 to 20 s under TCG, or longer on a busy host."""
 
 _QEMU_PROBE_FILE = "accelerator.json"
 _CLOUD_HYPERVISOR_PROBE_FILE = "accelerator-cloud-hypervisor.json"
+
+
+class _NoResponseError(HostError):
+    """A hypervisor is installed, but did not print its version in time."""
 
 
 async def choose_hypervisor(kind: str, *, accelerator: str, data_dir: Path, quota: Quota = NO_QUOTA) -> Hypervisor:
@@ -53,7 +58,7 @@ async def choose_hypervisor(kind: str, *, accelerator: str, data_dir: Path, quot
       data_dir: the node's data directory; VMs are stored in its `vms`.
 
     Raises:
-      HostError: the host lacks a hypervisor, accelerator or limit that was explicitly requested.
+      HostError: the host lacks a hypervisor, accelerator or limit that was explicitly requested, or is too busy to tell.
     """
     folder = data_dir / "vms"
     if kind != "none":
@@ -88,6 +93,10 @@ async def _choose(kind: str, accelerator: str, folder: Path, quota: Quota) -> Hy
                 raise
             errors[one] = exc
     if not drivers:
+        for error in errors.values():
+            if isinstance(error, _NoResponseError):
+                # The choice lasts as long as the node runs. If the start fails instead, systemd repeats it.
+                raise error
         return MissingHypervisor(errors[QEMU].message, hint=errors[QEMU].hint)
     usable = tuple(drivers)
     for vm_id in await trio.to_thread.run_sync(vm_ids_in, folder):
@@ -231,7 +240,9 @@ def _version(path: Path, *, hint: str) -> str:
     except OSError as exc:
         raise HostError(f"{path.name} cannot be started: {exc.strerror}", hint=hint) from exc
     except subprocess.TimeoutExpired as exc:
-        raise HostError(f"{path.name} --version timed out", hint=hint) from exc
+        raise _NoResponseError(
+            f"{path.name} --version timed out", hint="check whether the host is overloaded, and try again"
+        ) from exc
     # `QEMU emulator version 7.2.22 (Debian …)`, `cloud-hypervisor v53.0`.
     match = re.search(rb"(?:version |\bv)(\d+\.\d+(?:\.\d+)?)", done.stdout)
     if match is None:

@@ -41,6 +41,16 @@ async def test_hypervisor_none_runs_no_vms(tmp_path: Path) -> None:
     assert (await choose_hypervisor("none", accelerator="auto", data_dir=tmp_path)).capabilities.name == ""
 
 
+async def test_slow_qemu_does_not_count_as_missing(tmp_path, monkeypatch):
+    program = tmp_path / PROGRAM
+    program.write_text("#!/bin/sh\nexec sleep 60\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/sbin:/usr/bin:/sbin:/bin")
+    monkeypatch.setattr("formation.vmm.hypervisor.detect.VERSION_DEADLINE_S", 0.1)
+    with pytest.raises(HostError, match="timed out"):
+        await choose_hypervisor("auto", accelerator="tcg", data_dir=tmp_path / "data")
+
+
 async def test_broken_qemu_counts_as_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / PROGRAM
     program.write_text("#!/bin/sh\necho hello\n")
