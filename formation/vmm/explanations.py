@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from formation.core.model.workload.reasons import LAPSED_REASON, SPARE_REASON
+from formation.core.model.workload.reasons import LAPSED_REASON, SPARE_REASON, STALLED
 from formation.core.spec import Cordon, Desired, VmRecord, VmSpec
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
@@ -33,6 +33,11 @@ class Explanations:
         """Return what a local VM's boot is waiting for; empty if it is not waiting."""
         runtime = self._observer.runtimes.get(vm_id)
         return "" if runtime is None else runtime.dependency_wait
+
+    def stall_reason(self, vm_id: str) -> str:
+        """Return why the hypervisor has paused a local guest; empty if it has not."""
+        vm = runtime.live_vm if (runtime := self._observer.runtimes.get(vm_id)) else None
+        return STALLED + vm.stall_reason if vm is not None and vm.stall_reason else ""
 
     def pending_reason(self, vm_id: str) -> str:
         """Explain why a VM is not placed yet; empty if it is placed or unknown."""

@@ -279,6 +279,9 @@ class NodeQueries:
         elif waiting := self.vmm.why.dependency_wait(record.vm_id):
             # Without a quorum, the status still shows the time before a power cut.
             phase, reason = VmPhase.BOOTING, waiting
+        elif stall := self.vmm.why.stall_reason(record.vm_id):
+            # The full disk that has paused the guest may also keep this node from storing that status.
+            reason = stall
         elif phase not in _ENDED or record.status.generation < record.spec.generation:
             # The VM is active, or has a pending intent that is newer than its last status.
             holder = NodeId(record.placement.node_id)

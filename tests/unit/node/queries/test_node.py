@@ -171,3 +171,11 @@ async def test_a_vm_claimed_by_a_node_without_a_hypervisor_names_that_node(tmp_p
         await nodes[3].state.append_event(VmClaimed(why="it fits", ttl_ms=60_000), vm_id, level=Level.FINAL)
         await eventually(lambda: nodes[0].state.view.claim(vm_id) is not None)
         assert nodes[0].reads.vm(nodes[0].state.view.vms()[0])["node"] == "n3"
+
+
+async def test_a_paused_guest_shows_before_its_status_is_stored(tmp_path, autojump_clock):
+    async with running(tmp_path) as nodes:
+        vm_id, guest = await nodes.boot()
+        record = nodes[0].state.view.vm(vm_id)
+        guest.stall_reason = "its node's disk is full"
+        assert nodes[0].reads.vm(record)["reason"] == "the guest is paused: its node's disk is full"
