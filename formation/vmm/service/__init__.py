@@ -43,9 +43,6 @@ from formation.vmm.devices.shares import labels_of_shares
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.eviction import migration_blocker
-from formation.vmm.explanations import Explanations
-from formation.vmm.guard_deadlines import GuardDeadlines
-from formation.vmm.guest_access import GuestAccess
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities, Hypervisor, need_feature
 from formation.vmm.leases import Leases
@@ -68,6 +65,9 @@ from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SECRETS_FOLDER, SecretStore
+from formation.vmm.service.explanations import Explanations
+from formation.vmm.service.guard_deadlines import GuardDeadlines
+from formation.vmm.service.guest_access import GuestAccess
 
 log = structlog.get_logger(__name__)
 
