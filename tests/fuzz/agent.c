@@ -68,6 +68,8 @@ static void begin_with_copy(char *data, size_t size) { begin_program(memcpy(mall
 #define begin_program begin_with_copy
 #define fork_beside_service(reports) forked
 #define refresh_guest(...) 0
+#define request_backlog_scan() 0
+#define keep_backlogs() 0
 #include <agent.c>
 
 /* Feed the input several times, so that a short one can fill a window, and in pages, as the port delivers it. */
