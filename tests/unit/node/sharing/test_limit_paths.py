@@ -34,15 +34,16 @@ async def slow_change(*_: object) -> None:
     await trio.sleep(1)
 
 
-async def fail_before_boot(nodes: Cluster, vm_id: str, resume: trio.Event) -> None:
+async def fail_before_boot(nodes: Cluster, vm_id: str, resume: trio.Event, *, is_retried: bool = False) -> None:
     """Make a placed VM too large for its limit before its first boot, and lift the limit once it has failed."""
     await nodes.reach(vm_id, "attaching")
     await nodes.force(VmResized(disk_gib=20), vm_id)
     await trio.sleep(1)
     resume.set()
-    await nodes.reach(vm_id, "failed")
-    assert "the account's limit is 10GiB disk" in nodes.shown(vm_id)["reason"]
-    await eventually(lambda: nodes.vm(vm_id).status.revision == nodes.vm(vm_id).spec.revision)
+    await eventually(lambda: "the account's limit is 10GiB disk" in nodes.shown(vm_id)["reason"])
+    if not is_retried:
+        await nodes.reach(vm_id, "failed")
+        await eventually(lambda: nodes.vm(vm_id).status.revision == nodes.vm(vm_id).spec.revision)
     await nodes.allow(USER.account_id, disk_gib=None)
 
 
@@ -73,8 +74,8 @@ async def test_a_rejected_recovery_later_gets_its_disks(tmp_path: Path, monkeypa
         resume = pause_before_boot(monkeypatch)
         await nodes.submit(VmRecovered(node_id=nodes[0].key.node_id, disk_id=disks.id), vm_id)
         await nodes.allow(USER.account_id, disk_gib=10)
-        await fail_before_boot(nodes, vm_id, resume)
-        await nodes.set_desired(vm_id, Desired.RUNNING)
+        await fail_before_boot(nodes, vm_id, resume, is_retried=True)
+        await nodes.reach(vm_id, "running")
         assert nodes.shown(vm_id)["reason"] == ""
         assert await nodes[0].vmm.disks.list() == ()
 

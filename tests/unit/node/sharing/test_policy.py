@@ -225,8 +225,8 @@ async def test_a_snapshot_or_a_retained_disk_brings_no_size_beyond_a_limit(tmp_p
         (disks,) = await nodes[0].vmm.disks.list()
         os.truncate(retained / disks.id / disk_file(ROOT_DISK), 10 * GIB)
         await nodes.submit(VmRecovered(node_id=nodes[0].key.node_id, disk_id=disks.id), vm_id)
-        await nodes.reach(vm_id, "failed")
-        assert "the account's limit is 5GiB disk" in nodes.shown(vm_id)["reason"]
+        await eventually(lambda: "the account's limit is 5GiB disk" in nodes.shown(vm_id)["reason"])
+        assert not nodes.running_on_n0()
         assert (retained / disks.id).exists()
 
 
