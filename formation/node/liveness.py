@@ -6,6 +6,8 @@ within seconds. This local view decides where new VMs go, never which node owns 
 
 from __future__ import annotations
 
+import trio
+
 from formation.core.clock import NS_PER_S, Clock
 from formation.core.ids import NodeId
 
@@ -13,6 +15,14 @@ from formation.core.ids import NodeId
 GRACE_S = 1.0
 # Bounds memory, because anyone can connect with new keys. Far above any supported cluster size.
 GONE_COUNT_MAX = 4096
+
+
+class SteadyClock:
+    """trio's clock. By a wall clock that is set back, a dead node would stay alive."""
+
+    def now_ns(self) -> int:
+        """Nanoseconds since an arbitrary start."""
+        return int(trio.current_time() * NS_PER_S)
 
 
 class Liveness:

@@ -42,7 +42,7 @@ from formation.node.cluster.join_server import JoinServer
 from formation.node.dispatch import Dispatch
 from formation.node.identity import load_or_make_key, read_network_key
 from formation.node.images.gc_roots import image_needs
-from formation.node.liveness import Liveness
+from formation.node.liveness import Liveness, SteadyClock
 from formation.node.mesh_backend import MakeFabric, choose_fabric, choose_shortcut, share_port
 from formation.node.proxy.attach import Attach
 from formation.node.proxy.forward import RequestForwarder
@@ -201,7 +201,7 @@ def assemble(
 ) -> Node:
     """Connect the services to the given adapters, which are fakes in tests."""
     state = StateService(manifest=manifest, key=key, store=store, p2p=p2p, clock=clock, rng=rng)
-    liveness = Liveness(own_id=key.node_id, clock=clock)
+    liveness = Liveness(own_id=key.node_id, clock=SteadyClock())
 
     def may_host(node_id: NodeId) -> bool:
         """Exclude dismissed nodes, which may still be connected but cannot claim a VM."""
