@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from formation.client.vms.condition import is_failing
 from formation.core.app import AppRecord, AppRelease, Outcome
+from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
@@ -68,6 +69,13 @@ class ObservedVm:
     def is_up(self) -> bool:
         """Whether its service runs. Unlike `is_serving`, this does not lapse while a new route's port is checked."""
         return self.phase is VmPhase.RUNNING and not self.is_failing
+
+    @property
+    def has_been_up(self) -> bool:
+        """Whether its service has run. A new placement starts without a status, so its cause is the evidence."""
+        placement = self.record.placement
+        is_placed_again = self.spec.recovery is not None or (placement is not None and bool(failover_source(placement)))
+        return self.is_up or bool(self.record.status.boot_ms) or is_placed_again
 
     @property
     def is_standby(self) -> bool:

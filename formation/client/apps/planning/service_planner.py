@@ -166,7 +166,7 @@ class ServicePlanner:
         steps += [AttachVolume(spec.name, volume) for volume in attached]
         if redefined:
             # Only a definition that has worked is worth going back to.
-            has_worked = vm.is_up or self._observed.applied is not None
+            has_worked = vm.has_been_up or self._observed.applied is not None
             steps.append(RedefineVm(spec, has_trial=has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)))
         steps.append(StartVm(spec.name))
         self._main += steps if vm.is_standby else [*steps, AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling))]
