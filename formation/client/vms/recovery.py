@@ -63,7 +63,8 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
     holders = sorted({str(nodes.get(one, {}).get("name", one)) for point in points for one in point.holders})
     raise ConflictError(
         f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
-        hint=(f"start {' or '.join(holders)}, or " if holders else "") + "start the VM without its data: --empty",
+        hint=(f"start {' or '.join(holders)}, or " if holders else "")
+        + "start the VM without its data: --empty; first look for earlier disks to use with --disk: formation disk list",
     )
 
 

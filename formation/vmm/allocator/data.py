@@ -42,7 +42,10 @@ def data_blocker(points: Sequence[Point], spec: VmSpec, *, is_up: Callable[[str]
     """
     live = [node_id for node_id in copy_ranks(points) if is_up(node_id)]
     if not live:
-        return f"no reachable node has a copy of its disks; to start without them: formation vm recover {spec.name} --empty"
+        return (
+            "no reachable node has a copy of its disks; look for earlier ones with formation disk list; "
+            f"to start without them: formation vm recover {spec.name} --empty"
+        )
     if needs_standby and not any(permits(spec.only_on, node_id) for node_id in live):
         return f"no reachable node has the keys of its copies; send them with: formation vm recover {spec.name}"
     return ""

@@ -214,6 +214,8 @@ class Placer:
 
     def _data_blocker(self, record: VmRecord) -> str:
         """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
+        if (node := self._awaited_node(record)) is not None and not self.is_up(node.node_id):
+            return f"it waits for {node.name}, which is unreachable; if that is lost: formation vm recover {record.spec.name}"
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
         points = start_points_of(self._state.view, record.vm_id)
         if (holder and self.is_up(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
@@ -325,7 +327,7 @@ class Placer:
                 spread[node_id] += 1
         return Constraints(
             only_on=self._named_nodes(spec),
-            require=spec.require | self._where_source_is(vm_id, spec) | self._where_disks_are(vm_id, spec),
+            require=spec.require | self._where_source_is(vm_id, spec) | self._where_disks_are(vm_id),
             apart=spec.apart,
             apart_from=frozenset(apart),
             spread_counts=spread,
@@ -336,18 +338,21 @@ class Placer:
             | volume_rejections(self._state.view, owner, spec, nodes),
         )
 
-    def _where_disks_are(self, vm_id: str, spec: VmSpec) -> dict[str, str]:
-        """Return the label that pins an unplaced VM to its recovery target, or to the node with its standby disks."""
+    def _where_disks_are(self, vm_id: str) -> dict[str, str]:
+        """Return the label that pins a VM to the node that it awaits. A lost one must not prevent another recovery."""
         record = self._state.view.vm(vm_id)
-        if record is None or record.placement is not None:
-            return {}
+        node = None if record is None else self._awaited_node(record)
+        return {"node": node.name} if node is not None and self.is_up(node.node_id) else {}
+
+    def _awaited_node(self, record: VmRecord) -> NodeRecord | None:
+        """Return the target of an unplaced VM's recovery, or the node with its standby disks."""
+        spec = record.spec
         if node_id := self.parked_at(record):
             if spec.failover_s and self._absence.absent_s(node_id) >= spec.failover_s:
-                return {}
-        elif spec.recovery is not None and self._state.view.claim(vm_id) is None:
+                return None
+        elif spec.recovery is not None and self._state.view.claim(record.vm_id) is None:
             node_id = spec.recovery.node_id
-        node = self._state.view.node(node_id) if node_id else None
-        return {} if node is None else {"node": node.name}
+        return self._state.view.node(node_id) if node_id else None
 
     def _where_source_is(self, vm_id: str, spec: VmSpec) -> dict[str, str]:
         """Return the label that pins a clone to the node with its source snapshot, until it has booted."""

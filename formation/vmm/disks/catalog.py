@@ -16,7 +16,7 @@ import trio
 from formation.core.failover import is_disposable
 from formation.core.files.formats import encode_file, read_file
 from formation.core.model.copies import PointRef
-from formation.core.spec import VmRecord
+from formation.core.spec import Desired, VmRecord
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 _FILE_NAME = "disks.json"
@@ -78,6 +78,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     receipt: DiskReceipt | None = None
     passed_boot_ms: int = 0
     """The start time of the last guest that has passed its health check."""
+    stopped_generation: int | None = None
+    """The generation in which the owner last stopped the VM, until its next boot."""
     was_listening: bool | None = None
     """Whether the last confirmed definition opened its ports; None: this node has not seen it run."""
     service: str = ""
@@ -99,6 +101,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
             depends_on=tuple(dependency.name for dependency in spec.depends_on),
             is_disposable=is_disposable(spec),
             revision=max(self.revision, spec.revision),
+            stopped_generation=spec.generation if spec.desired is Desired.STOPPED else self.stopped_generation,
             volumes=volumes,
             snapshots=self.snapshots.updated(frozenset(snapshot.name for snapshot in spec.snapshots), is_later=is_later),
             detached=self.detached - volumes.wanted,

@@ -186,7 +186,7 @@ class Retention:
             if disk_id:
                 await self._resume(vm_id, disk_id)
         detached = frozenset(self._hypervisor.volumes(vm_id)) - entry.volumes.wanted
-        await self.catalog.put(vm_id, msgspec.structs.replace(entry, detached=detached))
+        await self.catalog.put(vm_id, msgspec.structs.replace(entry, detached=detached, stopped_generation=None))
 
     def is_first_boot(self, record: VmRecord) -> bool:
         """Whether a VM has not run under its placement yet. A change that is applied after a failed start also sets `has`."""
@@ -203,6 +203,12 @@ class Retention:
     def has_started_empty(self, record: VmRecord) -> bool:
         """Whether the VM lost its disks and got empty ones in this generation."""
         return bool(self.notice(record)) and not self.catalog.get(record.vm_id).is_restored
+
+    def is_empty_by_request(self, record: VmRecord) -> bool:
+        """Whether the VM has started empty after a recovery that named neither a point nor disks."""
+        recovery, backups = record.spec.recovery, self._state.view.backup_set(record.vm_id)
+        has_no_source = recovery is not None and not recovery.disk_id and backups is not None and backups.head is None
+        return has_no_source and self.has_started_empty(record)
 
     def _set_to_resume(self, record: VmRecord) -> str:
         recovery, placement = record.spec.recovery, record.placement
@@ -378,7 +384,7 @@ class Retention:
         """Turn the originals of an unconfirmed move into an ordinary retained set. Raises `HostError`."""
         async with self._lock:
             if (origin := self.origins.get(disk_id)) is not None:
-                reason = f"{origin.reason}, which did not confirm that it has these disks"
+                reason = f"{origin.reason}, which did not confirm that these disks are safe"
                 kept = self.origins[disk_id] = msgspec.structs.replace(origin, reason=reason, moved_at=None, moved_as=None)
                 log.warning("vm.disks_retained", vm_id=origin.vm_id, disk_id=disk_id, reason=reason)
                 await trio.to_thread.run_sync(self.folders.write_origin, disk_id, kept)

@@ -196,13 +196,22 @@ class NamedVolumes:
                 await self._retention.remove(volume.disk_id)
             await self._on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
-        elif volume.point is not None and self._state.view.volume_point(volume) is not None:
+        elif volume.point is not None and self._is_point_wanted(record, volume):
             await self._take_from_point(record, name, volume.point)
         elif volume.disk_id and not self._retention.has_started_empty(record):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
             )
+
+    def _is_point_wanted(self, record: VmRecord, volume: VolumeRecord) -> bool:
+        """Whether a volume has a point, other than one of this VM that its owner has declined with `vm recover --empty`."""
+        point, recovery = self._state.view.volume_point(volume), record.spec.recovery
+        if point is None or volume.point is None:
+            return False
+        is_earlier = recovery is not None and volume.point.set_id == record.vm_id and point.fence < recovery.fence
+        is_in_point = 0 < volume.taken_ms <= point.taken_ms
+        return not (is_earlier and is_in_point and self._retention.is_empty_by_request(record))
 
     def _attached(self, record: VmRecord, name: str) -> VolumeRecord:
         volume = self._state.view.volume(record.owner, name)

@@ -333,13 +333,21 @@ class VmObserver:
 
     def reported(self, vm_id: str, generation: int) -> ReportedStatus:
         """Return the last status reported for this generation, from memory or from the state."""
-        runtime = self.runtime(vm_id)
+        runtime, shown = self.runtime(vm_id), self._state.view.vm(vm_id, Level.OBSERVED)
         if runtime.reported.generation == generation:
-            return runtime.reported.status
-        shown = self._state.view.vm(vm_id, Level.OBSERVED)
-        if shown is None or shown.status.generation != generation or shown.status.since_ms == 0:
+            status = runtime.reported.status
+        elif shown is None or shown.status.generation != generation or shown.status.since_ms == 0:
             return ReportedStatus.NOTHING
-        return _STATUS_BY_PHASE.get(shown.status.phase, ReportedStatus.UNDER_WAY)
+        else:
+            status = _STATUS_BY_PHASE.get(shown.status.phase, ReportedStatus.UNDER_WAY)
+        return ReportedStatus.NOTHING if status is ReportedStatus.STOPPED and self._is_stop_replaced(vm_id) else status
+
+    def _is_stop_replaced(self, vm_id: str) -> bool:
+        """Whether a start has the generation of the stop before it, because it came through a node that had missed the stop."""
+        record = self._state.view.vm(vm_id)
+        if record is None or record.spec.desired is not Desired.RUNNING or record.spec.job is not None:
+            return False
+        return self.retention.catalog.get(vm_id).stopped_generation == record.spec.generation
 
     def reported_reason(self, record: VmRecord) -> str:
         """Return the part of the last reported reason that describes the guest, from memory or from the state."""

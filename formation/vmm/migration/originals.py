@@ -3,6 +3,9 @@
 The target stores a `DiskReceipt` after it has synced the disks, and the source polls for it. The receipt must name the fence of
 the move, the point that was sent (none for a live migration), and every disk. A VM's status proves none of that: the target may
 be running it on empty disks, or on an older point. Without such a receipt, the originals become an ordinary retained set.
+
+A VM often moves to the node that holds its copy. The originals are then its only data on another machine, so they stay until
+the target has made a copy.
 """
 
 from __future__ import annotations
@@ -15,7 +18,9 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.event.base import release_of
+from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
+from formation.core.model.copies import is_automatic
 from formation.core.spec import Placement
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.catalog import DiskReceipt
@@ -46,6 +51,8 @@ class MovedOriginals:
         self._state = state
         self._streams = streams
         self._retention = retention
+        self._receivers: dict[str, str] = {}
+        """Disk id -> the node that has confirmed those disks."""
         streams.serve_requests(RECEIPT_PROTOCOL, self._serve, request_size_max_bytes=FRAME_SIZE_MAX_BYTES)
 
     async def run(self) -> None:
@@ -56,12 +63,13 @@ class MovedOriginals:
             moved, now_s = self._retention.moved, trio.current_time()
             waiting = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is not None}
             deadlines_s = {disk_id: deadlines_s.get(disk_id, now_s + WAIT_S_MAX) for disk_id in waiting}
+            self._receivers = {disk_id: self._receivers[disk_id] for disk_id in waiting.keys() & self._receivers}
             for disk_id, origin in waiting.items():
                 try:
-                    is_copied = await self._is_copied(disk_id, origin)
-                    if is_copied:
+                    is_spare = await self._is_received(disk_id, origin) and self._is_copied(disk_id, origin.vm_id)
+                    if is_spare:
                         await self._retention.remove(disk_id)
-                    elif is_copied is not None or now_s >= deadlines_s[disk_id]:
+                    elif is_spare is not None or now_s >= deadlines_s[disk_id]:
                         await self._retention.keep(disk_id)
                 except FormationError as exc:
                     log.warning("vm.moved_disks_not_deleted", vm_id=origin.vm_id, error=exc.message)
@@ -69,8 +77,10 @@ class MovedOriginals:
                 await moved.wait()
             pause_s = POLL_S_MIN if moved.is_set() else min(pause_s * 1.5, POLL_S_MAX)
 
-    async def _is_copied(self, disk_id: str, origin: Origin) -> bool | None:
+    async def _is_received(self, disk_id: str, origin: Origin) -> bool | None:
         """Whether the target has these disks, or the owner has deleted the VM there; None if that is not known yet."""
+        if disk_id in self._receivers:
+            return True
         view = self._state.view
         placement = view.claim(origin.vm_id)
         if placement is None or placement.fence != origin.moved_at:
@@ -81,7 +91,22 @@ class MovedOriginals:
             target = view.node(placement.node_id)
             return False if target is not None and release_of(target.version) < release_of(RECEIPT_SINCE) else None
         disks = await trio.to_thread.run_sync(disk_sizes_gib, self._retention.folders.path(disk_id))
-        return (receipt.fence, receipt.point) == (origin.moved_at, origin.moved_as) and disks.keys() <= set(receipt.disks)
+        if (receipt.fence, receipt.point) != (origin.moved_at, origin.moved_as) or disks.keys() - set(receipt.disks):
+            return False
+        self._receivers[disk_id] = placement.node_id
+        return True
+
+    def _is_copied(self, disk_id: str, vm_id: str) -> bool | None:
+        """Whether a VM whose disks have arrived has a copy outside its node, or needs none; None if it may still get one."""
+        record, backups = self._state.view.vm(vm_id), self._state.view.backup_set(vm_id)
+        if record is None or not is_automatic(record.spec.copies):
+            return True
+        placement = record.placement
+        if placement is None or not (is_handed_over(placement) or placement.node_id == self._receivers[disk_id]):
+            # A failover or a recovery has given up the disks that arrived.
+            return False
+        holders = backups.points[-1].holders if backups is not None and backups.points else ()
+        return True if set(holders) - {placement.node_id} else None
 
     async def _request(self, vm_id: str, placement: Placement) -> DiskReceipt | None:
         request = encode(PlacementRef(vm_id, *placement.fence))

@@ -3,12 +3,12 @@
 import pytest
 import trio
 
-from formation.core.event import VmStopped
+from formation.core.event import VmRecovered, VmStopped
 from formation.core.spec import Desired
 from formation.vmm.migration import originals
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
-from tests.unit.node.vms.test_restore import DATA, copied_vm, desire, reason
+from tests.unit.node.vms.test_restore import DATA, copied_vm, desire, reason, standby
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
@@ -88,3 +88,21 @@ async def test_originals_stay_if_the_target_is_too_old_to_confirm(tmp_path, monk
         await nodes[source].vmm.move_vm(vm_id)
         await nodes.settle(vm_id)
         await assert_kept(nodes, source, row)
+
+
+@pytest.mark.parametrize("is_target_lost", [False, True])
+async def test_originals_stay_while_the_target_holds_the_only_copy(tmp_path, is_target_lost):
+    async with cluster(tmp_path, voters=3) as nodes:
+        vm_id = await copied_vm(nodes, failover_s=0)
+        row, source, target = nodes.write(vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
+        with nodes[target].vmm.copies.copier.suspended(vm_id):
+            await nodes[source].vmm.move_vm(vm_id, nodes.keys[target].node_id)
+            await trio.sleep(SETTLE_S)
+            assert nodes.retained_rows() == {row}
+            if is_target_lost:
+                await nodes.cut_power(target)
+                (disks,) = await nodes[source].vmm.disks.list()
+                await nodes.submit(VmRecovered(node_id=nodes.keys[source].node_id, disk_id=disks.id), vm_id)
+        await nodes.settle(vm_id)
+        await eventually(lambda: not nodes.retained_rows())
+        assert nodes.rows(vm_id) == [row]
