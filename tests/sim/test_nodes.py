@@ -21,6 +21,8 @@ REGRESSIONS = {
     "the disk is full at the first boot after a restore": 504,
     "a service hangs during a live migration": 4785,
     "a hung service is idle for long enough to sleep": 1062,
+    "a broken update follows a first release that timed out": 21212,
+    "the clock is set back just after another machine has died": 23442,
 }
 KNOWN_FAULTS = {"stale-status-with-wrong-clock": 1133, "stale-status-with-full-disk": 2546}
 # Three nodes, with a failover and an update.

@@ -17,6 +17,7 @@ from formation.vmm.devices.boot_request import boot_digest
 RETURN_S_MAX = 900.0
 # Three health checks that time out take 24 s.
 REPORT_DELAY_S_MAX = 30.0
+REPORTS_EVERY_S = 5.0
 # After a machine's fault, nodes reconnect and copying resumes within this time.
 RESUME_S_MAX = 60.0
 # A point is transferred and recorded within this time.
@@ -57,7 +58,7 @@ class Checks:
         self._displaced = {}
         """Row -> its machine, for the rows that a service has lost with good reason."""
         self._worked, self._recovered, self._runs = set(), set(), set()
-        self._calm_from_s = 0.0
+        self._calm_from_s = self._reports_due_s = 0.0
         self._skewed_until_s = defaultdict(float)
         self._full_at_s = defaultdict(float)
         self._false_since_s = {}
@@ -175,6 +176,10 @@ class Checks:
     def check_reports(self):
         """Each node with a quorum must correct a false report in time."""
         now_s, false_since_s = trio.current_time(), {}
+        # A false report is watched at each tick, so that two short ones are not taken for a long one.
+        if not self._false_since_s and now_s < self._reports_due_s:
+            return
+        self._reports_due_s = now_s + REPORTS_EVERY_S
         for index, node in self._world.running.items():
             for record in node.state.view.vms() if node.state.status().has_quorum else ():
                 for claim in self._false_claims(node, record):
@@ -217,7 +222,9 @@ class Checks:
         if shown["copies"]["state"] == "current":
             point = node.state.view.backup_set(record.vm_id).point(shown["copies"]["point"])
             copied, before_s = self._points[point.root], trio.current_time() - _window_s(record)
-            if any(at_s < before_s and row not in copied for row, at_s in self._data[record.spec.app.service].rows.items()):
+            data = self._data[record.spec.app.service]
+            is_restored = process is None and copied in data.chosen
+            if not is_restored and any(at_s < before_s and row not in copied for row, at_s in data.rows.items()):
                 yield "has a current copy"
 
     # --- after the faults ---
@@ -236,7 +243,7 @@ class Checks:
         world = self._world
         for service in ("cron", "db", "web"):
             vms = [vm for vm in world.vms_of(service) if vm.spec.desired is Desired.RUNNING]
-            vms = [vm for vm in vms if vm.vm_id in self._worked or (service == "cron" and vm.status.job.runs)]
+            vms = [vm for vm in vms if vm.vm_id in self._worked or any(vm_id == vm.vm_id for vm_id, _ in self._runs)]
             if not vms and service == "db":
                 return
             healthy = {vm.vm_id for vm in world.processes(service) if vm.is_active and vm.model.is_healthy}

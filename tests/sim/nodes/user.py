@@ -9,6 +9,7 @@ from itertools import count
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.event import VmRecovered
 from tests.sim.nodes.client import Interrupted, Terminal
 from tests.sim.nodes.plan import APP
 
@@ -137,23 +138,40 @@ class User:
         await self._run(f"restore {service}", command)
 
     async def recover(self, service):
-        """Recover a VM whose node may have become unreachable. Without a copy, accept empty disks."""
+        """Recover a VM whose node may have become unreachable. Without a copy or a move's originals, accept empty disks."""
 
         def command(cloud):
             vm = cloud.vms.get(self._name(service))
-            is_empty = vm.phase == "unknown" and not vm.record["copies"]["point"]
+            originals = self._originals(vm.id)
+            is_empty = not originals and vm.phase in ("unknown", "pending") and not vm.record["copies"]["point"]
             self._world.checks.allow_recovery(service, vm.id, is_empty=is_empty)
-            vm.recover(empty=is_empty)
+            if originals:
+                cloud.submit(originals, vm.id)
+            else:
+                vm.recover(empty=is_empty)
 
         await trio.sleep(15)
         await self._run(f"recover {service}", command)
 
+    def _originals(self, vm_id):
+        """Return the recovery from the disks that a VM left behind when it moved to a destroyed machine, if any."""
+        world = self._world
+        if any(process.vm_id == vm_id for process in world.processes()):
+            return None
+        for node_index, node in world.running.items():
+            for disk_id, origin in node.vmm.disks._retention.origins.items():
+                if origin.vm_id == vm_id and any(f"moved to n{index}" in origin.reason for index in world.destroyed):
+                    return VmRecovered(node_id=world.node_ids[node_index], disk_id=disk_id)
+        return None
+
     async def replace_destroyed(self):
         """Give the only command that a fault may require: recover the VMs that cannot fail over from a destroyed machine."""
         world = self._world
+        destroyed = {world.node_ids[index] for index in world.destroyed}
         for service in world.plan.stateful:
             for vm in world.vms_of(service):
                 shown = world[min(world.running)].reads.vm(vm)
-                is_lost = shown["disks_on"] in [world.node_ids[index] for index in world.destroyed]
-                if is_lost and not (vm.spec.failover_s and shown["copies"]["point"]):
+                node_id = vm.spec.recovery.node_id if vm.spec.recovery and not vm.placement else shown["disks_on"]
+                can_fail_over = vm.placement and vm.spec.failover_s and shown["copies"]["point"]
+                if (node_id in destroyed and not can_fail_over) or self._originals(vm.vm_id):
                     await self.recover(service)

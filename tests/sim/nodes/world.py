@@ -6,7 +6,6 @@ import traceback
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from itertools import count
 
 import trio
 
@@ -154,7 +153,7 @@ class World(Cluster):
     # --- guests and their clients ---
 
     async def _tick(self):
-        for number in count():
+        while True:
             await trio.sleep(TICK_S)
             self.refresh()
             databases = [vm.index for vm in self.processes("db") if vm.is_active and vm.model.is_healthy]
@@ -164,8 +163,7 @@ class World(Cluster):
             for service in ("db", "web"):
                 if service not in self.quiet and self.rng.random() < REQUEST_CHANCE:
                     self._request(service)
-            if number % 10 == 0:
-                self.checks.check_reports()
+            self.checks.check_reports()
 
     def _step(self, process, *, has_db):
         service = process.model.service
