@@ -62,7 +62,8 @@ def migrate_vm(
     if not cli.out.is_for_people:
         cli.out.record(moved, VM_FIELDS, name="vm_id")
         return
-    cli.out.line(f"{label} is {'stopped' if is_stopped else 'running'} on {target.get('node', '')}")
+    state = "stopped" if is_stopped else "starting" if moved.get("phase") == "booting" else "running"
+    cli.out.line(f"{label} is {state} on {target.get('node', '')}")
     if reason := str(moved.get("reason") or ""):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 

@@ -14,7 +14,7 @@ from formation.core.errors import FormationError, HostError
 from formation.core.model.secret import Secrets
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import TIMEOUT_EXIT_STATUS
-from formation.core.spec import Desired, VmRecord
+from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.eviction import shall_run
@@ -115,7 +115,12 @@ class ProcessSupervisor:
             self._context.workers.spawn(self._watch, vm)
 
     def _adopted_service(self, record: VmRecord | None, vm: BootedVm) -> Service:
-        has_passed = self._observer.retention.catalog.get(vm.vm_id).passed_boot_ms == vm.started_ms
+        passed_boot_ms = self._observer.retention.catalog.get(vm.vm_id).passed_boot_ms
+        has_passed = passed_boot_ms == vm.started_ms
+        if not passed_boot_ms and record is not None and record.spec.health is not None:
+            # Versions before 0.3.0 did not store it, but reported a failing check in the status.
+            status = (self._state.view.vm(vm.vm_id, Level.OBSERVED) or record).status
+            has_passed = status.phase is VmPhase.RUNNING and not parse_reason(status.reason).is_failing
         if record is None or isinstance(vm, SleepingVm):
             return Service(has_passed=has_passed)
         was_up = self._observer.reported(vm.vm_id, record.spec.generation) in (ReportedStatus.READY, ReportedStatus.PAUSED)
@@ -240,7 +245,8 @@ class ProcessSupervisor:
 
     def _is_retried(self, vm: BootedVm) -> bool:
         record = self._state.view.vm(vm.vm_id)
-        return record is not None and self._observer.is_retried(record)
+        # A pause waits for the end of the boot.
+        return record is not None and record.spec.desired is not Desired.PAUSED and self._observer.is_retried(record)
 
     async def _stop_waiting_for_ports(self, vm: BootedVm) -> bool:
         """Let the guest become ready without the exposed ports that its busy service has not opened. False: no response."""

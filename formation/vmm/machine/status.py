@@ -36,8 +36,7 @@ def derive_status(guest: Present, notices: Mapping[Notice, str]) -> Status:
     troubles = (service.problem, service.check_error) if is_crashing else (service.check_error, service.problem)
     parts = [stall and STALLED + stall, *troubles]
     is_up = not isinstance(guest, Booting) and (service.health is Health.HEALTHY or service.has_passed)
-    if is_up:
-        parts += [notices.get(subject, "") for subject in Notice]
+    parts += [notices.get(subject, "") for subject in Notice if is_up or subject is Notice.MIGRATION]
     return Status(VmPhase.RUNNING if is_up else VmPhase.BOOTING, "; ".join(filter(None, parts)))
 
 

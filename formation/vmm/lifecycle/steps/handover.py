@@ -14,8 +14,8 @@ from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
-from formation.vmm.machine.states import Service
-from formation.vmm.machine.status import Notice
+from formation.vmm.machine.states import Present, Service
+from formation.vmm.machine.status import Notice, derive_status, new_service
 from formation.vmm.machine.transition import Started
 from formation.vmm.migration.source import Migration
 from formation.vmm.migration.target import MigrationTarget
@@ -100,7 +100,7 @@ class Handover:
         if came.vm is not None and came.vm is not runtime.vm:
             # The status is still the source's, which reports `running` only after the check has passed in this boot.
             has_passed = record.spec.health is not None and record.status.phase is VmPhase.RUNNING
-            runtime.post(Started(came.vm, Service(has_passed=has_passed)))
+            runtime.post(Started(came.vm, Service(has_passed=True) if has_passed else new_service(record.spec)))
             self._supervisor.watch_soon(came.vm)
         runtime.granted = None
         if self._host_devices is not None and came.vm is not None:
@@ -127,6 +127,9 @@ class Handover:
         # The timings are unknown if this node restarted meanwhile.
         how_long = f" in {took}; paused for {stood}" if came.took_ms else ""
         reason = runtime.notices[Notice.MIGRATION] = f"live-migrated from {whence}{how_long}"
+        if isinstance(runtime.guest, Present) and derive_status(runtime.guest, {}).phase is VmPhase.BOOTING:
+            await self._reporter.report_starting(record)
+            return
         event = VmMoved(
             **status_fields(record),
             reason=reason,
