@@ -11,7 +11,9 @@ Pure. `state.placement_rules` enforces the policy, and `vmm.retention` keeps the
 
 from __future__ import annotations
 
-from formation.core.spec import FAILOVER_S_DEFAULT, PLACEMENT_TTL_MS, FailoverPolicy, Placement, VmSpec, WhenCutOff
+from formation.core.model.copies import BackupSet
+from formation.core.model.volume import VolumeRecord
+from formation.core.spec import FAILOVER_S_DEFAULT, PLACEMENT_TTL_MS, FailoverPolicy, Placement, VmRecord, VmSpec, WhenCutOff
 
 HANDED_OVER = "handed over by its holder"
 """`Placement.why` after a live migration. It is part of the replicated state, so it never changes."""
@@ -66,3 +68,12 @@ def default_when_cut_off(spec: VmSpec) -> WhenCutOff:
 def lease_ttl_ms(failover_s: int) -> int:
     """How long a placement lasts without a renewal under this policy."""
     return failover_s * 1000 or PLACEMENT_TTL_MS
+
+
+def is_declined(record: VmRecord, backups: BackupSet | None, volume: VolumeRecord) -> bool:
+    """Whether a named volume's point is one of its VM's that the owner has declined with `vm recover --empty`."""
+    recovery, ref = record.spec.recovery, volume.point
+    if recovery is None or recovery.disk_id or backups is None or backups.head is not None:
+        return False
+    point = backups.point(ref.number) if ref is not None and ref.set_id == record.vm_id else None
+    return point is not None and point.fence < recovery.fence and 0 < volume.taken_ms <= point.taken_ms

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from formation.core.failover import is_declined
 from formation.core.model.copies import Point, is_automatic
 from formation.core.model.restore_choice import start_points
 from formation.core.model.restriction import permits
@@ -24,8 +25,9 @@ def awaits_first_copy(view: StateView, record: VmRecord) -> bool:
     spec = record.spec
     if record.placement is None or not is_automatic(spec.copies):
         return False
-    named = (view.volume(record.owner, name) for name in spec.named_volumes)
-    safe = {volume.name for volume in named if volume is not None and (not volume.taken_ms or view.volume_point(volume))}
+    named = filter(None, (view.volume(record.owner, name) for name in spec.named_volumes))
+    kept = (volume for volume in named if not is_declined(record, view.backup_set(record.vm_id), volume))
+    safe = {volume.name for volume in kept if not volume.taken_ms or view.volume_point(volume)}
     return not spec.volumes or any(volume.name not in safe for volume in spec.volumes)
 
 

@@ -124,10 +124,6 @@ class Restorer:
         self._jobs: dict[str, _Job] = {}
         self._writing = trio.CapacityLimiter(WRITE_CONCURRENCY_MAX)
 
-    def is_restoring(self, vm_id: str) -> bool:
-        """Whether a VM waits for its disks to be restored here."""
-        return vm_id in self._jobs
-
     async def restore(self, record: VmRecord, point: PointRef, folder: Path, *, only: str = "") -> None:
         """Write a point's disks into a directory: those that the VM's spec has, or the disk `only`.
 

@@ -204,12 +204,6 @@ class Retention:
         """Whether the VM lost its disks and got empty ones in this generation."""
         return bool(self.notice(record)) and not self.catalog.get(record.vm_id).is_restored
 
-    def is_empty_by_request(self, record: VmRecord) -> bool:
-        """Whether the VM has started empty after a recovery that named neither a point nor disks."""
-        recovery, backups = record.spec.recovery, self._state.view.backup_set(record.vm_id)
-        has_no_source = recovery is not None and not recovery.disk_id and backups is not None and backups.head is None
-        return has_no_source and self.has_started_empty(record)
-
     def _set_to_resume(self, record: VmRecord) -> str:
         recovery, placement = record.spec.recovery, record.placement
         assert placement is not None

@@ -18,6 +18,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.event import Event
 from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
+from formation.core.failover import is_declined
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.intent import TIME_MS_MAX
@@ -205,13 +206,8 @@ class NamedVolumes:
             )
 
     def _is_point_wanted(self, record: VmRecord, volume: VolumeRecord) -> bool:
-        """Whether a volume has a point, other than one of this VM that its owner has declined with `vm recover --empty`."""
-        point, recovery = self._state.view.volume_point(volume), record.spec.recovery
-        if point is None or volume.point is None:
-            return False
-        is_earlier = recovery is not None and volume.point.set_id == record.vm_id and point.fence < recovery.fence
-        is_in_point = 0 < volume.taken_ms <= point.taken_ms
-        return not (is_earlier and is_in_point and self._retention.is_empty_by_request(record))
+        view = self._state.view
+        return view.volume_point(volume) is not None and not is_declined(record, view.backup_set(record.vm_id), volume)
 
     def _attached(self, record: VmRecord, name: str) -> VolumeRecord:
         volume = self._state.view.volume(record.owner, name)

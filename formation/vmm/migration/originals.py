@@ -5,12 +5,13 @@ the move, the point that was sent (none for a live migration), and every disk. A
 be running it on empty disks, or on an older point. Without such a receipt, the originals become an ordinary retained set.
 
 A VM often moves to the node that holds its copy. The originals are then its only data on another machine, so they stay until
-the target has made a copy.
+a reachable node other than the target holds the newest point.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import structlog
 import trio
@@ -47,7 +48,8 @@ WAIT_S_MAX = 6 * 3600.0
 class MovedOriginals:
     """Requests the receipts of the VMs that have left this node, and serves those of the VMs that have arrived."""
 
-    def __init__(self, *, state: State, streams: Streams, retention: Retention) -> None:
+    def __init__(self, *, state: State, streams: Streams, retention: Retention, is_up: Callable[[str], bool]) -> None:
+        self._is_up = is_up
         self._state = state
         self._streams = streams
         self._retention = retention
@@ -66,7 +68,7 @@ class MovedOriginals:
             self._receivers = {disk_id: self._receivers[disk_id] for disk_id in waiting.keys() & self._receivers}
             for disk_id, origin in waiting.items():
                 try:
-                    is_spare = await self._is_received(disk_id, origin) and self._is_copied(disk_id, origin.vm_id)
+                    is_spare = await self._is_received(disk_id, origin) and self._is_copied(origin.vm_id)
                     if is_spare:
                         await self._retention.remove(disk_id)
                     elif is_spare is not None or now_s >= deadlines_s[disk_id]:
@@ -79,12 +81,13 @@ class MovedOriginals:
 
     async def _is_received(self, disk_id: str, origin: Origin) -> bool | None:
         """Whether the target has these disks, or the owner has deleted the VM there; None if that is not known yet."""
-        if disk_id in self._receivers:
-            return True
         view = self._state.view
         placement = view.claim(origin.vm_id)
-        if placement is None or placement.fence != origin.moved_at:
+        if placement is None:
             return False
+        if placement.fence != origin.moved_at:
+            # Only a further move takes the confirmed disks along.
+            return is_handed_over(placement) and self._receivers.get(disk_id) not in (None, placement.node_id)
         if view.vm_is_deleted(origin.vm_id):
             return True
         if (receipt := await self._request(origin.vm_id, placement)) is None:
@@ -96,17 +99,15 @@ class MovedOriginals:
         self._receivers[disk_id] = placement.node_id
         return True
 
-    def _is_copied(self, disk_id: str, vm_id: str) -> bool | None:
+    def _is_copied(self, vm_id: str) -> bool | None:
         """Whether a VM whose disks have arrived has a copy outside its node, or needs none; None if it may still get one."""
         record, backups = self._state.view.vm(vm_id), self._state.view.backup_set(vm_id)
         if record is None or not is_automatic(record.spec.copies):
             return True
-        placement = record.placement
-        if placement is None or not (is_handed_over(placement) or placement.node_id == self._receivers[disk_id]):
-            # A failover or a recovery has given up the disks that arrived.
+        if record.placement is None:
             return False
         holders = backups.points[-1].holders if backups is not None and backups.points else ()
-        return True if set(holders) - {placement.node_id} else None
+        return True if any(map(self._is_up, set(holders) - {record.placement.node_id})) else None
 
     async def _request(self, vm_id: str, placement: Placement) -> DiskReceipt | None:
         request = encode(PlacementRef(vm_id, *placement.fence))

@@ -127,7 +127,6 @@ class VmmService:
         self._hypervisor = hypervisor
         self._capacity = capacity
         self._retained_gib = 0
-        self._clock = clock
         self._rng = rng
         self._ledger = Ledger(data_dir)
         self._runtimes: dict[str, RuntimeState] = {}
@@ -245,7 +244,9 @@ class VmmService:
             is_spare=self._scaler.is_surplus,
             clock=clock,
         )
-        self._originals = MovedOriginals(state=state, streams=streams, retention=self._observer.retention)
+        self._originals = MovedOriginals(
+            state=state, streams=streams, retention=self._observer.retention, is_up=self._places.is_up
+        )
         self.disks = DiskSets(
             state=state,
             hypervisor=hypervisor,

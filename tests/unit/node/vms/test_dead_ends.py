@@ -52,3 +52,17 @@ async def test_an_empty_recovery_applies_to_a_named_volume(tmp_path, is_copy_los
         await trio.sleep(10)
         await nodes.settle(vm_id)
         assert (nodes.rows(vm_id), nodes.retained_rows()) == ([], {row})
+
+
+async def test_a_declined_point_does_not_permit_a_failover(tmp_path):
+    async with cluster(tmp_path, voters=3) as nodes:
+        vm_id = await copied_vm(nodes)
+        await nodes.submit(VolumeKept(name=DATA.name), vm_id)
+        home = nodes.holder(vm_id)
+        with nodes[home].vmm.copies.copier.suspended(vm_id):
+            await nodes.submit(VmRecovered(node_id=nodes.keys[home].node_id), vm_id)
+            await trio.sleep(10)
+            await nodes.settle(vm_id)
+            await nodes.cut_power(home)
+        await trio.sleep(70)
+        assert nodes.holder(vm_id) == home

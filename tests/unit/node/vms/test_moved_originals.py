@@ -106,3 +106,16 @@ async def test_originals_stay_while_the_target_holds_the_only_copy(tmp_path, is_
         await nodes.settle(vm_id)
         await eventually(lambda: not nodes.retained_rows())
         assert nodes.rows(vm_id) == [row]
+
+
+async def test_an_unreachable_copy_does_not_replace_the_originals(tmp_path):
+    async with cluster(tmp_path, voters=3) as nodes:
+        vm_id = await copied_vm(nodes, failover_s=0)
+        row, source, holder = nodes.write(vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
+        (target,) = {0, 1, 2} - {source, holder}
+        await nodes.cut_power(holder)
+        await eventually(lambda: not nodes[source].reads.liveness.is_live(nodes.keys[holder].node_id))
+        with nodes[target].vmm.copies.copier.suspended(vm_id):
+            await nodes[source].vmm.move_vm(vm_id, nodes.keys[target].node_id)
+            await trio.sleep(SETTLE_S)
+            assert nodes.retained_rows() == {row}
