@@ -68,6 +68,12 @@ def test_reports_are_true_without_exception(name):
     assert not any(name in run(plan).known_faults for plan in variants(KNOWN_FAULTS[name]))
 
 
+@pytest.mark.deep("seeds")
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="new secrets are on one node until its next sweep")
+def test_a_job_keeps_its_secrets_if_the_deploying_machine_is_destroyed():
+    assert not any("no reachable node has the VM's secrets" in run(plan).describe(has_logs=True) for plan in variants(24707))
+
+
 def test_another_process_repeats_the_trace():
     def replay():
         command = (sys.executable, "-m", "tests.sim.nodes", "--seed", str(REPLAYED_SEED))
