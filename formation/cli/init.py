@@ -38,6 +38,7 @@ EXAMPLES = (
     "formation init                                  create a single-node cluster",
     "formation init --manifest friends.toml          follow the cluster that the file describes",
     "formation init --name attic --network home      name the node and the cluster",
+    "formation init --key words.txt                  use the account key that formation key backup saved",
 )
 
 
@@ -55,13 +56,18 @@ def init(
         list[str] | None,
         typer.Option("--bootstrap", metavar="MULTIADDR/p2p/NODE_ID", help="A member to connect to, if the founders moved."),
     ] = None,
+    account_key: Annotated[
+        Path | None,
+        typer.Option("--key", metavar="FILE", help="Use this account key: saved words, a key file, or - for stdin."),
+    ] = None,
 ) -> None:
     """Set up this machine.
 
     Creates the configuration, account key, node key and cluster manifest. Existing files are kept. To add this machine to a
     cluster with an invitation, use `formation join` instead.
     """
-    from formation.core.ids import check_label
+    from formation.client.keystore import read_key_copy
+    from formation.core.ids import account_id_of, check_label
     from formation.core.model.peer_address import parse_peer_addresses
 
     cli = replace(cli, may_lack_config=True)
@@ -73,10 +79,18 @@ def init(
     network = check_label(network or "home", what="--network")
     path, directory = cli.path("node.manifest"), data_dir.absolute() if data_dir else cli.path("node.data_dir")
     existing, joined = _manifests(path, manifest)
+    saved = None if account_key is None else read_key_copy(account_key)
+    if saved is not None and existing is None and joined is None:
+        # A new cluster knows of no rotation, so a key can sign there only for the account that derives from it.
+        saved = replace(saved, account_id=account_id_of(saved.public_key))
     key, setup = node_key_of(directory), Setup(cli)
     try:
         _stage_config(setup, cli.config_file, chosen)
-        setup.make_keys(directory, key)
+        if saved is None:
+            setup.make_account_key()
+        else:
+            setup.install_account_key(saved, is_saved=True)
+        setup.store_node_key(directory, key)
         if existing is None:
             wanted = joined or _found(cli, chosen, manifest, network, key)
             setup.stage("network", path, wanted.to_toml(), describe_manifest(wanted))

@@ -6,13 +6,14 @@ Only the Ed25519 key (RFC 8032) is derived from a seed, so any key can be conver
 from __future__ import annotations
 
 import unicodedata
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from nacl import bindings, exceptions
 from nacl.pwhash import argon2id
 
-from formation.core.crypto.keys import ENCRYPTED_HEADER, SEED_SIZE_BYTES, KeyPair
+from formation.core.crypto.keys import ENCRYPTED_HEADER, SEED_SIZE_BYTES, KeyPair, decode_key_text, key_text, parse_key_text
 from formation.core.errors import UsageError
+from formation.core.ids import public_key_of_account
 
 SALT_SIZE_BYTES = 16
 WORD_COUNT = 24
@@ -69,6 +70,34 @@ class EncryptedKey:
             return KeyPair(bindings.crypto_aead_chacha20poly1305_ietf_decrypt(self.box, self.public_key, _NONCE, secret))
         except exceptions.CryptoError:
             return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyCopy:
+    """An account's key on its way to another machine."""
+
+    text: str = field(repr=False)
+    """The content of its key file, which may be encrypted."""
+    public_key: bytes
+    account_id: str
+    """Empty if the copy does not name its account."""
+
+    @classmethod
+    def parse(cls, data: bytes, *, where: str) -> KeyCopy:
+        """Parse a recovery phrase or a key file, either of which may follow an account id. Raises UsageError."""
+        text, account_id = decode_key_text(data), ""
+        if text.startswith("did:"):
+            account_id = text.split()[0]
+            public_key_of_account(account_id)
+            text = text.removeprefix(account_id).lstrip()
+        if text.startswith(ENCRYPTED_HEADER):
+            encrypted = EncryptedKey.parse(text, where=where)
+            return cls(text=encrypted.text, public_key=encrypted.public_key, account_id=account_id)
+        if text.startswith("formation-"):
+            key = parse_key_text(text, path=where)
+        else:
+            key = key_of_words([word for word in text.split() if not word.rstrip(".").isdigit()])
+        return cls(text=key_text(key), public_key=key.public_key, account_id=account_id)
 
 
 def words_of(key: KeyPair) -> list[str]:

@@ -6,6 +6,7 @@
 | `account.id` | the account id, which derives from the first key and so must be stored once that key is replaced |
 | `account.key.next` | the new key, from before the rotation is submitted until it is final |
 | `account.key.old` | the previous key, kept in case the node lied about the rotation being final |
+| `account.key.saved` | the public half of the key that was last backed up |
 
 After a crash at any step, at least one file holds the valid key, and `formation account rotate` resumes from there. Other keys
 (`keys/NAME.key`) use the same layout.
@@ -16,22 +17,25 @@ A key may be encrypted (`EncryptedKey`); its public key is readable without the 
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.core.errors import ConflictError, DeniedError, HostError, UsageError
 from formation.core.files.text_file import decode_secret, detect_encoding
-from formation.core.files.user_file import MissingFileError, open_user_file, read_user_text
+from formation.core.files.user_file import MissingFileError, open_user_file, read_user_bytes, read_user_text
 
 if TYPE_CHECKING:
-    from formation.client.key_forms import EncryptedKey
+    from formation.client.key_forms import EncryptedKey, KeyCopy
     from formation.core.crypto.keys import KeyPair
 
 _ID_SIZE_MAX_BYTES = 1024
 _PASSPHRASE_SIZE_MAX_BYTES = 1024
+# The numbered words and the account id take about 400 bytes.
+_COPY_SIZE_MAX_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +79,25 @@ class Keystore:
     def id_path(self) -> Path:
         """Path of the stored account id."""
         return self.path.with_suffix(".id")
+
+    @property
+    def saved_path(self) -> Path:
+        """Path of the record of the last backup."""
+        return self.path.with_name(f"{self.path.name}.saved")
+
+    def is_saved(self) -> bool:
+        """Whether the current key has been backed up. Raises the same errors as `public_key`."""
+        public_key = self.public_key()
+        with suppress(UsageError):
+            return read_user_text(self.saved_path, size_max_bytes=_ID_SIZE_MAX_BYTES, hint="").strip() == public_key.hex()
+        return False
+
+    def note_saved(self) -> None:
+        """Record that the current key has a backup. In a read-only directory this does nothing, so the reminders continue."""
+        from formation.core.files.atomic_write import replace_durably
+
+        with suppress(OSError):
+            replace_durably(self.saved_path, f"{self.public_key().hex()}\n".encode(), mode=0o600)
 
     def account_id(self) -> str:
         """Return the id of the account that owns this key.
@@ -160,14 +183,34 @@ class Keystore:
           ConflictError: a key already exists, or another account's id is stored here.
           HostError: the write failed.
         """
-        from formation.core.crypto.keys import write_key_file
+        from formation.client.key_forms import KeyCopy
 
-        if account_id and not self.path.exists():
+        self.install(KeyCopy(text=_text_of(key, ""), public_key=key.public_key, account_id=account_id))
+
+    def install(self, copy: KeyCopy) -> None:
+        """Like `restore`, for a key that may be encrypted."""
+        from formation.core.crypto.keys import write_key_text
+        from formation.core.ids import account_id_of
+
+        if copy.account_id and not self.path.exists():
             with _disk_errors(self.path):
                 self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            if account_id != (self._kept_id() or key.account_id):
-                self.remember_id(account_id)
-        write_key_file(self.path, key)
+            if copy.account_id != (self._kept_id() or account_id_of(copy.public_key)):
+                self.remember_id(copy.account_id)
+        write_key_text(self.path, copy.text)
+
+    def check_accepts(self, public_key: bytes, account_id: str) -> None:
+        """Raise ConflictError if another key is stored here, or the id of another account. An empty id matches any."""
+        with _disk_errors(self.path):
+            present = [path for path in (self.path, self.id_path) if path.exists()]
+        is_other_account = bool(account_id) and self._kept_id() not in ("", account_id)
+        if is_other_account or (self.path in present and self.public_key() != public_key):
+            name = f"former-{self.public_key().hex()[:8] if self.path in present else self._kept_id()[-8:]}"
+            moves = (shlex.join(("mv", str(path), str(path.with_stem(name)))) for path in present)
+            raise ConflictError(
+                f"this machine already has another account key ({present[0]}); nothing was changed",
+                hint=f"keep that key for the VMs that it owns, and try again after: {' && '.join(moves)}",
+            )
 
     def remember_id(self, account_id: str) -> None:
         """Store the account id before the first key is replaced. A stored id is never changed.
@@ -238,6 +281,19 @@ class Keystore:
         except UsageError as exc:
             raise UsageError(f"{self.id_path} does not contain a valid account id", hint=hint) from exc
         return text
+
+
+def read_key_copy(path: Path) -> KeyCopy:
+    """Read the words of a backup or a key file, from stdin if `path` is `-`. Raises UsageError.
+
+    Any file mode is accepted, because the file may be on a USB stick.
+    """
+    from formation.client.key_forms import KeyCopy
+
+    hint, is_stdin = "give the words that formation key backup wrote, or a key file", str(path) == "-"
+    data = read_user_bytes(None if is_stdin else path, size_max_bytes=_COPY_SIZE_MAX_BYTES, hint=hint)
+    copy = KeyCopy.parse(data, where="the input" if is_stdin else str(path))
+    return copy if copy.account_id or path.suffix != ".key" else replace(copy, account_id=Keystore(path)._kept_id())
 
 
 def read_passphrase(path: Path) -> str:

@@ -13,17 +13,13 @@ import typer
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.client.keystore import Keystore, read_passphrase
+from formation.client.keystore import Keystore, read_key_copy, read_passphrase
 from formation.core.errors import FormationError, UsageError
-from formation.core.files.text_file import decode_text
-from formation.core.files.user_file import read_user_bytes
 
 group = root_group("key")
 
 ACCOUNT = "account"
 _SUFFIX = ".key"
-# The numbered words and the account id take about 400 bytes.
-_BACKUP_SIZE_MAX_BYTES = 4096
 
 KEY_COLUMNS = (
     Column("NAME", lambda key: str(key["name"])),
@@ -127,33 +123,27 @@ def back_up_key(
 
     if str(file) == "-":
         raise UsageError("a private key is never written to stdout", hint="formation key backup words.txt")
-    signer = cli.keystore_at(key_path(cli, name)).signer()
+    store = cli.keystore_at(key_path(cli, name))
+    signer = store.signer()
     lines = [f"{number:2} {word}\n" for number, word in enumerate(words_of(signer.key), 1)]
     write_key_text(file, "".join([f"{signer.account_id}\n", *lines]))
+    store.note_saved()
     cli.out.remark(f"Copy {file} to paper, then delete it: anyone who has these words controls the account.")
 
 
 @command(group, "restore", examples=("formation key restore words.txt", "formation key restore - work"), common=False)
 def restore_key(
     cli: Cli,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file, or - for stdin.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The words or a key file, or - for stdin.")],
     name: Name = ACCOUNT,
 ) -> None:
     """Restore a key from a backup.
 
     An existing key is never overwritten. The account id before the words is needed only if the key was ever rotated.
     """
-    from formation.client.key_forms import key_of_words
-    from formation.core.ids import public_key_of_account
-
-    hint = "give the file that formation key backup wrote"
-    data = read_user_bytes(None if str(file) == "-" else file, size_max_bytes=_BACKUP_SIZE_MAX_BYTES, hint=hint)
-    words = decode_text(data, errors="replace").split()
-    account_id = words.pop(0) if words and words[0].startswith("did:") else ""
-    if account_id:
-        public_key_of_account(account_id)
-    key = key_of_words([word for word in words if not word.rstrip(".").isdigit()])
-    Keystore(key_path(cli, name)).restore(key, account_id)
+    copy, store = read_key_copy(file), Keystore(key_path(cli, name))
+    store.install(copy)
+    store.note_saved()
     show_key(cli, name)
 
 

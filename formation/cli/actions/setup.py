@@ -21,6 +21,7 @@ from formation.core.errors import HostError, UsageError
 from formation.core.units import format_count
 
 if TYPE_CHECKING:
+    from formation.client.key_forms import KeyCopy
     from formation.core.crypto.keys import KeyPair
     from formation.core.manifest import Manifest
 
@@ -57,12 +58,28 @@ class Setup:
         """Add a line to the report."""
         self._rows.append({"done": done, "what": what, "detail": detail, "path": str(path)})
 
-    def make_keys(self, data_dir: Path, node_key: KeyPair) -> None:
-        """Create an account key and store the node's key, unless they exist."""
+    def make_account_key(self) -> None:
+        """Create an account key, unless one exists."""
         from formation.core.crypto.keys import KeyPair
 
         self._store_key("account key", self._cli.path("client.account_key"), KeyPair.generate())
         self._rows[-1]["detail"] = self._cli.keystore.account_id()
+
+    def install_account_key(self, copy: KeyCopy, *, is_saved: bool) -> None:
+        """Store the key of an existing account. Raises ConflictError if the machine has another one."""
+        store = self._cli.keystore
+        store.check_accepts(copy.public_key, copy.account_id)
+        is_new = not exists(store.path)
+        self._make_directory(store.path.parent)
+        self._created += [path for path in (store.path, store.id_path, store.saved_path) if not exists(path)]
+        if is_new:
+            store.install(copy)
+        if is_saved:
+            store.note_saved()
+        self.record("copied" if is_new else "kept", "account key", store.path, store.account_id())
+
+    def store_node_key(self, data_dir: Path, node_key: KeyPair) -> None:
+        """Store the node's key, unless it exists."""
         self._store_key("node key", data_dir / NODE_KEY_NAME, node_key)
         self._rows[-1]["detail"] = str(node_key.node_id)
 

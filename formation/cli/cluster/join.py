@@ -89,7 +89,8 @@ def join(
     ask = partial(_ask, token, key, str(chosen["node.name"]), shows_key=exists(directory / NODE_KEY_NAME))
     welcome, setup = ask(is_dry_run=True), Setup(cli)
     try:
-        setup.make_keys(directory, key)
+        setup.make_account_key()
+        setup.store_node_key(directory, key)
         if trust_inviter and token.account is not None:
             _stage_inviter(setup, directory / INVITERS_FILE_NAME, token.account)
         _stage_files(cli, setup, token, welcome, chosen, existing=existing, network_key=network_key)

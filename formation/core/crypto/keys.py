@@ -6,6 +6,7 @@ it. Private keys never appear in command-line arguments, logs, records or `repr`
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import stat
@@ -116,7 +117,11 @@ def read_key_text(path: Path) -> str:
         raise UsageError(f"key file {path} can be read by other users (mode {mode:04o})", hint=f"chmod 600 {path}")
     if len(data) > _FILE_SIZE_MAX_BYTES:
         raise UsageError(f"{path} is not a Formation key file: it is too large", hint="check the path")
-    # A key that was pasted from a password manager may have gained indentation, trailing blanks or empty lines.
+    return decode_key_text(data)
+
+
+def decode_key_text(data: bytes) -> str:
+    """Decode a key file. One that was pasted from a password manager may have gained indentation, blanks or empty lines."""
     lines = (line.strip() for line in decode_text(data, errors="replace").split("\n"))
     return "".join(f"{line}\n" for line in lines if line)
 
@@ -128,7 +133,11 @@ def read_key_file(path: Path) -> KeyPair:
       NotFoundError: the file does not exist.
       UsageError: the file is encrypted, invalid, or accessible to other users.
     """
-    text = read_key_text(path)
+    return parse_key_text(read_key_text(path), path=str(path))
+
+
+def parse_key_text(text: str, *, path: str) -> KeyPair:
+    """Parse the text of an unencrypted key file, or raise UsageError."""
     header, _, body = text.partition("\n")
     if header == ENCRYPTED_HEADER:
         raise UsageError(
@@ -158,8 +167,25 @@ def read_secret_file(path: Path, *, size_max_bytes: int) -> tuple[bytes, int]:
 
 def _link_new(source: str, path: Path) -> None:
     try:
-        os.link(source, path)
+        try:
+            os.link(source, path)
+        except OSError as exc:
+            if exc.errno not in (errno.EPERM, errno.EOPNOTSUPP):
+                raise
+            _copy_new(source, path)
     except FileExistsError as exc:
         raise ConflictError(
             f"key file {path} already exists", hint="keys are never overwritten; move the file away first"
         ) from exc
+
+
+def _copy_new(source: str, path: Path) -> None:
+    """For a file system without hard links, such as that of a USB stick."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        try:
+            file.write(Path(source).read_bytes())
+            file.flush()
+            os.fsync(file.fileno())
+        except OSError:
+            path.unlink()
+            raise

@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+import errno
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -71,3 +74,49 @@ def test_the_passphrase_prompt_does_not_echo(node: FakeNode) -> None:
         assert "sesame" not in seen.text
     with terminal("value", "put", "a", "1", "--no-input") as seen:
         assert seen.status() == 2
+
+
+@pytest.mark.parametrize("form", ["words", "plain", "encrypted"])
+def test_init_starts_from_a_saved_key(run: Run, form: str) -> None:
+    """The copy may be readable by others, as on a USB stick, and an encrypted key stays encrypted."""
+    if form == "encrypted":
+        Keystore(KEY).set_passphrase("sesame")
+    original = KEY.read_text()
+    run("key", "backup", "saved") if form == "words" else Path("saved").write_text(original)
+    Path("saved").chmod(0o755)
+    KEY.parent.rename("destroyed")
+    assert [run("init", "--key", "saved").status for _ in range(2)] == [0, 0]
+    assert KEY.read_text() == original
+    assert Keystore(KEY).is_saved()
+
+
+def test_a_rotated_key_signs_for_its_own_account_in_a_new_cluster(run: Run, node: FakeNode) -> None:
+    run("account", "rotate")
+    run("key", "backup", "words")
+    key = Keystore(KEY).key()
+    KEY.parent.rename("destroyed")
+    assert run("init", "--key", "words").status == 0
+    assert Keystore(KEY).account_id() == key.account_id
+
+
+def test_init_keeps_another_key_and_its_hint_works(run: Run) -> None:
+    original, wanted = KEY.read_text(), run("key", "new", "work", "-q").out
+    run("key", "backup", "words", "work")
+    Path("short").write_text("abandon ability")
+    before = sorted(Path().rglob("*"))
+    assert [run("init", "--key", name).status for name in ("short", "absent", ".")] == [2, 2, 2]
+    refused = run("init", "--key", "words")
+    assert (refused.status, sorted(Path().rglob("*"))) == (6, before)
+    subprocess.run(["sh", "-c", refused.err.partition("after: ")[2]], check=True)
+    assert run("init", "--key", "words").status == 0
+    assert run("key", "show", "-q").out == wanted
+    assert [path.read_text() for path in KEY.parent.glob("former-*")] == [original]
+
+
+def test_a_backup_can_be_written_to_a_file_system_without_hard_links(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def link(*_: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(os, "link", link)
+    assert [run("key", "backup", "words").status for _ in range(2)] == [0, 6]
+    assert run("key", "restore", "words", "check", "-q").out == run("key", "show", "-q").out
