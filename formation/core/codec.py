@@ -56,6 +56,7 @@ class Context(StrEnum):
     MANIFEST = "manifest"
     INVITATION = "invitation"
     RECEIPT = "receipt"
+    OWNERSHIP = "ownership"
 
 
 Verify = Callable[[bytes, bytes, bytes], bool]

@@ -44,6 +44,8 @@ from formation.node.identity import load_or_make_key, read_network_key
 from formation.node.images.gc_roots import image_needs
 from formation.node.liveness import Liveness, SteadyClock
 from formation.node.mesh_backend import MakeFabric, choose_fabric, choose_shortcut, share_port
+from formation.node.owner.problem import Problems
+from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.attach import Attach
 from formation.node.proxy.forward import RequestForwarder
 from formation.node.proxy.images import ImageRelay
@@ -317,6 +319,10 @@ def assemble(
     p2p.on_peer(dispatch.on_peer)
     p2p.on_peer(names_feed.on_peer)
     p2p.on_peer(rotation.on_peer)
+    owners = OwnerSettings(
+        settings.data_dir, node_id=key.node_id, admins=settings.admins, state=state, p2p=p2p, is_live=liveness.is_live
+    )
+    problems = Problems()
     reads = NodeQueries(
         node_id=key.node_id,
         settings=settings,
@@ -331,9 +337,12 @@ def assemble(
         mesh=mesh,
         devices=devices,
         liveness=liveness,
+        owners=owners,
+        problems=problems,
         clock=clock,
         started_ns=clock.now_ns(),
     )
+    problems.add_source(owners.problems)
     MigrateApi(reads).serve()
     SleepApi(reads).serve()
     DiskApi(reads).serve()

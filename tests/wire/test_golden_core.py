@@ -186,4 +186,5 @@ def test_context_names() -> None:
         "manifest",
         "invitation",
         "receipt",
+        "ownership",
     ]

@@ -77,6 +77,7 @@ from formation.node.http.route import (
 )
 from formation.node.images.build import ImageBuildApi
 from formation.node.images.operations import ImageApi
+from formation.node.observability.owner_api import OwnerApi
 from formation.node.proxy.attach import Attach
 from formation.node.proxy.forward import ForwardApi, RequestForwarder, StartResponse
 from formation.node.proxy.forward import Send as ForwardSend
@@ -174,6 +175,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *DeviceApi(reads).routes(),
         *DnsApi(reads).routes(),
         *DoctorApi(reads).routes(),
+        *OwnerApi(reads).routes(),
         *log_routes(),
         *CellApi(reads, parts.cells, parts.submitter).routes(),
         *parts.dashboard.routes(),

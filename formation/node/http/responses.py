@@ -215,6 +215,8 @@ class Trouble(_Shape):
 
     text: str
     hint: str
+    kind: str = ""
+    """The kind of problem, as in docs/notifications.md. Advice, which causes no notification, has none."""
 
 
 class Status(_Shape):

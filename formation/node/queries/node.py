@@ -32,6 +32,8 @@ from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
+from formation.node.owner.problem import Problems
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.copies import summarise_copies
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
@@ -70,6 +72,8 @@ class NodeQueries:
     mesh: MeshService
     devices: Devices
     liveness: Liveness
+    owners: OwnerSettings
+    problems: Problems
     clock: Clock
     started_ns: int
 
@@ -128,7 +132,8 @@ class NodeQueries:
             "vms": dict(Counter(phase.value for _, phase in phases)),
             "sleeping_count": sum(self.is_asleep(vm, phase) for vm, phase in phases),
             "sole_backups": self.sole_backups(),
-            "warnings": self._warnings(),
+            "warnings": self._warnings()
+            + [{"kind": one.kind, "text": one.text, "hint": one.hint} for one in self.problems.shown()],
         }
 
     def sole_backups(self) -> list[dict[str, Any]]:

@@ -1,0 +1,109 @@
+"""The list of problems that `status` shows, the node logs and notifications report. Pure.
+
+A source returns what is wrong now. The list turns those samples into episodes: a problem *begins* once it has been present for
+its delay, even with short gaps, and *ends* after a quiet period. That period grows each time that the problem returns, so a
+flapping problem becomes one long episode. Times are from a steady clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+# Longer than the restart of a node or of a service.
+DELAY_S = 60.0
+QUIET_S_MIN, QUIET_S_MAX = 60.0, 3600.0
+QUIET_FACTOR = 4
+# A problem that returns later than this is not flapping.
+MEMORY_S = 6 * 3600.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """Something that needs the owner's attention. It must contain no secret."""
+
+    kind: str
+    subject: str = ""
+    """With `kind`, identifies the problem while its text changes."""
+    text: str
+    hint: str
+    account: str = ""
+    """The only account to notify; empty: every owner of this node."""
+    delay_s: float = DELAY_S
+    is_shared: bool = False
+    """Other nodes see it too, so only one of the owner's nodes reports it."""
+    is_expected: bool = False
+    """It is normal for up to `delay_s`, as a boot is, and is not shown before that."""
+    is_event: bool = False
+    """It has happened once, so its end is not reported."""
+
+    @property
+    def key(self) -> str:
+        """The problem's identity on this node."""
+        return f"{self.kind}/{self.subject}"
+
+
+Source = Callable[[], Iterable[Problem]]
+"""Returns the present problems of some kinds, without blocking."""
+
+
+@dataclass(slots=True)
+class _Episode:
+    problem: Problem
+    seen_s: float
+    progress: float = 0.0
+    """The share of the delay that has passed. The delay can change, as when a boot turns into a failure."""
+    has_begun: bool = False
+    quiet_s: float = QUIET_S_MIN
+
+
+class Problems:
+    """Collects problems from their sources, and tracks their episodes."""
+
+    def __init__(self) -> None:
+        self._sources: list[Source] = []
+        self._episodes: dict[str, _Episode] = {}
+        self._sampled_s: float | None = None
+
+    def add_source(self, source: Source) -> None:
+        """Register a source. Problems are listed in the order of their sources."""
+        self._sources.append(source)
+
+    def shown(self) -> list[Problem]:
+        """Return what is wrong at this moment."""
+        begun = {problem.key for problem in self.begun()}
+        return [problem for problem in self._present() if not problem.is_expected or problem.key in begun]
+
+    def begun(self) -> list[Problem]:
+        """Return the problems that have begun and not ended."""
+        return [episode.problem for episode in self._episodes.values() if episode.has_begun]
+
+    def is_over(self, key: str) -> bool:
+        """Whether a problem has neither begun nor been present recently."""
+        return key not in self._episodes or not self._episodes[key].progress
+
+    def sample(self, now_s: float) -> tuple[list[Problem], list[Problem]]:
+        """Query the sources. Return the problems that begin now, and those that end."""
+        elapsed_s = 0.0 if self._sampled_s is None else now_s - self._sampled_s
+        self._sampled_s = now_s
+        beginning, ending = [], []
+        for key, problem in {problem.key: problem for problem in self._present()}.items():
+            episode = self._episodes.setdefault(key, _Episode(problem, now_s))
+            episode.problem, episode.seen_s = problem, now_s
+            episode.progress += elapsed_s / problem.delay_s if problem.delay_s else 1.0
+            if episode.progress >= 1.0 and not episode.has_begun:
+                episode.has_begun = True
+                beginning.append(problem)
+        for key, episode in list(self._episodes.items()):
+            absent_s = now_s - episode.seen_s
+            if episode.has_begun and absent_s >= episode.quiet_s:
+                episode.has_begun, episode.quiet_s = False, min(episode.quiet_s * QUIET_FACTOR, QUIET_S_MAX)
+                ending.append(episode.problem)
+            if not episode.has_begun and absent_s >= QUIET_S_MIN:
+                episode.progress = 0.0
+                if episode.quiet_s == QUIET_S_MIN or absent_s >= MEMORY_S:
+                    del self._episodes[key]
+        return beginning, ending
+
+    def _present(self) -> list[Problem]:
+        return [problem for source in self._sources for problem in source()]

@@ -1,0 +1,248 @@
+"""Keeps the secret settings of this node's owners, and exchanges them with the owners' other nodes.
+
+An account *owns* a node if both agree: the account has signed the node's id, and its admin has stored that signature.
+So an account cannot make someone else's node act on its settings, and no other node can obtain them. Nothing here enters the
+replicated state or needs a quorum.
+
+In `/formation/owner-settings/1`, request and response are both an `Exchange`. Each side includes its entries only after it has
+verified the other's ownership, so the first contact takes two requests. A node that the account does not own responds with
+nothing. A verified node stays trusted after a rotation of the account's key, for as long as it is a member.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from formation.core.codec import decode, encode
+from formation.core.crypto.ownership import OWNERSHIP_FILE_NAME, Ownership
+from formation.core.errors import DeniedError, FormationError, HostError, UsageError
+from formation.core.files.atomic_write import disk_errors, replace_durably
+from formation.core.files.formats import UnreadableFileError, encode_file, read_file, read_list
+from formation.core.ids import NodeId
+from formation.node.owner.entries import Entry, merged, values_of, written
+from formation.node.owner.problem import Problem
+from formation.p2p.service import P2pService
+from formation.state.service import StateService
+
+PROTOCOL = "/formation/owner-settings/1"
+FILE_NAME = "owner-settings.json"
+# Four kinds of settings at their limits.
+MESSAGE_SIZE_MAX_BYTES = 1024 * 1024
+# Two round trips and a synchronous write.
+EXCHANGE_TIMEOUT_S = 8.0
+POLL_S = 5.0
+# The pause after a failed exchange, which may be with a node of an earlier version.
+RETRY_S = 30.0
+# Each owner costs an exchange with every member that connects.
+OWNER_COUNT_MAX = 16
+
+
+class Exchange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The sender's proof of ownership, and its entries for that account."""
+
+    ownership: Ownership
+    entries: tuple[Entry, ...]
+
+
+class _Owner(msgspec.Struct, frozen=True, kw_only=True):
+    ownership: Ownership
+    is_remote: bool = False
+    """The account is an owner only while it is in `node.admins`."""
+    peers: frozenset[str] = frozenset()
+    """The account's other nodes."""
+    entries: tuple[Entry, ...] = ()
+
+
+class OwnerSettings:
+    """Small secret documents, by account, kind and name."""
+
+    def __init__(
+        self,
+        data_dir: Path,
+        *,
+        node_id: NodeId,
+        admins: Collection[str],
+        state: StateService,
+        p2p: P2pService,
+        is_live: Callable[[NodeId], bool],
+    ) -> None:
+        self._path, self._node_id, self._admins = data_dir / FILE_NAME, node_id, admins
+        self._state, self._p2p, self._is_live = state, p2p, is_live
+        self._owners: dict[str, _Owner] = {}
+        self._lock = trio.Lock()
+        self._seen: dict[str, dict[str, tuple[Entry, ...] | None]] = {}
+        """By connected member and account, the entries that the member has; None: the account does not own it."""
+        self._retry_s: dict[str, float] = {}
+        self._unreadable: UnreadableFileError | None = None
+        try:
+            fix = "move the file away, restart the node, and add any missing notification URLs again"
+            self._owners = {one.ownership.account: one for one in read_list(self._path, "owners", _Owner, fix=fix)}
+        except UnreadableFileError as exc:
+            self._unreadable = exc
+        # This file holds nothing that the next `claim` does not replace.
+        with contextlib.suppress(UnreadableFileError):
+            if first := read_file(data_dir / OWNERSHIP_FILE_NAME, Ownership, fix=""):
+                known = self._owners.setdefault(first.account, _Owner(ownership=first))
+                if not known.ownership.is_for(node_id):
+                    self._owners[first.account] = replace(known, ownership=first)
+        self._saved = dict(self._owners)
+        p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        p2p.on_peer(self._on_peer)
+
+    def accounts(self) -> list[str]:
+        """Return the accounts that own this node."""
+        return [account for account, owner in self._owners.items() if not owner.is_remote or account in self._admins]
+
+    def get(self, account: str, kind: str) -> dict[str, bytes]:
+        """Return an account's documents of one kind, by name."""
+        return values_of(self._owners[account].entries, kind) if account in self.accounts() else {}
+
+    def nodes(self, account: str) -> list[NodeId]:
+        """Return this node and the other members that an owner is known to own, sorted by id."""
+        return sorted({self._node_id, *map(NodeId, filter(self._state.view.may_write, self._owners[account].peers))})
+
+    def nodes_behind(self, account: str) -> list[NodeId]:
+        """Return the owner's nodes that have not confirmed the current settings."""
+        others = (peer for peer in self.nodes(account) if peer != self._node_id)
+        return [peer for peer in others if self._seen.get(peer, {}).get(account) != self._owners[account].entries]
+
+    def is_leader(self, account: str) -> bool:
+        """Whether this is the first of an owner's reachable nodes. Each side of a partition has a leader."""
+        return next(filter(self._is_live, self.nodes(account))) == self._node_id
+
+    def problems(self) -> list[Problem]:
+        """Report a file that cannot be read."""
+        error = self._unreadable
+        return [] if error is None else [Problem(kind="settings", text=error.message, hint=error.hint)]
+
+    async def claim(self, ownership: Ownership, *, is_remote: bool) -> None:
+        """Make an account an owner, for an admin of this node, and fetch its settings. Raises DeniedError or UsageError."""
+        account = ownership.account
+        if not self._is_valid(ownership, self._node_id):
+            raise DeniedError(
+                "cannot claim this node: the signature is not by the account's current key", hint="formation account show"
+            )
+        if account not in self._owners and len(self.accounts()) >= OWNER_COUNT_MAX:
+            raise UsageError(f"cannot claim this node: it has {OWNER_COUNT_MAX} owners", hint="use one of their accounts")
+        async with self._lock:
+            known = self._owners.get(account, _Owner(ownership=ownership, is_remote=is_remote))
+            self._owners[account] = replace(known, ownership=ownership, is_remote=is_remote and known.is_remote)
+        self._seen.clear()
+        self._retry_s.clear()
+        await self._sync(account)
+        await self._save()
+
+    async def put(self, account: str, kind: str, name: str, value: bytes | None) -> None:
+        """Store an owner's document durably, or remove it with None, and pass that on to the owner's reachable nodes.
+
+        Raises:
+          UsageError, HostError: a limit is exceeded, or the write failed. Nothing has changed.
+        """
+        async with self._lock:
+            owner = self._owners[account]
+            owners = self._owners | {account: replace(owner, entries=written(owner.entries, kind, {name: value}))}
+            with trio.CancelScope(shield=True):
+                await self._write(owners)
+            self._owners = owners
+        await self._sync(account)
+
+    async def note(self, account: str, kind: str, changes: Mapping[str, bytes | None]) -> None:
+        """Like `put`, but on a full disk the changes take effect anyway, and are saved later."""
+        async with self._lock:
+            owner = self._owners[account]
+            self._owners[account] = replace(owner, entries=written(owner.entries, kind, changes))
+        await self._save()
+        await self._sync(account)
+
+    async def run(self) -> None:
+        """Bring nodes up to date when they connect, and repeat failed writes."""
+        while True:
+            await trio.sleep(POLL_S)
+            for account in self.accounts():
+                if self._owners[account].entries:
+                    await self._sync(account)
+            await self._save()
+
+    def _on_peer(self, node_id: NodeId, _is_up: bool) -> None:
+        self._seen.pop(node_id, None)
+        self._retry_s.pop(node_id, None)
+
+    async def _sync(self, account: str) -> None:
+        now_s, entries = trio.current_time(), self._owners[account].entries
+        async with trio.open_nursery() as nursery:
+            for peer in map(NodeId, self._state.view.member_ids()):
+                seen = self._seen.get(peer, {})
+                is_current = account in seen and seen[account] in (None, entries)
+                if not is_current and self._p2p.is_connected(peer) and self._retry_s.get(peer, now_s) <= now_s:
+                    nursery.start_soon(self._exchange, account, peer)
+
+    async def _exchange(self, account: str, peer: NodeId) -> None:
+        try:
+            with trio.fail_after(EXCHANGE_TIMEOUT_S):
+                was_known = peer in self.nodes(account)
+                await self._request(account, peer)
+                if not was_known and peer in self.nodes(account):
+                    await self._request(account, peer)
+        except (FormationError, trio.TooSlowError):
+            self._retry_s[peer] = trio.current_time() + RETRY_S
+
+    async def _request(self, account: str, peer: NodeId) -> None:
+        request = self._message(account, peer)
+        response = await self._p2p.request(peer, PROTOCOL, request, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        if response:
+            await self._accept(account, peer, decode(response, Exchange))
+            return
+        self._seen.setdefault(peer, {})[account] = None
+        async with self._lock:
+            self._owners[account] = replace(self._owners[account], peers=self._owners[account].peers - {peer})
+
+    async def _serve(self, caller: NodeId, payload: bytes) -> bytes:
+        if not self._state.view.may_write(caller):
+            raise DeniedError("only members may exchange settings", hint="formation node list")
+        request = decode(payload, Exchange)
+        account = request.ownership.account
+        if account not in self.accounts():
+            return b""
+        await self._accept(account, caller, request)
+        return self._message(account, caller)
+
+    def _message(self, account: str, peer: NodeId) -> bytes:
+        owner = self._owners[account]
+        return encode(Exchange(ownership=owner.ownership, entries=owner.entries if peer in self.nodes(account) else ()))
+
+    async def _accept(self, account: str, peer: NodeId, message: Exchange) -> None:
+        is_owned = peer in self._owners[account].peers or self._is_valid(message.ownership, peer)
+        if message.ownership.account != account or not is_owned or not self._state.view.may_write(peer):
+            raise DeniedError("the account has not claimed that node", hint="run formation notify list on it")
+        async with self._lock:
+            owner = self._owners[account]
+            entries = merged((*owner.entries, *message.entries))
+            if len(encode(entries)) > MESSAGE_SIZE_MAX_BYTES:
+                raise UsageError("the account's settings are too large", hint="remove some")
+            self._owners[account] = replace(owner, peers=owner.peers | {peer}, entries=entries)
+        self._seen.setdefault(peer, {})[account] = message.entries
+        await self._save()
+
+    def _is_valid(self, ownership: Ownership, node_id: str) -> bool:
+        return ownership.key == self._state.replica.state.accounts.key_in_force(ownership.account) and ownership.is_for(node_id)
+
+    async def _save(self) -> None:
+        if self._owners != self._saved:
+            async with self._lock:
+                with contextlib.suppress(HostError):
+                    await self._write(self._owners)
+
+    async def _write(self, owners: dict[str, _Owner]) -> None:
+        if self._unreadable is not None:
+            raise HostError(self._unreadable.message, hint=self._unreadable.hint)
+        data = encode_file({"owners": list(owners.values())})
+        with disk_errors(self._path):
+            await trio.to_thread.run_sync(partial(replace_durably, self._path, data, mode=0o600))
+        self._saved = dict(owners)
