@@ -27,6 +27,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair, read_key_file, write_key_file
 from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_secret
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NetworkId, NodeId
 from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
@@ -42,7 +43,6 @@ from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
 from formation.net.wireguard.device import Peer, PortTakenError
 from formation.p2p.transport import TaskStatus
-from formation.state.machine.versions import release_of
 
 log = structlog.get_logger(__name__)
 

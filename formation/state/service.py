@@ -49,7 +49,6 @@ from formation.state.log.committee import Committee
 from formation.state.log.op import PlainOp, event_op, intent_op
 from formation.state.machine.accounts import ALREADY_APPLIED
 from formation.state.machine.claims import stop_after_ms
-from formation.state.machine.versions import check_known_to_all
 from formation.state.replica import gossip, sync_wire
 from formation.state.replica.effects import (
     Certified,
@@ -320,7 +319,7 @@ class StateService:
         if not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
         if (event := EVENT_BY_VERB[verb]).since:
-            check_known_to_all(event, (node for node in self.view.nodes() if self.view.may_write(node.node_id)))
+            self.view.check_known(event)
 
     def submit_nowait(self, ops: Sequence[WriteRequest], level: Level, done: Done, *, is_current: bool = True) -> None:
         """Queue a client's writes. `done` is called once all have reached `level` or failed, with the first error if any.

@@ -16,10 +16,13 @@ import msgspec
 
 from formation.core.app import AppRecord
 from formation.core.clock import hlc_ms
+from formation.core.errors import ConflictError
 from formation.core.event import Event, RecordKind
 from formation.core.event.apps import AppEvent
+from formation.core.event.base import release_of
 from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.sharing import SHARING_WRITER
+from formation.core.event.voters import LevelRaised
 from formation.core.grants import Role
 from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
 from formation.core.model.copies import BackupSet, Point
@@ -43,6 +46,7 @@ from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
 from formation.state.machine.jobs import read_job
+from formation.state.machine.members.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.vms import ready_status
@@ -140,6 +144,25 @@ class View:
     def may_write(self, node_id: str) -> bool:
         """Whether a node is a voter or admitted, and not banned."""
         return self._state.may_write(public_key_of_node(node_id))
+
+    def has_level(self, level: str) -> bool:
+        """Whether the cluster's feature level has reached this release, in the final state."""
+        return self._state.features.has(level)
+
+    def proven_level(self) -> str:
+        """Return a release that every working member runs, whatever it advertises; empty if the state proves none."""
+        state = self._state
+        # Version 0.1.0 cannot follow a cluster that has these.
+        return state.features.recorded or (UNRECORDED_LEVEL if state.addresses.range or state.invitations.issued else "")
+
+    def check_known(self, kind: type[Event]) -> None:
+        """Raise `ConflictError`, which names the older members, if some member would not understand such an event."""
+        needed = release_of(kind.since)
+        # The state machine alone decides on a new level, because that event can disregard members.
+        if kind is LevelRaised or needed <= release_of(self.proven_level()):
+            return
+        if older := [node.name for node in self.nodes() if release_of(node.version) < needed and self.may_write(node.node_id)]:
+            raise ConflictError(needs_version(kind.verb, kind.since, older), hint=UPGRADE_HINT)
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         """Return the advertised voters and admitted nodes, sorted by id."""

@@ -100,6 +100,10 @@ class StateView(Protocol):
         """Return the range of all IPv4 mesh addresses, if the cluster has one."""
         ...
 
+    def has_level(self, level: str) -> bool:
+        """Whether the cluster's feature level has reached this release."""
+        ...
+
     def may_write(self, node_id: str) -> bool:
         """Whether a node votes or is admitted, and is not banned."""
         ...

@@ -125,7 +125,7 @@ from formation.core.event.volumes import (
     VolumeResized,
     VolumeTaken,
 )
-from formation.core.event.voters import Motion, NodeLeft, VoterApproved
+from formation.core.event.voters import LevelRaised, Motion, NodeLeft, VoterApproved
 from formation.core.health import HealthCheck
 from formation.core.ids import account_id_of, node_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
@@ -346,6 +346,7 @@ EVENTS: tuple[Event, ...] = (
     InvitationRedeemed(invitation=bytes(range(32)), name="attic", signature=bytes(range(64))),
     VoterApproved(motion=MOTION, at_ms=1_795_433_600_000, intent=b""),
     NodeLeft(),
+    LevelRaised(level="0.3.0", without=(bytes(range(32)),)),
     # `{}` in a zlib stream. Its encoder may change, so the bytes are given.
     AppReleased(name="shop", after=2, packed=bytes.fromhex("78daabae0500017500f9"), size_bytes=2, volumes=("data",)),
     AppConcluded(name="shop", number=3, outcome=Outcome.REVERTED, reason="web is not healthy"),

@@ -109,7 +109,7 @@ from formation.core.event.vm_status import (
     VmUsed,
 )
 from formation.core.event.volumes import VOLUME_EVENT_TYPES
-from formation.core.event.voters import NodeLeft, VoterApproved
+from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
 from formation.core.grants import Role
 from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, PointRef
@@ -557,6 +557,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     InvitationRedeemed,
     VoterApproved,
     NodeLeft,
+    LevelRaised,
     *APP_EVENT_TYPES,
     VmCopiesSet,
     VmRecoveredFromPoint,

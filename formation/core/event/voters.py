@@ -1,4 +1,4 @@
-"""Events with which operators approve changes of the committee, and with which a node leaves the cluster."""
+"""Events with which operators approve changes of the committee, a node leaves, and the feature level rises."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from formation.core.event.state import PublicKey, Seat
 from formation.core.intent import TimeMs
 
 APPROVAL_OBJECT_ID = "voters"
+LEVEL_OBJECT_ID = "level"
 MOTION_VERB = "voter.motion"
 """The verb of the intent with which an account signs a `Motion`. It is not an event, so it cannot be submitted on its own."""
 # Ten new voters with two addresses each take 2 KiB.
@@ -64,3 +65,14 @@ class NodeLeft(Event, frozen=True, kw_only=True):
 
     verb, topic, record, op_class = "node.left", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
     effect, writer, since = Effect.ORDERED, Writer.SELF, "0.2.0"
+
+
+class LevelRaised(Event, frozen=True, kw_only=True):
+    """A voter records the release that all members run as the cluster's feature level. Object id: `level`."""
+
+    verb, topic, record, op_class = "level.raised", Topic.COMMITTEE, RecordKind.COMMITTEE, OpClass.ORDERED
+    effect, writer, since = Effect.ORDERED, Writer.VOTER, "0.3.0"
+
+    level: Annotated[str, msgspec.Meta(max_length=32)]
+    without: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=31)]
+    """Voters that are to be removed. Their versions, and those of the nodes that they admitted, do not count."""

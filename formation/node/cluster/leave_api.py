@@ -12,7 +12,6 @@ from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
 from formation.node.queries.node import NodeQueries
-from formation.state.machine.versions import check_known_to_all
 
 # VMs or disks named in one error.
 _NAMED_COUNT_MAX = 10
@@ -83,7 +82,7 @@ class LeaveApi:
             )
         if status.may_write:
             try:
-                check_known_to_all(NodeLeft, (node for node in view.nodes() if view.may_write(node.node_id)))
+                view.check_known(NodeLeft)
             except ConflictError as exc:
                 hint = "upgrade them, or have a voter's operator replace or dismiss this node; then run the command again"
                 raise ConflictError(exc.message.replace(NodeLeft.verb, "leaving"), hint=hint) from exc

@@ -1,4 +1,4 @@
-"""Records this voter's approvals, and proposes the approved changes of the committee one after another.
+"""Records the feature level and this voter's approvals, and proposes the approved changes of the committee one after another.
 
 Everything is derived from the final state, so a restart loses nothing. See `formation.node.cluster.approvals` for the rules.
 """
@@ -16,15 +16,16 @@ from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
 from formation.core.event import CommitteeProposed, Event, Topic
 from formation.core.event.state import Seat
-from formation.core.event.voters import APPROVAL_OBJECT_ID, Motion, VoterApproved
+from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import NodeId, public_key_of_node
+from formation.node.advertise import UNKNOWN_MEMBER_WAIT_S
 from formation.node.cluster.approvals import PendingChange, admins_decisions, in_turn, open_invitations, pending_changes
 from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstacle, online_voters, serve_reports
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import ChangeFilter, Level
 from formation.state.machine.members.approvals import seats_after
+from formation.state.machine.members.features import NEWEST_LEVEL, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
-from formation.state.machine.versions import check_known_to_all
 
 log = structlog.get_logger(__name__)
 
@@ -107,8 +108,9 @@ async def _reach(reads: NodeQueries, height: int) -> None:
 
 def check_approvals_usable(reads: NodeQueries) -> None:
     """Raise `ConflictError` while some member is too old to record approvals."""
-    view = reads.state.view
-    check_known_to_all(VoterApproved, (node for node in view.nodes() if view.may_write(node.node_id)))
+    features, since = reads.state.replica.state.features, VoterApproved.since
+    if not features.has(since):
+        raise ConflictError(needs_version(VoterApproved.verb, since, features.older_than(since).values()), hint=UPGRADE_HINT)
 
 
 async def obstacle_to(reads: NodeQueries, change: PendingChange) -> Obstacle | None:
@@ -127,6 +129,7 @@ class Proposer:
         self._reads = reads
         self._changed = trio.Event()
         self._recording = trio.Lock()
+        self._raisable_since_s: float | None = None
         serve_reports(reads)
         reads.p2p.serve_requests(REVIEW_PROTOCOL, self._serve_review, request_size_max_bytes=_HEIGHT_SIZE_MAX_BYTES)
 
@@ -155,6 +158,7 @@ class Proposer:
             return True
         if not self._reads.state.replica.state.writers.may_vote(public_key_of_node(self._reads.node_id)):
             return False
+        await self._raise_level()
         try:
             check_approvals_usable(self._reads)
         except ConflictError:
@@ -166,6 +170,17 @@ class Proposer:
             # One approval that cannot be written must not hold up the other changes.
             is_busy = await self._propose()
         return is_busy or self._reads.state.replica.state.committee.decision is not None
+
+    async def _raise_level(self) -> None:
+        """Record this release's feature level once all members advertise it."""
+        features, view = self._reads.state.replica.state.features, self._reads.state.view
+        if features.has(NEWEST_LEVEL) or features.void_raise(NEWEST_LEVEL):
+            return
+        if self._raisable_since_s is None:
+            self._raisable_since_s = trio.current_time()
+        has_waited = trio.current_time() >= self._raisable_since_s + UNKNOWN_MEMBER_WAIT_S
+        if has_waited or all(view.node(each, Level.FINAL) is not None for each in view.member_ids()):
+            await write_final(self._reads, LevelRaised(level=NEWEST_LEVEL, without=()), LEVEL_OBJECT_ID)
 
     # ── approving ──
 

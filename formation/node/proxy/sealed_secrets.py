@@ -33,7 +33,6 @@ from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
-from formation.state.machine.versions import check_known_to_all
 
 PROTOCOL = "/formation/secrets-sealed/1"
 SEALED_SIZE_MAX_BYTES = SECRETS_SIZE_MAX_BYTES + SEAL_OVERHEAD_BYTES
@@ -98,7 +97,7 @@ class SealedSecretsApi:
     async def _deliver(self, node_id: NodeId, sealed: bytes) -> bytes:
         view = self._reads.state.view
         public_key_of_node(node_id)
-        check_known_to_all(VmSubmitted, (node for node in view.nodes() if view.may_write(node.node_id)))
+        view.check_known(VmSubmitted)
         if node_id == self._reads.node_id:
             return await self._open(sealed)
         name = self._reads.node_name(node_id)

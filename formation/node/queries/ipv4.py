@@ -10,7 +10,6 @@ from formation.core.event import Ipv4RangeProposed
 from formation.core.spec import VmPhase
 from formation.core.units import format_names
 from formation.node.settings import NodeSettings
-from formation.state.machine.versions import check_known_to_all
 from formation.state.view import View
 
 # Names listed in one message.
@@ -53,7 +52,7 @@ def ipv4_problems(view: View, settings: NodeSettings, *, name_of: Callable[[str]
         )
     if network is None:
         try:
-            check_known_to_all(Ipv4RangeProposed, (node for node in view.nodes() if view.may_write(node.node_id)))
+            view.check_known(Ipv4RangeProposed)
         except ConflictError as exc:
             yield Problem(f"VMs have no IPv4 addresses yet: {exc.message}", exc.hint)
         return

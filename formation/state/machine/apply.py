@@ -16,6 +16,7 @@ other operation ends the run, because it may change the delegation, and goes thr
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -61,7 +62,7 @@ from formation.core.event.invitation import InvitationEvent
 from formation.core.event.jobs import JobEvent, JobRemoved
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.event.volumes import VolumeEvent
-from formation.core.event.voters import NodeLeft, VoterApproved
+from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
 from formation.core.ids import NetworkId, node_id_of, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
@@ -90,6 +91,7 @@ from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.jobs import apply_job_event
 from formation.state.machine.members.approvals import Approvals
+from formation.state.machine.members.features import UNRECORDED_LEVEL, Features
 from formation.state.machine.members.invitations import Invitations
 from formation.state.machine.members.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
@@ -180,7 +182,9 @@ class State:
         self.objects = ObjectTable(read_item)
         self.writers = writers = Writers(committee, self._dirty)
         self.addresses = Addresses(self.objects, writers, committee)
-        self.size_gate = SizeGate(self.objects, writers, committee)
+        self.features = Features(self.objects, writers, committee)
+        self._is_upgraded = partial(self.features.has, UNRECORDED_LEVEL)
+        self.size_gate = SizeGate(self.features, writers, committee)
         self.invitations = Invitations(
             self.objects, writers, committee, self.accounts, network_id=self._network_id, verify=verify
         )
@@ -199,6 +203,7 @@ class State:
             self.addresses,
             self.invitations,
             self.approvals,
+            self.features,
             self.volumes,
             self.backups,
             self.apps,
@@ -207,7 +212,15 @@ class State:
             self.backups, self.objects, self.claims, self.accounts, writers, time_ms=lambda: self.time_ms, verify=verify
         )
         self._vms = VmRules(
-            self.objects, self.claims, self.accounts, self.quotas, writers, self.addresses, self._copies, lambda: self.time_ms
+            self.objects,
+            self.claims,
+            self.accounts,
+            self.quotas,
+            writers,
+            self.addresses,
+            self._copies,
+            lambda: self.time_ms,
+            self._is_upgraded,
         )
         self.volume_rules = VolumeRules(
             self.volumes,
@@ -378,6 +391,8 @@ class State:
     def _take_effect(self, op: ValidatedOp, index: int) -> str:
         event = op.event
         assert event is not None
+        if event.since and (void := self.features.require(event, op.object_id)):
+            return void
         if event.effect is _NOTE:
             return self._vms.forget(op) if isinstance(event, VmGone) else ""
         if op.is_ordered:
@@ -487,7 +502,7 @@ class State:
             case VolumeEvent():
                 return self.volume_rules.apply(op, event)
             case AppEvent():
-                return self.apps.apply(event, op.account, now_ms=self.time_ms, is_upgraded=self._vms.is_upgraded)
+                return self.apps.apply(event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
             case ClaimEvent():
                 return self._vms.claim(op, event, fence)
             case AccountEvent():
@@ -510,11 +525,12 @@ class State:
                     self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height) or self._follow_decision()
                 )
             case VoterApproved():
-                return self.approvals.approve(
-                    op, event, height=self.height, now_ms=self.time_ms, is_upgraded=self._vms.is_upgraded
-                )
+                return self.approvals.approve(op, event, height=self.height, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
+            case LevelRaised():
+                # `Features.require` has applied it.
+                return ""
             case NodeLeft():
-                if not self._vms.is_upgraded():
+                if not self._is_upgraded():
                     return f"not all members run version {event.since}"
                 return self.writers.leave(op, self.height) or self._follow_dismissal(op.node_id)
             case NodeAdmitted():
@@ -522,10 +538,10 @@ class State:
             case NodeDismissed():
                 return self.writers.dismiss(op, self.height) or self._follow_dismissal(op.object_id)
             case InvitationEvent():
-                void = self.invitations.apply(op, event, self.time_ms, is_upgraded=self._vms.is_upgraded)
+                void = self.invitations.apply(op, event, self.time_ms, is_upgraded=self._is_upgraded)
                 return void or self._follow_membership(op.object_id)
             case Ipv4RangeProposed():
-                return self.addresses.vote(op, event, is_upgraded=self._vms.is_upgraded)
+                return self.addresses.vote(op, event, is_upgraded=self._is_upgraded)
             case Ipv4Configured():
                 return self.addresses.report(op, event)
         raise AssertionError(f"no handler for the ordered operation {op.verb}")

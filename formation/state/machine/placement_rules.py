@@ -1,7 +1,7 @@
 """The replicated rules of `core.failover` and `core.model.restriction`: who may be granted a VM's placement.
 
 Pure. Nodes of version 0.1.0 grant any expired placement and never change a default policy. A rule that would make their
-state differ therefore applies only when every member runs `RULES_SINCE`, or when the VM's spec already has a field that only
+state differ therefore applies only from feature level 0.2.0 on, or when the VM's spec already has a field that only
 such a cluster can have written.
 
 A restricted VM's latest holder is always a named node, apart from a standby replica without disks: no other node is granted
@@ -22,8 +22,6 @@ from formation.core.spec import Recovery, VmPhase, VmSpec, WhenCutOff
 from formation.state.crdt import Stamp
 from formation.state.machine.claims import Lease
 from formation.state.machine.objects import ObjectState
-
-RULES_SINCE = "0.2.0"
 
 
 def void_holder(cell: ObjectState, node_id: str) -> str:

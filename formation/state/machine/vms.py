@@ -13,7 +13,6 @@ from formation.core.event import (
     ClaimReleased,
     ClaimRenewed,
     ClaimTransferred,
-    RecordKind,
     VmChange,
     VmClaimed,
     VmFailoverConfirmed,
@@ -38,7 +37,6 @@ from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.placement_rules import (
-    RULES_SINCE,
     recovered_spec,
     void_claim,
     void_holder,
@@ -47,7 +45,6 @@ from formation.state.machine.placement_rules import (
 )
 from formation.state.machine.quota import Quotas
 from formation.state.machine.redefinition import reverted, void_for_manager
-from formation.state.machine.versions import release_of
 from formation.state.machine.vm_changes import changed_spec, grown_by, handed_over, read_spec, with_policy, write_spec
 from formation.state.machine.writers import Writers
 
@@ -69,7 +66,9 @@ class VmRules:
         addresses: Addresses,
         copies: CopyRules,
         time_ms: Callable[[], int],
+        is_upgraded: Callable[[], bool],
     ) -> None:
+        self._is_upgraded = is_upgraded
         self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
         self._addresses, self._copies, self._time_ms = addresses, copies, time_ms
         self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
@@ -91,7 +90,7 @@ class VmRules:
             # Otherwise a Byzantine node could keep a VM for a month after its dismissal.
             return "the lease is longer than the vm's owner allows"
         if own is not None and self.placement(op.object_id) is None:
-            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self.is_upgraded)
+            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self._is_upgraded)
             void = void or self.void_volumes(op.object_id, op.node_id, False)
             if void:
                 return void
@@ -115,16 +114,6 @@ class VmRules:
             _keep_status_of(cell, op.node_id)
         self._objects.touch(VM, op.object_id, cell)
         return ""
-
-    def is_upgraded(self) -> bool:
-        """Whether no member advertises a version older than RULES_SINCE in the final state."""
-        for node_id in self._objects.cells[RecordKind.NODE.value]:
-            cell = self._objects.find(RecordKind.NODE.value, node_id)
-            own = None if cell is None else cell.fields.get("")
-            is_older = own is not None and release_of(own.read()["version"]) < release_of(RULES_SINCE)
-            if is_older and self._writers.may_hold(node_id):
-                return False
-        return True
 
     def _end_placement(self, vm_id: str) -> None:
         if (lease := self.placement(vm_id)) is not None:
@@ -206,7 +195,7 @@ class VmRules:
         own = cell.fields[""]
         before = read_spec(own)
         try:
-            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
+            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self._is_upgraded)
         except FormationError as exc:
             return exc.message
         if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after)):
@@ -302,7 +291,7 @@ class VmRules:
         """Update the spec of a VM that has a new owner."""
         if own := held.fields.get(""):
             spec = read_spec(own)
-            after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)
+            after = with_default_policy(spec, handed_over(spec), is_upgraded=self._is_upgraded)
             write_spec(own, spec, after, op.stamp)
         self._copies.follow(op.object_id)
         self._objects.touch(VM, op.object_id, held)

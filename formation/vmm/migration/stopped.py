@@ -6,12 +6,10 @@ and the target restores the head like any node that lacks a VM's disks. The orig
 
 from __future__ import annotations
 
-from formation.core.errors import ConflictError
 from formation.core.event import PointRecorded, VmStopped
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import NodeRecord, VmRecord
-from formation.state.machine.versions import check_known_to_all
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import StateView
 from formation.vmm.eviction import migration_blocker
@@ -20,9 +18,7 @@ from formation.vmm.migration.wire import MOVING_TO
 
 def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
     """Return what prevents the move of a stopped VM, and a hint; both are empty if nothing does."""
-    try:
-        check_known_to_all(PointRecorded, (node for node in view.nodes() if view.may_write(node.node_id)))
-    except ConflictError:
+    if not view.has_level(PointRecorded.since):
         return "it is not running, and some members are too old to move a stopped VM", "start the VM, or upgrade all members"
     if record.spec.restore and record.status.generation < record.spec.boot_generation:
         return "it is about to restore a snapshot", "try again once it runs"

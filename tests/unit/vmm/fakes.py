@@ -15,6 +15,7 @@ from formation.core.app import AppRecord
 from formation.core.clock import COUNTER_BITS, Clock
 from formation.core.errors import ConflictError, FormationError, UnavailableError
 from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, Event, NodeSharingSet, OpClass, VmClaimed
+from formation.core.event.base import release_of
 from formation.core.event.vm_status import HolderEvent
 from formation.core.failover import HANDED_OVER
 from formation.core.ids import Digest, NodeId
@@ -194,6 +195,9 @@ class FakeView:
 
     def ipv4_range(self) -> None:
         return None
+
+    def has_level(self, level: str) -> bool:
+        return all(release_of(node.version) >= release_of(level) for node in self.nodes() if self.may_write(node.node_id))
 
     def may_write(self, node_id: str) -> bool:
         return node_id not in self.dismissed

@@ -2,19 +2,19 @@
 
 Version 0.1.0 voids every operation that contains a committee of another size than 1, 4, 7 and so on, whether it is this
 cluster's next committee, or another cell's manifest or handover. It also cannot parse a recovered cluster's manifest. These
-operations stay void until no member would fold them differently. The gate reads only the final state, so all replicas agree.
+operations stay void until no member would fold them differently. This is the rule of 0.2.0, which its nodes and journals still
+need. A recorded feature level opens the gate for good.
 """
 
 from __future__ import annotations
 
 from formation.core.errors import DecodeError
-from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, RecordKind, RootNamed
-from formation.core.ids import node_id_of
+from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, RootNamed
+from formation.core.event.base import release_of
 from formation.core.manifest import parse_manifest
 from formation.core.quorum import ANY_SIZE_SINCE, is_legacy_size
 from formation.state.consensus.membership import CommitteeState, following_committee, parse_link
-from formation.state.machine.object_table import ObjectTable
-from formation.state.machine.versions import describe_names, release_of
+from formation.state.machine.members.features import Features, describe_names
 from formation.state.machine.writers import Writers
 
 SIZED_EVENTS = (CommitteeProposed, CellRecorded, RootNamed, AccountImported)
@@ -25,8 +25,8 @@ _SIZES = "a committee size other than 1, 4, 7, …"
 class SizeGate:
     """Decides whether the rules for committees of any size apply yet. Methods return a void reason, or ""."""
 
-    def __init__(self, objects: ObjectTable, writers: Writers, committee: CommitteeState) -> None:
-        self._objects, self._writers, self._committee = objects, writers, committee
+    def __init__(self, features: Features, writers: Writers, committee: CommitteeState) -> None:
+        self._features, self._writers, self._committee = features, writers, committee
 
     def void_reason(self, writer: bytes, event: Event) -> str:
         """Return why the event must wait for an upgrade, if the node with key `writer` writes it now."""
@@ -43,6 +43,8 @@ class SizeGate:
 
         Other nodes that have never advertised a version do not count, so that a node that never started blocks nothing.
         """
+        if self._features.recorded:
+            return ""
         committee = self._committee.committee
         seat_names = {seat.public_key: seat.name for seat in self._committee.seats}
         # An older node cannot follow a committee of a new size, so a member that then claims to be older is lying.
@@ -52,12 +54,9 @@ class SizeGate:
         for key in {*committee.voters, *self._writers.admitted, *involved}:
             if self._writers.is_banned(key) or (has_upgraded and key not in new):
                 continue
-            cell = self._objects.find(RecordKind.NODE.value, node_id_of(key))
-            advertised = None if cell is None else cell.fields.get("")
-            if advertised is not None:
-                record = advertised.read()
-                if release_of(record["version"]) < release_of(ANY_SIZE_SINCE):
-                    older.add(record["name"])
+            if (node := self._features.advertised(key)) is not None:
+                if node.release < release_of(ANY_SIZE_SINCE):
+                    older.add(node.name)
             elif key in involved and key in seat_names:
                 older.add(seat_names[key])
         return f"{what} needs version {ANY_SIZE_SINCE} on all nodes; older or unknown: {describe_names(older)}" if older else ""

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 import trio
 
 from formation.core.errors import FormationError, UnavailableError
+from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.restriction import permits
 from formation.core.share import lacking_share
 from formation.core.spec import Cordon, NodeRecord, VmRecord
 from formation.core.units import GIB
-from formation.state.machine.versions import release_of
 from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.guest.exit_reason import printable

@@ -35,9 +35,10 @@ class Cluster(Nodes):
     """Nodes that advertise the current version."""
 
     nursery: trio.Nursery
+    version = __version__
 
     def advertisement(self, index: int, node: Any) -> Any:
-        return advertised(node, version=__version__)
+        return advertised(node, version=self.version)
 
     def id(self, index: int) -> str:
         return self.keys[index].node_id
@@ -60,7 +61,7 @@ class Cluster(Nodes):
 
     async def advertise(self, index: int, **changes: Any) -> None:
         await eventually(lambda: self[index].state.status().may_write)
-        await self.write(index, advertised(self[index], **{"version": __version__} | changes), self.id(index))
+        await self.write(index, advertised(self[index], **{"version": self.version} | changes), self.id(index))
 
     async def admit(self, *indices: int) -> None:
         for index in indices:
@@ -118,8 +119,11 @@ class Cluster(Nodes):
 
 
 @asynccontextmanager
-async def cluster(folder: Path, voters: int, others: int, *, administered: Iterable[int] = ()) -> AsyncIterator[Cluster]:
+async def cluster(
+    folder: Path, voters: int, others: int, *, administered: Iterable[int] = (), version: str = __version__
+) -> AsyncIterator[Cluster]:
     nodes = Cluster(folder, voters=voters, observers=others)
+    nodes.version = version
     nodes.admins = dict.fromkeys(administered, frozenset({USER.account_id}))
     async with trio.open_nursery() as nodes.nursery:
         await nodes.start(nodes.nursery, *range(voters + others))
@@ -393,7 +397,7 @@ async def test_a_node_with_a_vm_cannot_leave(tmp_path: Path, autojump_clock: tri
 async def test_an_older_member_is_named_and_leaves_only_the_released_sizes(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
-    async with cluster(tmp_path, 4, 1) as nodes:
+    async with cluster(tmp_path, 4, 1, version="0.2.0") as nodes:
         await nodes.admit(4)
         await nodes.advertise(3, version="0.1.0")
         refused = await nodes.post(0, action="propose", add=["n4"])
@@ -407,7 +411,7 @@ async def test_an_older_member_is_named_and_leaves_only_the_released_sizes(
 async def test_a_withdrawal_that_cannot_be_recorded_names_the_older_member(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
-    async with cluster(tmp_path, 2, 1) as nodes:
+    async with cluster(tmp_path, 2, 1, version="0.2.0") as nodes:
         await nodes.admit(2)
         await nodes.do(0, action="propose", add=["n2"])
         await nodes.advertise(2, version="0.1.0")

@@ -35,11 +35,11 @@ DIGEST = digest_of(DATA)
 
 
 @asynccontextmanager
-async def upgraded(folder: Path, **options: Any) -> AsyncIterator[Nodes]:
+async def upgraded(folder: Path, version: str = __version__, **options: Any) -> AsyncIterator[Nodes]:
     """Run four voters that advertise this version."""
     async with running(folder, voters=4, **options) as nodes:
         for index in ALL:
-            await advertise(nodes, index, __version__)
+            await advertise(nodes, index, version)
         yield nodes
 
 
@@ -149,7 +149,7 @@ async def test_a_vm_waits_for_its_named_nodes_and_says_so(tmp_path: Path, autoju
 
 
 async def test_restrictions_wait_until_all_members_are_upgraded(tmp_path: Path, autojump_clock: Clock) -> None:
-    async with upgraded(tmp_path) as nodes:
+    async with upgraded(tmp_path, version="0.2.0") as nodes:
         vm_id, (first,) = await nodes.create(await nodes.build()), ids(nodes, FIRST)
         await advertise(nodes, FIRST, "0.1.0")
         for response in (
