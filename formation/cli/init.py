@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.account.key_warnings import print_key_warning
+from formation.cli.actions.ownership import stage_claim
 from formation.cli.actions.setup import (
     CONFIG_HEADER,
     DataDir,
@@ -91,6 +93,7 @@ def init(
         else:
             setup.install_account_key(saved, is_saved=True)
         setup.store_node_key(directory, key)
+        stage_claim(cli, setup, directory, key.node_id)
         if existing is None:
             wanted = joined or _found(cli, chosen, manifest, network, key)
             setup.stage("network", path, wanted.to_toml(), describe_manifest(wanted))
@@ -101,9 +104,10 @@ def init(
         raise
     setup.commit()
     setup.report()
+    print_key_warning(cli)
     cli.out.hint(start_hint(cli))
     if existing is None and joined is None:
-        cli.out.hint("      formation cluster invite      (prints a token that adds another machine)")
+        cli.out.hint("      formation cluster invite --same-owner      (prints a token that adds another machine of yours)")
 
 
 def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifest | None]:

@@ -239,3 +239,29 @@ def test_a_machine_behind_nat_joins_with_default_addresses(machines: Machines) -
         home("join", token)
         home.start()
         wait_for(lambda: public.sees("home"), what="the new member")
+
+
+@pytest.mark.deep("clusters")
+def test_only_a_same_owner_token_brings_the_account_key(machines: Machines) -> None:
+    first, own, friend, late = map(machines.new, ("first", "own", "friend", "late"))
+    first("init")
+    first.start()
+    outdated = first.invite("--same-owner")
+    first("account", "rotate")
+    late.refuses(outdated, saying="key has changed")
+    first("key", "backup", str(first.folder / "words"))
+    token = first.invite("--same-owner")
+    first.stop()
+    first.start()
+
+    friend("join", first.invite())
+    assert friend.json("key", "show")["account_id"] != first.json("key", "show")["account_id"]
+    friend.refuses(token, saying="already has another account key")
+    own("join", token)
+    late.refuses(token, saying="already used")
+    own.start()
+    wait_for(lambda: first.sees("own"), what="the new node")
+    own("join", token)
+    own("value", "put", "colour", "blue")
+    assert first("value", "get", "colour").stdout.strip() == "blue"
+    assert "key backup" not in own("status").stderr

@@ -50,6 +50,7 @@ def test_a_founder_leaves_and_returns_and_a_dead_voter_is_removed(machines: Mach
     with ThreadPoolExecutor() as pool:
         list(pool.map(Machine.start, (b, w)))
     wait_for_voters(a, b, w)
+    w("key", "backup", str(w.folder / "words"))
     status = w("status")
     assert "1 failure, 0 Byzantine voters" in status.stdout
     assert "cannot run VMs" not in status.stderr

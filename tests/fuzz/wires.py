@@ -10,9 +10,10 @@ from urllib.parse import parse_qsl
 from google.protobuf.message import DecodeError as ProtobufError
 from libp2p.pubsub.pb import rpc_pb2
 
+from formation.client.key_forms import KeyCopy, words_of
 from formation.core.codec import decode, encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
-from formation.core.crypto.keys import KeyPair
+from formation.core.crypto.keys import KeyPair, key_text
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
 from formation.core.errors import DeniedError, UsageError
 from formation.core.event import InvitationRedeemed
@@ -184,6 +185,10 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "claim's words": (_take_claim, (b"dns=192.0.2.1,2001:db8::1", b"to=web:80 tls=443 proxy=2", b"a.example", b"8000")),
     "join token": (refusing(lambda data: parse_token(_text(data)), UsageError), (format_token(_TOKEN).encode(),)),
     "join token's content": (lambda data: decode(data, JoinToken), (encode(_TOKEN),)),
+    "saved key": (
+        refusing(lambda data: KeyCopy.parse(data, where="file"), UsageError),
+        (key_text(KEY).encode(), " ".join((KEY.account_id, *words_of(KEY))).encode()),
+    ),
     "join request": (lambda data: decode(data, JoinRequest), (encode(_JOIN),)),
     "join response": (
         lambda data: decode(data, JoinResponse),

@@ -8,6 +8,7 @@ import pycddl
 import pytest
 
 from formation.core.codec import decode, encode
+from formation.core.crypto.owner_key import OwnerKey
 from formation.core.errors import ConflictError
 from formation.core.event import InvitationRedeemed
 from formation.core.event.copies import Receipt
@@ -72,6 +73,7 @@ GOLDEN = {
         encode(TimedRequest("logs", 9, False, b"", 1000, True)),
         "86" + "64" + b"logs".hex() + "09f440" + "1903e8f5",
     ),
+    "owner_key": (encode(OwnerKey(text="k", is_saved=True)), "82" + "616b" + "f5"),
     "run_log_request": (encode(RunLogRequest(2, 9, b"")), "83020940"),
     "run_log_chunk": (encode(RunLogChunk(offset=9, data=b"")), "a264" + b"data".hex() + "4066" + b"offset".hex() + "09"),
     "guest_port": (encode(GuestPort("vm-" + "a" * 16, 80)), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "1850"),

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.actions.lookup import account_record, find_account, own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
@@ -110,6 +111,7 @@ def rotate(
     store.finish_rotation()
     _print_account(cli, account_id, f"The account has a new key: {store.path}")
     cli.out.hint(f"The old key ({store.old_path}) and all copies of it are no longer valid.")
+    print_key_warning(cli)
     warn_unopened(cli, unopened)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.core.errors import InterruptedByUserError, UsageError
@@ -100,6 +101,9 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
             cli.out.hint(f"{route['name']} needs a DNS record that points to an ingress node, and this one: {proof}")
     if done.has_changed:
         cli.out.hint(f"Logs: formation app logs -f {done.name}")
+        # An image may declare a volume that the plan could not know of.
+        if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
+            print_key_warning(cli)
     return 0
 
 

@@ -19,7 +19,7 @@ from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
-    from formation.core.model.join_token import Member
+    from formation.core.model.join_token import JoinToken, Member
 
 _MS_PER_S = 1000
 _S_PER_DAY = 24 * 3600
@@ -41,6 +41,7 @@ COLUMNS = (
     "invite",
     examples=(
         "formation cluster invite                       then, on the new machine: formation join TOKEN",
+        "formation cluster invite --same-owner          your own machine, which can then manage and recover your apps",
         "formation cluster invite --voter --expires 10m",
         "formation cluster invite | ssh attic formation join -",
     ),
@@ -53,6 +54,9 @@ def invite(
         list[str] | None,
         typer.Option("--address", metavar="MULTIADDR", help="Another address of this node, such as a forwarded port."),
     ] = None,
+    same_owner: Annotated[
+        bool, typer.Option("--same-owner", help="The machine is yours: give it your account key when it joins.")
+    ] = False,
 ) -> None:
     """Print a token that adds one machine.
 
@@ -66,7 +70,7 @@ def invite(
     from formation.core.model.join_token import JoinToken, format_token
 
     lifetime_s, extra = _lifetime_s(expires), _checked_addresses(address or [])
-    key, signer, network_id = KeyPair.generate(), _signer(cli), network_id_of(cli.client)
+    key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), network_id_of(cli.client)
     expires_ms = int((time.time() + lifetime_s) * _MS_PER_S)
     node_id, issued = _post(
         cli,
@@ -85,8 +89,10 @@ def invite(
         network_key=bytes.fromhex(issued["network_key"]) or None,
         is_tls=issued["security"] == "tls",
         trusted=TrustedCommittee(issued["epoch"], bytes.fromhex(issued["committee_hash"])) if issued["epoch"] else None,
-        members=_members(issued["members"], node_id, extra),
+        members=_members([row for row in issued["members"] if not same_owner or row["node_id"] == node_id], node_id, extra),
     )
+    if same_owner:
+        token = _with_account_key(cli, token)
     shown = {"token": format_token(token), "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter}
     if not cli.out.is_for_people:
         cli.out.record(shown, (Column("TOKEN", lambda row: str(row["token"]), whole=True),), name="token")
@@ -98,6 +104,29 @@ def invite(
         f"\nOn the new machine, run: formation join TOKEN\nThe token is secret, works once, and expires in {expires}. "
         f"To revoke it: formation cluster revoke {issued['id']}"
     )
+    cli.out.hint(
+        "The machine that uses it gets your account key from this node, which must be running."
+        if same_owner
+        else "That machine cannot manage or recover your apps. If it is your own, invite it with --same-owner instead."
+    )
+
+
+def _with_account_key(cli: Cli, token: JoinToken) -> JoinToken:
+    """Leave the encrypted account key with the node, and return the token that fetches it."""
+    from msgspec.structs import asdict
+
+    from formation.core.crypto.keys import KeyPair, read_key_text
+    from formation.core.crypto.owner_key import OwnerKey, seal_owner_key
+    from formation.core.model.join_token import OwnerToken
+
+    store, invitation = cli.keystore, KeyPair(token.seed)
+    sealed = seal_owner_key(OwnerKey(text=read_key_text(store.path), is_saved=store.is_saved()), invitation)
+    body = {"key": _base64(invitation.public_key), "account_key": _base64(store.public_key()), "sealed": _base64(sealed)}
+    try:
+        cli.client.post_json(f"{_PATH}/owner-key", body)
+    except NotFoundError as error:
+        raise ConflictError("--same-owner needs version 0.3.0 on this node", hint="upgrade it, and restart it") from error
+    return OwnerToken(**asdict(token), account_key=store.public_key())
 
 
 @command(group, "invitations", examples=("formation cluster invitations", "formation cluster invitations -o json"))

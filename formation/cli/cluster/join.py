@@ -5,7 +5,7 @@ The order of the steps keeps both the token and the machine intact after any fai
 1. Check the token and this machine, and have a member check the redemption without writing it.
 2. Store the keys, and stage the other files.
 3. Redeem the invitation. If the outcome is unknown, the node's key stays, so the same command can be repeated.
-4. Put the files in place, the manifest last.
+4. Store the account key that a same-owner invitation has brought. Put the files in place, the manifest last.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.actions.ownership import stage_claim
 from formation.cli.actions.setup import (
     CONFIG_HEADER,
     NODE_KEY_NAME,
@@ -33,14 +34,15 @@ from formation.cli.actions.setup import (
 )
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
-from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, RemoteFault, UnavailableError, UsageError
 from formation.core.files.departure import INVITERS_FILE_NAME
 from formation.core.units import format_duration
 
 if TYPE_CHECKING:
     from formation.core.crypto.keys import KeyPair
+    from formation.core.crypto.owner_key import OwnerKey
     from formation.core.manifest import Manifest
-    from formation.core.model.join_token import JoinToken
+    from formation.core.model.join_token import JoinToken, OwnerToken
     from formation.node.cluster.join_client import Welcome
 
 _NETWORK_KEY_NAME = "network.key"
@@ -75,10 +77,12 @@ def join(
     Creates the keys and configuration, and has the cluster admit this machine. Then start its node. If the command fails or is
     interrupted, run it again with the same token.
     """
-    from formation.core.model.join_token import parse_token
+    from formation.core.model.join_token import OwnerToken, parse_token
 
     cli = replace(cli, may_lack_config=True)
     token = parse_token(_token_text(cli, words or []))
+    needs_key = isinstance(token, OwnerToken) and _lacks_account_key(cli, token)
+    trust_inviter |= isinstance(token, OwnerToken)
     chosen = chosen_settings(cli, name=name, listen=listen, data_dir=data_dir)
     chosen |= _invited_settings(cli, token, is_witness=witness, trusts_inviter=trust_inviter)
     directory = data_dir.absolute() if data_dir else cli.path("node.data_dir")
@@ -86,11 +90,14 @@ def join(
     existing = _existing_manifest(cli, token, directory, key)
     is_replacing = existing is None and exists(cli.path("node.manifest"))
     network_key = _check_settings(cli, token, chosen)
-    ask = partial(_ask, token, key, str(chosen["node.name"]), shows_key=exists(directory / NODE_KEY_NAME))
+    ask = partial(_ask, token, key, str(chosen["node.name"]), shows_key=exists(directory / NODE_KEY_NAME), needs_key=needs_key)
     welcome, setup = ask(is_dry_run=True), Setup(cli)
     try:
-        setup.make_account_key()
+        if not needs_key:
+            setup.make_account_key()
         setup.store_node_key(directory, key)
+        if not needs_key:
+            stage_claim(cli, setup, directory, key.node_id)
         if trust_inviter and token.account is not None:
             _stage_inviter(setup, directory / INVITERS_FILE_NAME, token.account)
         _stage_files(cli, setup, token, welcome, chosen, existing=existing, network_key=network_key)
@@ -99,12 +106,17 @@ def join(
         raise
     try:
         welcome = ask(is_dry_run=False)
+        if welcome.owner_key is not None and isinstance(token, OwnerToken):
+            _install_account_key(setup, token, welcome.owner_key)
+            stage_claim(cli, setup, directory, key.node_id)
         setup.commit()
     except BaseException as error:
         setup.roll_back(keeps_keys=not isinstance(error, DeniedError | ConflictError))
         raise
     setup.report()
     cli.out.remark(f"\nJoined cluster {welcome.manifest.name!r} as {chosen['node.name']!r}.")
+    if isinstance(token, OwnerToken):
+        cli.out.remark("This machine has the inviter's account, and can manage and recover its apps.")
     if is_replacing:
         cli.out.remark("It replaces the cluster that formation init created here, which was never started.")
     if welcome.is_unneeded:
@@ -131,6 +143,21 @@ def _token_text(cli: Cli, words: list[str]) -> str:
             "no token was given", hint="run formation cluster invite on a voter, then formation join TOKEN, or - for stdin"
         )
     return text
+
+
+def _lacks_account_key(cli: Cli, token: OwnerToken) -> bool:
+    """Whether the inviter's key must be fetched. Raises ConflictError if this machine has another one."""
+    cli.keystore.check_accepts(token.account_key, token.account_id)
+    return not exists(cli.keystore.path)
+
+
+def _install_account_key(setup: Setup, token: OwnerToken, received: OwnerKey) -> None:
+    from formation.client.key_forms import KeyCopy
+
+    copy = KeyCopy.parse(received.text.encode(), where="the inviter's account key")
+    if copy.public_key != token.account_key:
+        raise RemoteFault("the inviting node sent another account key than the token names", hint="ask for a new token")
+    setup.install_account_key(replace(copy, account_id=token.account_id), is_saved=received.is_saved)
 
 
 def _invited_settings(cli: Cli, token: JoinToken, *, is_witness: bool, trusts_inviter: bool) -> dict[str, object]:
@@ -209,13 +236,17 @@ def _check_settings(cli: Cli, token: JoinToken, chosen: dict[str, object]) -> Pa
     return None
 
 
-def _ask(token: JoinToken, key: KeyPair, name: str, *, shows_key: bool, is_dry_run: bool) -> Welcome:
+def _ask(token: JoinToken, key: KeyPair, name: str, *, shows_key: bool, needs_key: bool, is_dry_run: bool) -> Welcome:
     import trio
 
     from formation.node.cluster.join_client import request_join
 
     try:
-        return trio.run(partial(request_join, token, node_key=key, name=name, is_dry_run=is_dry_run, shows_key=shows_key))
+        return trio.run(
+            partial(
+                request_join, token, node_key=key, name=name, is_dry_run=is_dry_run, shows_key=shows_key, needs_key=needs_key
+            )
+        )
     except (NotFoundError, UnavailableError) as error:
         # The cluster forgets expired invitations, and their addresses go stale. Otherwise its clock decides, not this one.
         age_s = time.time() - token.expires_ms / 1000

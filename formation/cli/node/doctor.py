@@ -8,6 +8,7 @@ from typing import Any
 
 import typer
 
+from formation.cli.account.key_warnings import find_key_warning
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import paint, printable
@@ -43,7 +44,7 @@ def _rows(cli: Cli) -> list[dict[str, Any]]:
         cli.settings  # noqa: B018 - read for what is wrong with them
     except UsageError as error:
         return [{"name": "configuration", "mark": "fail", "text": error.message, "fix": error.hint}]
-    return [*_node_rows(cli), *([] if cli.on else [_account_key(cli)])]
+    return [*_node_rows(cli), *([] if cli.on else [*_key_backup(cli), _account_key(cli)])]
 
 
 def _node_rows(cli: Cli) -> list[dict[str, Any]]:
@@ -55,6 +56,11 @@ def _node_rows(cli: Cli) -> list[dict[str, Any]]:
             raise
         node = {"name": "node", "mark": "fail", "text": error.message, "fix": error.hint}
         return [node, *import_module("formation.cli.node.run").examine(config=cli.config)]
+
+
+def _key_backup(cli: Cli) -> list[dict[str, Any]]:
+    warning = find_key_warning(cli, asks_node=True)
+    return [{"name": "key backup", "mark": "warn", **warning._asdict()}] if warning else []
 
 
 def _account_key(cli: Cli) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column, Format, Row, printable
@@ -40,6 +41,8 @@ def show_status(
     cli.out.record(status, STATUS_FIELDS, name="node")
     if cli.out.format in (Format.TABLE, Format.WIDE):
         _print_warnings(cli, status)
+        if not cli.on:
+            print_key_warning(cli, asks_node=True)
 
 
 def _when_ready(cli: Cli, timeout_s: float) -> Row:

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import base64
 import re
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
 
 from formation.core.codec import decode, encode, sha256
 from formation.core.errors import DecodeError, UsageError
-from formation.core.ids import NodeId, node_id_of
+from formation.core.ids import NodeId, account_id_of, node_id_of
 from formation.core.intent import TimeMs
 from formation.core.manifest import TrustedCommittee
 from formation.core.model.peer_address import DIALABLE_PATTERN
@@ -73,6 +74,18 @@ class JoinToken(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forb
         return f"JoinToken(network_id={self.network_id.hex()[:16]}…)"
 
 
+class OwnerToken(JoinToken, frozen=True, kw_only=True):
+    """A token for another machine of the inviter. Its only member has the account key for it (see `owner_key`)."""
+
+    account_key: _Bytes32
+    """The public half of that key."""
+
+    @property
+    def account_id(self) -> str:
+        """The inviting account."""
+        return account_id_of(self.account or self.account_key)
+
+
 def format_token(token: JoinToken) -> str:
     """Return a token's text."""
     body = encode(token)
@@ -103,10 +116,10 @@ def parse_token(text: str) -> JoinToken:
     # Comparing the text also covers the unused bits of its last character.
     if len(signed) != size_bytes or sha256(signed)[:_CHECKSUM_SIZE_BYTES] != checksum or _to_base32(data) != digits:
         raise altered
-    try:
-        return decode(signed[_LENGTH_SIZE_BYTES:], JoinToken)
-    except DecodeError:
-        raise UsageError("the token was altered: its content is invalid", hint=_COPY_HINT) from None
+    for kind in (JoinToken, OwnerToken):
+        with suppress(DecodeError):
+            return decode(signed[_LENGTH_SIZE_BYTES:], kind)
+    raise UsageError("the token was altered: its content is invalid", hint=_COPY_HINT)
 
 
 def _to_base32(data: bytes) -> str:

@@ -20,6 +20,7 @@ from formation.core.ids import NodeId
 from formation.core.intent import FUTURE_MS_MAX, TimeMs
 from formation.core.model.join_token import ID_LENGTH, MEMBER_COUNT_MAX
 from formation.node.cluster.addresses import reachable_members
+from formation.node.cluster.owner_keys import OwnerKeys
 from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse, check_admin
 from formation.node.identity import read_network_key
 from formation.node.queries.node import NodeQueries
@@ -64,11 +65,13 @@ class InvitationApi:
         return (
             ApiRoute("GET", "/v1/invitations", self.get_invitations, answer=ROWS, listed_by="id"),
             ApiRoute("POST", "/v1/invitations", self.post_invitation, body=InvitationRequest),
+            *OwnerKeys(self._reads).routes(),
         )
 
     def serve(self) -> None:
-        """Register the protocol for forwarded requests."""
+        """Register the protocols for forwarded requests and for account keys."""
         self._reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
+        OwnerKeys(self._reads).serve()
 
     async def get_invitations(self, _: RouteRequest) -> RouteResponse:
         """List the invitations that are open or expired less than a day ago. They contain no secrets."""

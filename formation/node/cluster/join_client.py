@@ -6,13 +6,14 @@ The handshake proves the member's id, and the token fixes the cluster's id, so a
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import trio
 
 from formation.core.codec import decode, encode
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, FormationError, NotFoundError, RemoteFault, UnavailableError
+from formation.core.crypto.owner_key import OwnerKey, open_owner_key
+from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, RemoteFault, UnavailableError
 from formation.core.event import InvitationRedeemed
 from formation.core.event.invitation import redeem_statement
 from formation.core.ids import NetworkId, NodeId
@@ -43,6 +44,7 @@ class Welcome:
     bootstrap: dict[NodeId, tuple[str, ...]]
     """Members' addresses, beginning with the one that worked."""
     is_unneeded: bool
+    owner_key: OwnerKey | None = None
 
 
 @dataclass(slots=True)
@@ -53,12 +55,15 @@ class _Failures:
     """Of members that were reached."""
 
 
-async def request_join(token: JoinToken, *, node_key: KeyPair, name: str, is_dry_run: bool, shows_key: bool) -> Welcome:
+async def request_join(
+    token: JoinToken, *, node_key: KeyPair, name: str, is_dry_run: bool, shows_key: bool, needs_key: bool = False
+) -> Welcome:
     """Ask the token's members in turn to admit the node, until one decides.
 
     Args:
       shows_key: if a temporary identity gets no response, connect with the node's own, which `node.allow_peers` may list. It
         is not tried first, because members would take this short connection for the running node.
+      needs_key: fetch the account key of a same-owner invitation. A dry run only checks that it is there.
 
     Raises:
       DeniedError, ConflictError, NotFoundError: the cluster refuses.
@@ -70,10 +75,10 @@ async def request_join(token: JoinToken, *, node_key: KeyPair, name: str, is_dry
     request = JoinRequest(
         network_id=token.network_id, node_key=node_key.public_key, redemption=redemption, is_dry_run=is_dry_run
     )
-    failures = _Failures()
+    failures, recipient = _Failures(), node_key if needs_key else None
     for index in range(ROUND_COUNT):
         await trio.sleep(ROUND_PAUSE_S if index else 0)
-        result = await _round(token, node_key if index and shows_key else KeyPair.generate(), request, failures)
+        result = await _round(token, node_key if index and shows_key else KeyPair.generate(), request, failures, recipient)
         if isinstance(result, FormationError):
             raise result
         if result is not None:
@@ -91,7 +96,9 @@ def check_listen(addresses: tuple[str, ...]) -> None:
         listen_address(address)
 
 
-async def _round(token: JoinToken, key: KeyPair, request: JoinRequest, failures: _Failures) -> Welcome | FormationError | None:
+async def _round(
+    token: JoinToken, key: KeyPair, request: JoinRequest, failures: _Failures, recipient: KeyPair | None
+) -> Welcome | FormationError | None:
     """Return the first decision. A refusal is not raised, because the transport's nursery would wrap it in a group."""
     # libp2p takes a second to import, and must be imported after logging is configured.
     from formation.p2p.libp2p.host import make_libp2p_transport
@@ -106,7 +113,8 @@ async def _round(token: JoinToken, key: KeyPair, request: JoinRequest, failures:
                 nursery.start_soon(_reach, transport, member, index * DIAL_STAGGER_S, reached.clone(), failures)
         async for member, address in ready:
             try:
-                result = await _ask(transport, token, member, address, request)
+                welcome = await _ask(transport, token, member, address, request)
+                result = await _with_owner_key(transport, token, request, welcome, recipient) if recipient else welcome
             except (UnavailableError, NotFoundError) as error:
                 failures.errors.append(error)
             except FormationError as error:
@@ -163,6 +171,31 @@ async def _ask(transport: Transport, token: JoinToken, member: Member, address: 
         if each.public_key != request.node_key:
             bootstrap[each.node_id] = tuple(dict.fromkeys((*bootstrap.get(each.node_id, ()), *each.addresses)))
     return Welcome(manifest=manifest, bootstrap=bootstrap, is_unneeded=response.is_unneeded)
+
+
+async def _with_owner_key(
+    transport: Transport, token: JoinToken, request: JoinRequest, welcome: Welcome, node_key: KeyPair
+) -> Welcome:
+    if welcome.is_unneeded:
+        raise ConflictError(
+            "this node is a member already, so it cannot use the invitation or get its account key",
+            hint="run formation key backup FILE on the inviting machine, and formation key restore FILE on this one",
+        )
+    try:
+        with trio.fail_after(REQUEST_TIMEOUT_S):
+            raw = await Requests(transport).request(
+                token.members[0].node_id,
+                join_wire.OWNER_KEY_PROTOCOL,
+                encode(request),
+                response_size_max_bytes=join_wire.RESPONSE_SIZE_MAX_BYTES,
+            )
+        if request.is_dry_run:
+            return welcome
+        return replace(welcome, owner_key=open_owner_key(raw, invitation=KeyPair(token.seed), node_key=node_key))
+    except (trio.TooSlowError, RemoteFault, UnavailableError) as exc:
+        raise UnavailableError(
+            f"the inviting node did not send the account key: {str(exc) or 'timed out'}", hint="run the same command again"
+        ) from exc
 
 
 async def _diagnose(token: JoinToken, unreached: dict[str, str]) -> FormationError:

@@ -11,6 +11,8 @@ from formation.core.event.state import PublicKey
 from formation.core.model.join_token import Member
 
 PROTOCOL = "/formation/join/1"
+# Takes the same request after a same-owner invitation, and responds with the encrypted account key.
+OWNER_KEY_PROTOCOL = "/formation/owner-key/1"
 # A request with the longest name has 270 bytes.
 REQUEST_SIZE_MAX_BYTES = 512
 # A manifest of 31 founders, and the members' addresses.

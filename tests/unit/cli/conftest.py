@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from formation.cli.main import run_command_line
+from formation.client.keystore import Keystore
 from formation.core.crypto.keys import KeyPair, write_key_file
 from tests.unit.cli.fake_node import FakeNode
 
@@ -36,6 +37,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("TZ", "UTC")
     monkeypatch.chdir(tmp_path)
     write_key_file(tmp_path / "config" / "formation" / "account.key", KeyPair(b"\x01" * 32))
+    Keystore(tmp_path / "config" / "formation" / "account.key").note_saved()
     return tmp_path
 
 

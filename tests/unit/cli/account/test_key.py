@@ -120,3 +120,35 @@ def test_a_backup_can_be_written_to_a_file_system_without_hard_links(run: Run, m
     monkeypatch.setattr(os, "link", link)
     assert [run("key", "backup", "words").status for _ in range(2)] == [0, 6]
     assert run("key", "restore", "words", "check", "-q").out == run("key", "show", "-q").out
+
+
+def test_commands_warn_until_the_key_is_saved_and_again_after_a_rotation(run: Run, node: FakeNode) -> None:
+    def warned() -> list[bool]:
+        results = [run(command) for command in ("init", "status", "doctor")]
+        assert [result.status for result in results] == [0, 0, 0]
+        assert run("status", "-o", "json").err == ""
+        return ["formation key backup" in result.out + result.err for result in results]
+
+    node.answers["doctor"] = []
+    Keystore(KEY).saved_path.unlink()
+    assert run("key", "backup", KEY).status == 6
+    assert all(warned())
+    run("key", "backup", "first")
+    assert not any(warned())
+    assert "formation key backup" in run("account", "rotate").err
+    assert all(warned())
+    run("key", "backup", "second")
+    assert not any(warned())
+
+
+def test_status_says_how_to_get_a_key_that_was_rotated_elsewhere(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("key", "restore", KEY, "second")
+    run("account", "rotate")
+    run("key", "backup", "words.txt")
+    monkeypatch.setenv("FORMATION_ACCOUNT_KEY", str(KEY.parent / "keys/second.key"))
+    move, restore = run("status").err.partition("then here: ")[2].split("&& formation")
+    subprocess.run(["sh", "-c", move], check=True)
+    assert run(*restore.split()).status == 0
+    assert "account key" not in run("status").err

@@ -13,19 +13,21 @@ import pytest
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
-from formation.core.event import InvitationRedeemed, NodeAdmitted
+from formation.core.crypto.keys import KeyPair, key_text
+from formation.core.crypto.owner_key import OwnerKey, open_owner_key, seal_owner_key
+from formation.core.errors import DecodeError, DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.event import InvitationRedeemed, InvitationRevoked, NodeAdmitted
 from formation.core.event.invitation import issue_statement, redeem_statement
 from formation.core.manifest import parse_manifest
 from formation.node.cluster import invitation_api, join_server, join_wire
 from formation.node.cluster.invitation_api import InvitationRequest
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.cluster.owner_keys import DIRECTORY_NAME, SWEEP_INTERVAL_S, OwnerKeyDeposit, OwnerKeys
 from formation.state.change_feed import Level
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import USER, Nodes, advertised, eventually, now_ms, running
 
-INVITATION, NEW, THIEF = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103))
+INVITATION, NEW, THIEF, OWN = (KeyPair(bytes([number]) * 32) for number in (101, 102, 103, 104))
 
 
 async def issue(nodes: Nodes, key: KeyPair = INVITATION) -> Answer:
@@ -131,3 +133,67 @@ async def test_a_voter_accepts_forwarded_requests_only_with_an_admins_signature(
                 await send(nodes, 0, invitation_api.PROTOCOL, encode(msgspec.structs.replace(request, **change)))
         await send(nodes, 0, invitation_api.PROTOCOL, encode(request))
         assert nodes[0].state.replica.state.invitations.issued[NEW.public_key.hex()].account == USER.account_id
+
+
+OWNER_KEY = OwnerKey(text=key_text(USER), is_saved=True)
+
+
+@asynccontextmanager
+async def invited_by_owner(folder: Path) -> AsyncIterator[Nodes]:
+    """Like `invited`, with the same-owner invitation OWN."""
+    async with invited(folder) as nodes, trio.open_nursery() as nursery:
+        voter, expires_ms = nodes.keys[0].node_id, now_ms() + 30_000
+        statement = issue_statement(
+            nodes.manifest.network_id, invitation=OWN.public_key, issuer=voter, expires_ms=expires_ms, is_voter=False
+        )
+        request = InvitationRequest(
+            key=OWN.public_key, voter=voter, expires_ms=expires_ms, account=USER.account_id, signature=USER.sign(statement)
+        )
+        assert (await nodes.client(0).post("/v1/invitations", msgspec.json.encode(request))).status == 200
+        for key, status in ((THIEF, 409), (INVITATION, 409), (OWN, 200)):
+            deposit = OwnerKeyDeposit(key=key.public_key, account_key=USER.public_key, sealed=seal_owner_key(OWNER_KEY, key))
+            assert (await nodes.client(0).post("/v1/invitations/owner-key", msgspec.json.encode(deposit))).status == status
+        nursery.start_soon(OwnerKeys(nodes[0].reads).run)
+        yield nodes
+        nursery.cancel_scope.cancel()
+
+
+async def fetch_key(nodes: Nodes, node: KeyPair = NEW, *, by: KeyPair = OWN) -> bytes:
+    network_id = nodes.manifest.network_id
+    signature = by.sign(redeem_statement(network_id, node_id=node.node_id, name="attic"))
+    redemption = InvitationRedeemed(invitation=OWN.public_key, name="attic", signature=signature)
+    request = JoinRequest(network_id=network_id, node_key=node.public_key, redemption=redemption, is_dry_run=False)
+    return await send(nodes, 0, join_wire.OWNER_KEY_PROTOCOL, encode(request))
+
+
+async def test_only_the_node_that_used_the_token_can_read_the_key(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+    async with invited_by_owner(tmp_path) as nodes:
+        with pytest.raises(DeniedError, match="only the node that has used"):
+            await fetch_key(nodes)
+        await join(nodes, by=OWN, named=OWN)
+        with pytest.raises(DeniedError, match="only the node that has used"):
+            await fetch_key(nodes, THIEF)
+        with pytest.raises(DeniedError, match="not signed"):
+            await fetch_key(nodes, by=THIEF)
+        with pytest.raises(DecodeError):
+            open_owner_key(await fetch_key(nodes), invitation=OWN, node_key=THIEF)
+        await trio.sleep(SWEEP_INTERVAL_S)
+        assert open_owner_key(await fetch_key(nodes), invitation=OWN, node_key=NEW) == OWNER_KEY
+
+
+@pytest.mark.parametrize("end", ["expired", "revoked", "started"])
+async def test_the_key_is_deleted_when_it_is_not_needed(tmp_path: Path, autojump_clock: trio.abc.Clock, end: str) -> None:
+    async with invited_by_owner(tmp_path) as nodes:
+        (file,), new = (nodes[0].settings.data_dir / DIRECTORY_NAME).iterdir(), nodes[1]
+        assert USER.seed.hex().encode() not in file.read_bytes()
+        if end == "revoked":
+            await nodes[0].state.append_event(InvitationRevoked(), OWN.public_key.hex(), level=Level.FINAL)
+        elif end == "started":
+            await join(nodes, node=new.key, by=OWN, named=OWN)
+            await eventually(lambda: new.state.status().may_write)
+            await new.state.append_event(advertised(new), new.key.node_id, level=Level.FINAL)
+        else:
+            await trio.sleep(31)
+        with pytest.raises(DeniedError, match="has ended"):
+            await fetch_key(nodes, new.key)
+        await eventually(lambda: not file.exists(), SWEEP_INTERVAL_S + 1)

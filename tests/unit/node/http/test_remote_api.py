@@ -133,7 +133,16 @@ async def test_an_account_can_access_only_its_own_guests(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    "path", ["/v1/cordon", "/v1/invitations", "/v1/voters", "/v1/net/mesh/key", "/v1/sharing/accounts", "/v1/sharing/evictions"]
+    "path",
+    [
+        "/v1/cordon",
+        "/v1/invitations",
+        "/v1/invitations/owner-key",
+        "/v1/voters",
+        "/v1/net/mesh/key",
+        "/v1/sharing/accounts",
+        "/v1/sharing/evictions",
+    ],
 )
 async def test_only_admins_can_act_in_the_nodes_name(tmp_path: Path, path: str) -> None:
     """An admin's request gets as far as body validation. An operator's is denied."""
