@@ -140,6 +140,8 @@ class StateService:
         self.replica = self._make_replica()
         self._feed = Feed(self.replica.expand)
         self._disk = StoreWriter(store)
+        self.is_peer_blocked: Callable[[str], bool] = lambda _: False
+        """Whether a peer has reported that it cannot store anything."""
         self._checks = WriteChecks(key.node_id, clock, self._was_carried)
         self._timers = Timers(clock)
         self._waiters = LevelWaiters(lambda: self.replica)
@@ -498,6 +500,7 @@ class StateService:
             position=self._feed.last_position,
             dropped_frame_count=self._limits.dropped_count,
             is_disk_full=self._disk.is_full,
+            is_peer_blocked=self.is_peer_blocked,
         )
 
     # ── raw data for proofs and exports ─────────────────────────────────────────────────────────────────────────
@@ -677,6 +680,9 @@ class StateService:
         while True:
             if not self._is_ready or (self._disk.staging is None and is_tidy):
                 await self._commit_wanted.wait()
+            elif trio.current_time() < self._disk.upkeep_at_s:
+                with trio.move_on_at(self._disk.upkeep_at_s):
+                    await self._commit_wanted.wait()
             early_s = began_at + COMMIT_INTERVAL_S - trio.current_time()
             if early_s > 0:
                 await trio.sleep(early_s)
@@ -703,7 +709,7 @@ class StateService:
                 if (height := await self._disk.stage_some()) is not None:
                     self._handle(Staged(height))
             elif not is_tidy:
-                is_tidy = not await self._disk.write(self._store.tidy)
+                is_tidy = await self._disk.tidy_some()
 
     def _submit_writes(self) -> None:
         """Turn queued writes into blocks, in order, while the window has space."""

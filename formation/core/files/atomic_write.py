@@ -9,27 +9,47 @@ from pathlib import Path
 from typing import BinaryIO
 
 from formation.core.errors import HostError
+from formation.core.files.reserve import RECORD_SIZE_MAX_BYTES, Reserve, is_out_of_space
 
 
-def replace_durably(path: Path, data: bytes, *, mode: int = 0o666) -> None:
+def replace_durably(path: Path, data: bytes, *, mode: int = 0o666, uses_reserve: bool = True) -> None:
     """Replace a file atomically and sync it and its directory, which must exist. `mode` is masked by the umask.
+
+    In a node's data directory, a full disk is no obstacle while the reserve lasts, unless `uses_reserve` is false.
 
     Raises:
       OSError: the write failed and the old file is intact. If only the directory sync failed, the new file is in place but may
         not survive a power loss; `holds` shows which happened.
     """
+    try:
+        _replace(path, data, mode, None)
+    except OSError as exc:
+        may_use = uses_reserve and is_out_of_space(exc) and len(data) <= RECORD_SIZE_MAX_BYTES
+        if not may_use or (reserve := Reserve.above(path)) is None:
+            raise
+        # A step that is retried must not use up the reserve.
+        if not holds(path, data):
+            reserve.retry(lambda: _replace(path, data, mode, reserve), is_full=is_out_of_space)
+    sync_directory(path.parent)
+
+
+def _replace(path: Path, data: bytes, mode: int, reserve: Reserve | None) -> None:
     temporary = path.with_suffix(".tmp")
+    flags = os.O_WRONLY | os.O_CREAT | (os.O_EXCL if reserve is None else os.O_NOFOLLOW)
     try:
         temporary.unlink(missing_ok=True)
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        if reserve is not None:
+            reserve.take("file", temporary)
+        with os.fdopen(os.open(temporary, flags, mode), "wb") as file:
             file.write(data)
+            if reserve is not None:
+                file.truncate()
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
-    sync_directory(path.parent)
 
 
 def write_stream(chunks: Iterable[bytes], file: Path) -> int:

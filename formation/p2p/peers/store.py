@@ -69,7 +69,7 @@ class FilePeerStore:
 
     def _save(self, data: bytes) -> None:
         try:
-            replace_durably(self._path, data, mode=0o600)
+            replace_durably(self._path, data, mode=0o600, uses_reserve=False)
         except OSError as exc:
             _logger.warning("peer book not written", path=str(self._path), error=exc.strerror)
 

@@ -25,6 +25,7 @@ from typing import IO
 
 from formation.core.errors import HostError, RemoteFault
 from formation.core.files.atomic_write import disk_errors, sync_directory
+from formation.core.files.reserve import make_directory
 from formation.core.ids import Digest, digest_of
 from formation.core.units import MIB, format_size
 from formation.pack.store.chunks import CHUNK_SIZE_MAX_BYTES, ChunkList
@@ -84,7 +85,7 @@ class BlobStore:
             for name in ("blobs", "partial"):
                 (self._root / name).mkdir(parents=True, exist_ok=True)
             shutil.rmtree(self._root / "new", ignore_errors=True)
-            (self._root / "new").mkdir()
+            make_directory(self._root / "new")
 
     def path_of(self, digest: Digest) -> Path:
         """Return a blob's path, whether or not the blob exists."""

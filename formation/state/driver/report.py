@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from formation.core.clock import NS_PER_S
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId, node_id_of
@@ -19,6 +21,7 @@ def status_of(
     position: int,
     dropped_frame_count: int,
     is_disk_full: bool,
+    is_peer_blocked: Callable[[str], bool],
 ) -> StateStatus:
     """Combine the replica's counters with the service's; `linked` holds the peers that are online."""
     committee = replica.state.committee
@@ -32,10 +35,11 @@ def status_of(
     observed, certified = replica.counts
     head = replica.checkpoint_head
     silent = replica.spine.missing_voters() if replica.spine.is_waiting else ()
+    able_count = sum(voter.is_online and not is_peer_blocked(voter.node_id) for voter in voters)
     return StateStatus(
         voters=tuple(voters),
         quorum_size=committee.committee.quorum_size,
-        has_quorum=sum(v.is_online for v in voters) >= committee.committee.quorum_size,
+        has_quorum=not is_disk_full and able_count >= committee.committee.quorum_size,
         is_voter=replica.voter is not None,
         is_indispensable=committee.is_indispensable(key.public_key),
         may_write=replica.state.may_write(key.public_key),

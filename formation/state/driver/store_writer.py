@@ -1,7 +1,11 @@
-"""Runs the store's writes in a worker thread, one at a time, and retries them while the disk is full."""
+"""Runs the store's writes in a worker thread, one at a time, and retries them while the disk is full.
+
+Commits do not wait for a checkpoint that has no space.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -42,6 +46,8 @@ class StoreWriter:
         self._store = store
         self.limiter = trio.CapacityLimiter(1)
         self.is_full = False
+        self.upkeep_at_s = -math.inf
+        """Staging and tidying wait until this time, because the disk was full."""
         self.commits: deque[Commit] = deque()
         self.staging: _Staging | None = None
 
@@ -54,7 +60,8 @@ class StoreWriter:
         staging = self.staging
         assert staging is not None
         piece = {number: staging.buckets[number] for number in islice(staging.left, STAGE_COUNT)}
-        await self.write(partial(self._store.stage, staging.height, piece))
+        if not await self._try(partial(self._store.stage, staging.height, piece)):
+            return None
         for _ in piece:
             staging.left.popleft()
         # A newer checkpoint or a snapshot may have replaced this one during the write.
@@ -62,6 +69,19 @@ class StoreWriter:
             self.staging = None
             return staging.height
         return None
+
+    async def tidy_some(self) -> bool:
+        """Free some of what the last checkpoint superseded; return whether all of it is freed."""
+        return await self._try(self._store.tidy) == [False]
+
+    async def _try(self, write: Callable[[], T]) -> list[T]:
+        """Return the result of a write that can wait, or nothing if it has to."""
+        if trio.current_time() >= self.upkeep_at_s:
+            try:
+                return [await trio.to_thread.run_sync(write, limiter=self.limiter)]
+            except DiskFullError:
+                self.upkeep_at_s = trio.current_time() + DISK_FULL_PAUSE_S
+        return []
 
     async def write(self, write: Callable[[], T]) -> T:
         """Run a write in the store's thread. On a full disk, the write keeps its turn and is retried until it succeeds."""

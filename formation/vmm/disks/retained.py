@@ -18,6 +18,7 @@ import msgspec
 
 from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
+from formation.core.files.reserve import make_directory
 from formation.core.model.copies import PointRef
 from formation.core.spec import ROOT_DISK
 from formation.core.units import GIB
@@ -168,7 +169,7 @@ class RetainedDirectories:
           HostError: the description cannot be written.
         """
         with disk_errors(self._root):
-            self._root.mkdir(mode=0o700, exist_ok=True)
+            make_directory(self._root)
         disk_id = self.free_id(origin.vm_id, origin.fence)
         self.write_origin(disk_id, origin)
         return disk_id
@@ -184,9 +185,9 @@ class RetainedDirectories:
     def open(self, disk_id: str, origin: Origin) -> Path:
         """Describe a set that is to receive single files, and create its directory. Idempotent; raises `HostError`."""
         with disk_errors(self._root):
-            self._root.mkdir(mode=0o700, exist_ok=True)
+            make_directory(self._root)
             self.write_origin(disk_id, origin)
-            self.path(disk_id).mkdir(mode=0o700, exist_ok=True)
+            make_directory(self.path(disk_id))
             sync_directory(self._root)
             sync_directory(self._root.parent)
         return self.path(disk_id)

@@ -40,6 +40,7 @@ import structlog
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import disk_errors, replace_durably, sync_directory, sync_file
 from formation.core.files.formats import encode_file, read_file
+from formation.core.files.reserve import is_out_of_space
 from formation.core.ids import check_label, is_vm_id
 from formation.core.linux.packages import install_hint
 from formation.core.units import GIB
@@ -290,7 +291,9 @@ class VmDirectory:
                     file.write(b"\0" * (-file.tell() % 4))
                 file.write(config_cpio)
         except OSError as exc:
-            raise HostError(f"cannot write the initrd: {exc.strerror}", hint="check the free space on the node's disk") from exc
+            raise HostError(
+                f"cannot write the initrd in {self.path}: {exc.strerror}", hint="check the free space on the node's disk"
+            ) from exc
         os.chmod(target, 0o600)
         self.give(INITRD_FILE, is_read_only=True)
 
@@ -319,8 +322,15 @@ class VmDirectory:
         path = self.path / name
         temporary = path.with_suffix(".tmp")
         try:
-            temporary.write_text(text)
-            temporary.replace(path)
+            try:
+                temporary.write_text(text)
+                temporary.replace(path)
+            except OSError as exc:
+                if not (is_out_of_space(exc) and path.exists()):
+                    raise
+                # Overwriting needs no space. Without it, the guard would kill a VM whose lease was renewed.
+                with path.open("r+") as file:
+                    file.write(text.ljust(path.stat().st_size))
         except OSError as exc:
             hint = "check the free space on the node's disk"
             raise HostError(f"cannot write the {path.name} file of {self.vm_id}: {exc.strerror}", hint=hint) from exc
@@ -456,4 +466,4 @@ def write_durably(path: Path, data: bytes) -> None:
     try:
         replace_durably(path, data)
     except OSError as exc:
-        raise HostError(f"cannot write {path.name}: {exc.strerror}", hint="check the free space on the node's disk") from exc
+        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the free space on the node's disk") from exc
