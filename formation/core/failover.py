@@ -13,7 +13,16 @@ from __future__ import annotations
 
 from formation.core.model.copies import BackupSet
 from formation.core.model.volume import VolumeRecord
-from formation.core.spec import FAILOVER_S_DEFAULT, PLACEMENT_TTL_MS, FailoverPolicy, Placement, VmRecord, VmSpec, WhenCutOff
+from formation.core.spec import (
+    FAILOVER_S_DEFAULT,
+    PLACEMENT_TTL_MS,
+    FailoverPolicy,
+    Placement,
+    Recovery,
+    VmRecord,
+    VmSpec,
+    WhenCutOff,
+)
 
 HANDED_OVER = "handed over by its holder"
 """`Placement.why` after a live migration. It is part of the replicated state, so it never changes."""
@@ -21,6 +30,8 @@ FAILED_OVER = "failover from "
 """Prefix of `Placement.why` when the VM had disks on another node. Nodes of every release read it, so it never changes."""
 EMPTY_DISKS = "started with empty disks"
 """Prefix of the status reason of a VM that had disks before and now has new ones."""
+UNKNOWN_PLACEMENT = Recovery(fence=(0, 0), signer="", node_id="", disk_id="")
+"""`VmSpec.recovery` of a VM that a recovered cluster found unplaced. Only a node with its disks claims it."""
 
 
 def is_handed_over(placement: Placement) -> bool:

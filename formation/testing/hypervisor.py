@@ -53,6 +53,7 @@ CAPABILITIES = Capabilities(
     has_console=True,
     features=frozenset(Feature),
 )
+REPAIRABLE, UNREPAIRABLE = "its superblock is invalid", "its file is truncated"
 _MEMORY_CHANNEL = "memory"
 
 
@@ -619,6 +620,21 @@ class FakeHypervisor:
         self.world.disks.setdefault(vm_id, {})[name] = size_gib
         self.world.data[vm_id] = list(dict.fromkeys((*self.world.data.get(vm_id, ()), *data)))
         source.unlink()
+
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+        """See `Hypervisor`. Tests damage a VM's volumes by adding `REPAIRABLE` or `UNREPAIRABLE` to its data."""
+        data = () if name == ROOT_DISK else self.world.data.get(vm_id, ())
+        return next((damage for damage in (UNREPAIRABLE, REPAIRABLE) if damage in data), "")
+
+    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
+        """See `Hypervisor`."""
+        data, original = self.world.data[vm_id], self.world.disk_content(vm_id, name)
+        if UNREPAIRABLE in data:
+            return False
+        self._fault("keep")
+        (await keep() / disk_file(name)).write_bytes(original)
+        data.remove(REPAIRABLE)
+        return True
 
     @asynccontextmanager
     async def capture(self, vm_id: str, *, since: str) -> AsyncIterator[Capture]:

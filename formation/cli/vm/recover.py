@@ -20,6 +20,8 @@ from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, Usag
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
     from formation.core.model.copies import BackupSet, Point
@@ -70,6 +72,8 @@ def recover_vm(
         check_needs_recovery(cli.client, found)
     source = None if disk or empty else find_point(cli.client, found, point)
     fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
+    if source and source[0].newest_disks and source[1].number == source[0].last_number:
+        _warn_of_absent(cli, found, source[0].newest_disks, source=f"point {source[1].number}")
     start = _from_point(*source) if source else f"from {disk_id}" if disk_id else "with empty disks"
     refusal = UsageError(f"{label} would start {start}; nothing was changed", hint="confirm it: --yes")
     question = f"{label} would start {start}. Its current disks are retained. Continue?"
@@ -150,16 +154,26 @@ def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
     row = find_disks(cli, wanted)
     if row["vm_id"] != vm["vm_id"] and not row["owner"] == vm["owner"] == cli.signer().account_id:
         raise DeniedError(f"{row['id']} is from another VM, and you must own both", hint="formation disk list -o wide")
+    volumes = {volume["name"] for volume in vm["spec"]["volumes"]}
     if not row["vm_id"] and "root" not in row["disks"]:
         # An earlier file of a named volume. The VM's other disks start empty.
-        if row["name"] not in {volume["name"] for volume in vm["spec"]["volumes"]}:
+        if row["name"] not in volumes:
             raise ConflictError(f"the VM has no volume {row['name']}", hint=f"formation volume attach {row['name']} VM")
-    elif "root" not in row["disks"]:
+    elif "root" not in row["disks"] and not (row["vm_id"] == vm["vm_id"] and volumes.intersection(row["disks"])):
         hint = f"formation vm volume add {row['name']} {row['disks'][0]} SIZE attaches it again" if row["disks"] else ""
         raise ConflictError(
             f"{row['id']} has no root disk to start from", hint=hint or f"formation vm restore {row['name']} NAME"
         )
+    _warn_of_absent(cli, vm, row["disks"], source=row["id"])
     return row["node_id"], row["id"]
+
+
+def _warn_of_absent(cli: Cli, vm: dict[str, Any], disks: Collection[str], *, source: str) -> None:
+    for name in ("root", *(volume["name"] for volume in vm["spec"]["volumes"])):
+        if name not in disks:
+            is_named = name in vm["spec"].get("named_volumes", ())
+            effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
+            cli.out.warn(f"disk {name} is not in {source}, so it {effect}")
 
 
 def _target(cli: Cli, to: str) -> str:

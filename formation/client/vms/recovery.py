@@ -13,7 +13,7 @@ from formation.core.errors import ConflictError, DeniedError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
 from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.core.model.restore_choice import start_points
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 
 
 def is_reachable(api: Client, vm: Mapping[str, Any]) -> bool:
@@ -22,8 +22,10 @@ def is_reachable(api: Client, vm: Mapping[str, Any]) -> bool:
 
 
 def check_needs_recovery(api: Client, vm: Mapping[str, Any]) -> None:
-    """Raise `ConflictError` if the VM's node is reachable, unless that node has failed to restore the VM's disks."""
+    """Raise `ConflictError` if the VM's node is reachable, unless that node cannot restore or use the VM's disks."""
     name, problem = vm["spec"]["name"], ((vm.get("status") or {}).get("copy") or {}).get("problem", "")
+    if reports_unusable_disk(problem) or reports_unusable_disk((vm.get("status") or {}).get("reason", "")):
+        return
     if is_reachable(api, vm) and parse_reason(problem) is not Reason.CANNOT_RESTORE:
         raise ConflictError(
             f"{name} does not need to be recovered: its node {vm['node']} is reachable",
@@ -35,7 +37,7 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
     """Return the point of a VM with this number or name, or by default its newest one that a reachable node holds.
 
     Returns:
-      None if no point was named and the VM has no head.
+      None if no point was named and the VM has none.
 
     Raises:
       NotFoundError: the VM has no such point.
@@ -50,8 +52,11 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
         points = tuple(point for point in (source.points if source else ()) if wanted in (str(point.number), point.name))
         if source is None or not points:
             raise NotFoundError(f"{name} has no point {wanted[:64]!r}", hint=f"formation backup list {name}")
-    elif source is None or source.head is None:
+    elif source is None or not (source.head or source.points):
         return None
+    elif source.head is None:
+        # The disks of the last recovery have not been copied yet. Only `--empty` declines the points before it.
+        points = source.points[::-1]
     else:
         head = source.head
         source = source if head.set_id == vm_id else get_set(api, head.set_id)

@@ -71,6 +71,11 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """Whether the volume had data, but no node is known to have it."""
         return bool(self.disk_id) and not self.node_id and not self.taken_ms
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether a VM that lacks the volume's file may create a new one, as after `volume recover --empty`."""
+        return not (self.node_id or self.disk_id or self.point)
+
 
 def volume_id_of(intent_digest: bytes) -> str:
     """Derive a volume's id from the digest of the intent that creates it."""

@@ -17,7 +17,7 @@ import trio
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError
-from formation.core.failover import failover_source, failover_why, is_disposable
+from formation.core.failover import UNKNOWN_PLACEMENT, failover_source, failover_why, is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.restore_choice import is_lost_with
@@ -216,6 +216,11 @@ class Placer:
         """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
         if (node := self._awaited_node(record)) is not None and not self.is_up(node.node_id):
             return f"it waits for {node.name}, which is unreachable; if that is lost: formation vm recover {record.spec.name}"
+        if node is None and record.spec.recovery == UNKNOWN_PLACEMENT and self._state.view.claim(record.vm_id) is None:
+            return (
+                "it may have run before the cluster was recovered, and waits for the node with its disks; "
+                f"to start it without them: formation vm recover {record.spec.name}"
+            )
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
         points = start_points_of(self._state.view, record.vm_id)
         if (holder and self.is_up(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
@@ -351,7 +356,8 @@ class Placer:
             if spec.failover_s and self._absence.absent_s(node_id) >= spec.failover_s:
                 return None
         elif spec.recovery is not None and self._state.view.claim(record.vm_id) is None:
-            node_id = spec.recovery.node_id
+            is_here = spec.recovery == UNKNOWN_PLACEMENT and record.vm_id in self._hypervisor.inventory()
+            node_id = self._node_id if is_here else spec.recovery.node_id
         return self._state.view.node(node_id) if node_id else None
 
     def _where_source_is(self, vm_id: str, spec: VmSpec) -> dict[str, str]:

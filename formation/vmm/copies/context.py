@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+
+import trio
 
 from formation.core.clock import Clock
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.model.sharing import Sharing
-from formation.core.spec import Cordon, Resources
+from formation.core.spec import Cordon, Resources, VmRecord
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
@@ -48,5 +50,7 @@ class CopyContext:
     cordon: Callable[[], Cordon] = lambda: Cordon.OPEN
     disk_violation: Callable[[str, int], str] = lambda _account, _growth_mib: ""
     """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""
+    check_disks: Callable[[VmRecord], Awaitable[None]] = lambda _record: trio.lowlevel.checkpoint()  # noqa: ASYNC105
+    """Raises `HostError` if one of a local VM's disks is missing or damaged."""
     rate_bytes_per_s: int = 0
     """The bandwidth limit of background transfers in each direction; 0: unlimited."""

@@ -16,11 +16,16 @@ import trio
 from formation.core.failover import is_disposable
 from formation.core.files.formats import encode_file, read_file
 from formation.core.model.copies import PointRef
-from formation.core.spec import Desired, VmRecord
+from formation.core.spec import ROOT_DISK, Desired, VmRecord, VmSpec
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 _FILE_NAME = "disks.json"
 _FIX = "remove the file: the node rebuilds it and deletes no disks"
+
+
+def disks_of(spec: VmSpec) -> set[str]:
+    """Return the names of a VM's root disk and volumes."""
+    return {ROOT_DISK, *(volume.name for volume in spec.volumes)}
 
 
 class Names(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +73,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """Snapshot with memory -> the (vCPUs, MiB of memory) that the guest has again when it is restored."""
     detached: frozenset[str] = frozenset()
     """Volumes outside the spec that the VM's current process was started without."""
+    created: dict[str, str] = {}
+    """The disks in the spec that have existed here, each with the id of its named volume, if any. None is created again."""
     began_at_revision: int = 0
     """The revision at which these disks replaced others. Snapshots requested until then were of the other disks."""
     notice: str = ""

@@ -33,7 +33,7 @@ from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import ROOT_DISK, Placement, VmRecord
 from formation.vmm.dependencies import State
-from formation.vmm.disks.catalog import DiskCatalog, DiskReceipt, Entry
+from formation.vmm.disks.catalog import DiskCatalog, DiskReceipt, Entry, disks_of
 from formation.vmm.disks.retained import UNKNOWN_VM, Origin, RetainedDirectories, disk_sizes_gib, members_of
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
@@ -95,8 +95,57 @@ class Retention:
         entry, replace = self.catalog.get(record.vm_id).updated(record), msgspec.structs.replace
         if unreleased := self.unreleased(record.vm_id):
             entry = replace(entry, volumes=replace(entry.volumes, removed=entry.volumes.removed - unreleased))
+        if record.placement is not None and record.placement.node_id == self._node_id:
+            created = {name: one for name, one in entry.created.items() if name in disks_of(record.spec) | unreleased}
+            if unseen := dict(self._taken_disks(record).items() - created.items()):
+                created |= {name: unseen[name] for name in sorted(self.disk_names(record.vm_id).intersection(unseen))}
+            entry = replace(entry, created=created)
         await self.catalog.put(record.vm_id, entry)
         return entry
+
+    def named_volume(self, record: VmRecord, name: str) -> VolumeRecord | None:
+        """Return the record of one of a VM's disks, if that is a named volume."""
+        return self._state.view.volume(record.owner, name) if name in record.spec.named_volumes else None
+
+    def _taken_disks(self, record: VmRecord) -> dict[str, str]:
+        """Return the disks in a VM's spec as in `Entry.created`, except the named volumes that it has yet to take."""
+        volumes = {name: self.named_volume(record, name) for name in disks_of(record.spec)}
+        return {name: one.volume_id if one else "" for name, one in volumes.items() if one is None or one.taken_ms}
+
+    def lost_disks(self, record: VmRecord) -> set[str]:
+        """Return the disks with data that a VM has had on this node, and whose files are gone."""
+        vm_id, spec, present = record.vm_id, record.spec, self.disk_names(record.vm_id)
+        if record.placement is None or (not present and self._set_from_same_placement(vm_id, record.placement)):
+            return set()
+        had, backups = set(self.catalog.get(vm_id).created), self._state.view.backup_set(vm_id)
+        # The catalog may have been lost with the disks.
+        if record.status.boot_ms and not (had or present):
+            had = disks_of(spec)
+        if backups is not None and backups.head == PointRef(vm_id, backups.last_number):
+            had.update(name for name in backups.newest_disks if not backups.volumes_added.get(name))
+        if spec.app is not None or spec.job is not None or is_disposable(spec):
+            # An update or the next run discards this root too.
+            had.discard(ROOT_DISK)
+        lost = had.intersection(self._taken_disks(record)) - present
+        return {name for name in lost if not ((volume := self.named_volume(record, name)) and volume.is_given_up)}
+
+    async def forget_disk(self, vm_id: str, name: str) -> None:
+        """Record that a disk is no longer the VM's, so that its absence is no loss. Raises `HostError`."""
+        if name in (entry := self.catalog.get(vm_id)).created:
+            created = {other: one for other, one in entry.created.items() if other != name}
+            await self.catalog.put(vm_id, msgspec.structs.replace(entry, created=created))
+
+    def has_unplaced_disks(self, record: VmRecord) -> bool:
+        """Whether a VM has its disks here under a placement that the state has lost, as after a cluster's recovery."""
+        held = self._ledger.get(record.vm_id)
+        if (
+            held is None
+            or held.comes_from
+            or self._state.view.claim(record.vm_id) is not None
+            or self._predates_recovery(record)
+        ):
+            return False
+        return not is_disposable(record.spec) and self.has_disks(record.vm_id)
 
     def releases_of(self, vm_id: str) -> tuple[tuple[VolumeRecord, Release], ...]:
         """Return the named volumes that a VM no longer has, and that this node has not reported as released."""
@@ -129,7 +178,8 @@ class Retention:
         folder = self._ledger.folder / vm_id
         return bool(members_of(folder)) if folder.is_dir() else vm_id in self._hypervisor.inventory()
 
-    def _disk_names(self, vm_id: str) -> set[str]:
+    def disk_names(self, vm_id: str) -> set[str]:
+        """Return the names of the disks that a VM has here."""
         if (folder := self._ledger.folder / vm_id).is_dir():
             return set(disk_sizes_gib(folder))
         return {ROOT_DISK, *self._hypervisor.volumes(vm_id)} if self.has_disks(vm_id) else set()
@@ -137,14 +187,14 @@ class Retention:
     async def note_received(self, record: VmRecord, point: PointRef | None = None) -> None:
         """Record that the VM's synced disks here came from a point, or else by a live migration. Raises `HostError`."""
         assert record.placement is not None
-        receipt = DiskReceipt(fence=record.placement.fence, point=point, disks=tuple(sorted(self._disk_names(record.vm_id))))
+        receipt = DiskReceipt(fence=record.placement.fence, point=point, disks=tuple(sorted(self.disk_names(record.vm_id))))
         await self.catalog.put(record.vm_id, msgspec.structs.replace(self.catalog.get(record.vm_id), receipt=receipt))
 
     def receipt(self, vm_id: str) -> DiskReceipt | None:
         """Return the receipt for those of a VM's received disks that are still here."""
         if (receipt := self.catalog.get(vm_id).receipt) is None:
             return None
-        return msgspec.structs.replace(receipt, disks=tuple(sorted(self._disk_names(vm_id).intersection(receipt.disks))))
+        return msgspec.structs.replace(receipt, disks=tuple(sorted(self.disk_names(vm_id).intersection(receipt.disks))))
 
     async def install(self, record: VmRecord, folder: Path, point: PointRef, *, notice: str) -> None:
         """Make the synced files of a restored point the disks of a VM that has none. Raises `HostError`."""
@@ -187,6 +237,8 @@ class Retention:
                 await self._resume(vm_id, disk_id)
         detached = frozenset(self._hypervisor.volumes(vm_id)) - entry.volumes.wanted
         await self.catalog.put(vm_id, msgspec.structs.replace(entry, detached=detached, stopped_generation=None))
+        if ROOT_DISK in entry.created and (present := self.disk_names(vm_id)) and ROOT_DISK not in present:
+            await self.add_notice(record, "its root disk was missing, and has been replaced")
 
     def is_first_boot(self, record: VmRecord) -> bool:
         """Whether a VM has not run under its placement yet. A change that is applied after a failed start also sets `has`."""
@@ -200,9 +252,17 @@ class Retention:
         entry = self.catalog.get(record.vm_id)
         return entry.notice if entry.notice_generation == record.spec.generation else ""
 
+    async def add_notice(self, record: VmRecord, text: str) -> None:
+        """Add to the notice of this generation. Raises `HostError`."""
+        if text not in (notice := self.notice(record)):
+            notice, entry = f"{notice}; {text}" if notice else text, self.catalog.get(record.vm_id)
+            await self.catalog.put(
+                record.vm_id, msgspec.structs.replace(entry, notice=notice, notice_generation=record.spec.generation)
+            )
+
     def has_started_empty(self, record: VmRecord) -> bool:
         """Whether the VM lost its disks and got empty ones in this generation."""
-        return bool(self.notice(record)) and not self.catalog.get(record.vm_id).is_restored
+        return self.notice(record).startswith(EMPTY_DISKS)
 
     def _set_to_resume(self, record: VmRecord) -> str:
         recovery, placement = record.spec.recovery, record.placement

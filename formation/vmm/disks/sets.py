@@ -7,8 +7,9 @@ uses them again once the operator permits it.
 
 from __future__ import annotations
 
+import shutil
 import subprocess
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,12 +26,14 @@ from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, 
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.process.disk_check import replayed_copies
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
 
 EVICTED = "the node's operator evicted the VM"
 NAMED_VOLUME = "a detached named volume"
+EXPORTING_FOLDER = "exporting"
 EXPORT_CHUNK_SIZE_BYTES = 256 * 1024
 # tar's last line names the cause.
 _STDERR_SIZE_MAX_BYTES = 4096
@@ -80,6 +83,9 @@ class DiskSets:
         self._hypervisor = hypervisor
         self._retention = retention
         self._data_dir = data_dir
+        self._scratch = data_dir / EXPORTING_FOLDER
+        # A crash during an export leaves its copies behind.
+        shutil.rmtree(self._scratch, ignore_errors=True)
         self._is_running = is_running
         self._evicted = evicted
         self._on_discarded = on_discarded
@@ -150,15 +156,24 @@ class DiskSets:
             raise ConflictError(f"{name} is running and may be writing to these disks", hint=hint)
 
     async def export(self, located: LocatedDiskSet, send: Callable[[bytes], Awaitable[None]]) -> None:
-        """Send the disks as a sparse tar archive.
+        """Send the disks as a sparse tar archive, with their journals replayed.
 
         Raises:
           ConflictError: the VM runs, or was started meanwhile.
           HostError: the files cannot be read, or changed meanwhile.
         """
         self.check_idle(located)
-        names = [str(path.relative_to(located.folder)) for path in await trio.to_thread.run_sync(located.members)]
-        command = ["tar", "--create", "--sparse", "--owner=0", "--group=0", "--directory", str(located.folder), "--", *names]
+        command = ["tar", "--create", "--sparse", "--owner=0", "--group=0"]
+        members = await trio.to_thread.run_sync(located.members)
+        async with replayed_copies(located.folder, members, self._scratch) as copies:
+            for path in members:
+                folder = copies.get(path, located.folder)
+                command += ["--directory", str(folder.absolute()), str(path.relative_to(located.folder))]
+            await self._send_archive(command, located, send)
+
+    async def _send_archive(
+        self, command: Sequence[str], located: LocatedDiskSet, send: Callable[[bytes], Awaitable[None]]
+    ) -> None:
         try:
             tar = await trio.lowlevel.open_process(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE

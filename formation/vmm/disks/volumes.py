@@ -154,6 +154,10 @@ class NamedVolumes:
                     target = await self._retention.open_set(release.disk_id, origin) / disk_file(volume.name)
                     await trio.to_thread.run_sync(self._retention.folders.move_file, release.previous_disk_id, target)
                     await self._retention.remove(release.previous_disk_id)
+                elif volume.point is None and volume.name in self._retention.catalog.get(release.vm_id).created:
+                    # The file is lost. The empty set records that, and is where the operator can put it back.
+                    await self._retention.open_set(release.disk_id, origin)
+            await self._retention.forget_disk(release.vm_id, volume.name)
             self._released.add(release.disk_id)
         await self._on_changed()
         self._woken.set()
@@ -167,7 +171,8 @@ class NamedVolumes:
     def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
         report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
         if not self._has_file(release.disk_id, volume.name):
-            return report(used_mib=0, written_ms=0)
+            # Without a write or a point, the state would take the volume for a new one.
+            return report(used_mib=0, written_ms=int(volume.point is None and release.disk_id in self._retention.origins))
         path = self._path(release.disk_id, volume.name)
         with disk_errors(path):
             found = describe(release.disk_id, Origin(), (path,))
@@ -184,8 +189,12 @@ class NamedVolumes:
         """
         vm_id, volume = record.vm_id, self._attached(record, name)
         if not volume.taken_ms:
-            if name in self._hypervisor.volumes(vm_id):
-                await self._set_aside(record, name, vm)
+            # A recovered cluster may not know that the VM has taken the volume.
+            was_taken = self._retention.catalog.get(vm_id).created.get(name) == volume.volume_id
+            if not was_taken or self._has_file(volume.disk_id, name):
+                await self._retention.forget_disk(vm_id, name)
+                if name in self._hypervisor.volumes(vm_id):
+                    await self._set_aside(record, name, vm)
             taken_ms = max(1, self._clock.now_ns() // NS_PER_MS)
             await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
             volume = self._attached(record, name)
@@ -232,6 +241,7 @@ class NamedVolumes:
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(_clear, folder, False)
+        await self._retention.add_notice(record, f"volume {name} continues from its copy, point {point.number}")
         log.info("volume.restored", vm_id=record.vm_id, volume=name, set_id=point.set_id, number=point.number)
 
     async def _report(self, event: Event, object_id: str) -> None:

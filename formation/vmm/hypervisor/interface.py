@@ -405,6 +405,22 @@ class Hypervisor(Protocol):
         """Make a file one of the VM's volumes, by renaming it. The VM must not have that volume. Raises `HostError`."""
         ...
 
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+        """Describe the damage to a disk's file system; empty if none was found. Raises `HostError`.
+
+        Args:
+          replays: replay its journal first. No guest may have it mounted, not even a sleeping one.
+        """
+        ...
+
+    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
+        """Repair an unmounted disk after `find_damage`. Returns False if that could lose files. Raises `HostError`.
+
+        Args:
+          keep: creates the directory that gets the original, on the same file system.
+        """
+        ...
+
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Hold the present content of all disks of a running, paused or stopped VM, for reading.
 
@@ -520,6 +536,14 @@ class MissingHypervisor:
 
     async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
         """Do nothing."""
+
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+        """Find none."""
+        return ""
+
+    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
+        """Repair nothing."""
+        return False
 
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Raise `NotFoundError`."""

@@ -176,6 +176,14 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         await self._preferred.move_volume_in(vm_id, name, source)
 
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+        """See `Hypervisor`."""
+        return await self._preferred.find_damage(vm_id, name, replays=replays)
+
+    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
+        """See `Hypervisor`."""
+        return await self._preferred.repair_disk(vm_id, name, keep=keep)
+
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """See `Hypervisor`."""
         return self._preferred.snapshots(vm_id)

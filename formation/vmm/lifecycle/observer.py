@@ -197,6 +197,9 @@ class VmObserver:
         is_next = record.spec.desired is Desired.RUNNING and self._placer.choose(record) is not None
         if not is_next and vm_id not in self._ledger:
             return Goal.UNPLACED
+        if self.retention.has_unplaced_disks(record):
+            # The guest stops first, because only a boot reports again that it has its named volumes.
+            return Goal.CLAIM if is_next and self.runtime(vm_id).vm is None else Goal.PARKED
         is_parked = record.status.phase is VmPhase.STANDBY
         if self._placer.parked_at(record) == self._node_id:
             return Goal.CLAIM if is_next else Goal.PARKED

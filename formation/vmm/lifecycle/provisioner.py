@@ -24,6 +24,9 @@ from formation.vmm.dependencies import Image, Pack
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.catalog import disks_of
+from formation.vmm.disks.integrity import DiskIntegrity
+from formation.vmm.disks.retained import disk_sizes_gib
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest
 from formation.vmm.ledger import LedgerEntry
@@ -62,6 +65,7 @@ class Provisioner:
         pack: Pack,
         host_devices: HostDevices | None,
         volumes: NamedVolumes,
+        integrity: DiskIntegrity,
         find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
         supervisor: ProcessSupervisor,
     ) -> None:
@@ -69,7 +73,7 @@ class Provisioner:
         self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
         self._pack, self._host_devices, self._volumes = pack, host_devices, volumes
-        self._find_secrets, self._supervisor = find_secrets, supervisor
+        self._find_secrets, self._supervisor, self._integrity = find_secrets, supervisor, integrity
 
     async def hold(self, record: VmRecord) -> None:
         """Add the VM to the ledger, and report it as scheduled."""
@@ -154,7 +158,8 @@ class Provisioner:
         runtime.provisions.is_attached = False  # Ports are checked again, even if this boot fails.
         assert runtime.provisions.image is not None
         await self._volumes.release(record.vm_id)
-        record, rest = self._admission.grant_boot(record, incoming=self._incoming_disks(record))
+        incoming = self._incoming_disks(record)
+        record, rest = self._admission.grant_boot(record, incoming=incoming)
         spec = record.spec
         retention = self._observer.retention
         if retention.head_to_restore(record) is not None:
@@ -162,6 +167,8 @@ class Provisioner:
         if spec.copies is not None and not (retention.has_disks(record.vm_id) or self._state.status().is_level):
             # A node whose data directory was wiped may not have learned of the VM's points yet.
             raise ReportError("this node's state is not up to date, so it cannot tell whether the VM has a copy")
+        kept_disks = disks_of(spec).difference(disk_sizes_gib(incoming) if incoming else ())
+        self._integrity.check_present(record, kept_disks)
         try:
             await retention.prepare_boot(record)
         except (ConflictError, NotFoundError) as exc:
@@ -200,6 +207,8 @@ class Provisioner:
             # A restored guest has the hardware of its snapshot, so the current spec must be applied again.
             applied_revision = min(applied_revision, spec.revision - 1)
             request, resumed = await self._restored(request, record)
+        # A guest that resumes from a snapshot still has that snapshot's disks mounted.
+        await self._integrity.prepare(record, disks_of(spec) if request.snapshot is None else kept_disks)
         if self._host_devices is not None:
             request = await self._host_devices.equip(request, record.spec, others=self._observer.running().values())
         runtime.provisions.has_own_init = has_own_init(runtime.provisions.image.manifest.config)
@@ -291,11 +300,16 @@ class Provisioner:
         self._admission.release_surplus(record, fitted.has)
 
     async def _take_volumes(self, record: VmRecord) -> tuple[VmSpec, str]:
-        """Take a VM's named volumes. Returns its spec without those that are not available, and why they are not."""
+        """Take a VM's named volumes. Returns its spec without the volumes that are not usable, and why they are not."""
         spec, failures = record.spec, {}
-        for name in spec.named_volumes:
+        vm, present = self._observer.runtime(record.vm_id).vm, self._hypervisor.volumes(record.vm_id)
+        for name in (volume.name for volume in spec.volumes):
             try:
-                await self._volumes.take(record, name, self._observer.runtime(record.vm_id).vm)
+                self._integrity.check_present(record, (name,))
+                if name in spec.named_volumes:
+                    await self._volumes.take(record, name, vm)
+                if vm is not None:
+                    await (self._integrity.check if name in present else self._integrity.prepare)(record, (name,))
             except FormationError as exc:
                 if isinstance(exc, QuorumError):
                     raise

@@ -28,6 +28,7 @@ def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
 async def send_disks(copies: Copies, record: VmRecord, to: NodeRecord) -> PointRef | None:
     """Give a node a point of a stopped VM's disks, if it has any, and the keys. Returns the point. Raises `FormationError`."""
     vm_id, context = record.vm_id, copies.context
+    await context.check_disks(record)
     # This is durable on return, as a lease transfer requires.
     event = VmStopped(trace_id=record.trace_id, generation=record.spec.generation, reason=MOVING_TO + to.name)
     await context.state.append_event(event, vm_id)

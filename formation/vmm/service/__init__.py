@@ -40,6 +40,8 @@ from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.devices.shares import labels_of_shares
+from formation.vmm.disks.catalog import disks_of
+from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.eviction import migration_blocker
@@ -171,6 +173,7 @@ class VmmService:
                 free=self._free,
                 cordon=lambda: self.cordon,
                 disk_violation=self._disk_violation,
+                check_disks=lambda record: self._integrity.check(record, disks_of(record.spec)),
                 rate_bytes_per_s=copy_rate_bytes_per_s,
             )
         )
@@ -257,6 +260,13 @@ class VmmService:
             on_discarded=self._report_discarded,
         )
         """The disks on this node that no VM uses."""
+        self._integrity: DiskIntegrity = DiskIntegrity(
+            node_id=node_id,
+            state=state,
+            hypervisor=hypervisor,
+            retention=self._observer.retention,
+            on_retained=self._count_unused_disks,
+        )
         self._volumes = NamedVolumes(
             node_id=node_id,
             state=state,
@@ -301,6 +311,7 @@ class VmmService:
             migration=self._migration,
             arrivals=self._arrivals,
             volumes=self._volumes,
+            integrity=self._integrity,
             restorer=self.copies.restorer,
             host_devices=host_devices,
             sleep_reserved_percent=sleep_reserved_percent,

@@ -12,6 +12,8 @@ from enum import Enum, auto
 WAITING_PREFIX = "waiting for "
 RESTORED = "restored from point"
 CANNOT_RESTORE = "cannot restore"
+MISSING_ON = " is missing on "
+DAMAGED_ON = " is damaged on "
 NOT_HEALTHY_YET = "the service is not healthy yet: "
 CHECK_FAILED = "the health check failed "
 STALLED = "the guest is paused: "
@@ -91,6 +93,11 @@ def describe_restart(cause: str, *, pause: str, count: int) -> str:
     """Return the text of `Reason.RESTARTING`."""
     ending = "th" if count % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(count % 10, "th")
     return f"{cause}; restarting in {pause}, for the {count}{ending} time"
+
+
+def reports_unusable_disk(text: str) -> bool:
+    """Whether any part of a status reason or a copy's problem says that one of the VM's disks is missing or damaged."""
+    return MISSING_ON in text or DAMAGED_ON in text
 
 
 def reports_arrival(text: str) -> bool:

@@ -127,6 +127,7 @@ class Stager:
           ConflictError, DecodeError, NotFoundError: the base cannot be read, or the capture does not continue it.
           HostError: the node has no space, or a disk fails.
         """
+        await self._context.check_disks(record)
         secrets = await self._context.secrets.find(record)
         attachment = Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
         since, root, is_lost = ("", None, False) if base is None else (base.token, base.root, base.is_lost)
@@ -171,6 +172,8 @@ class Stager:
             for limiter in (self._capturing, self._reading):
                 if trio.lowlevel.current_task() in limiter.statistics().borrowers:
                     limiter.release()
+        # A disk may have failed while the capture waited for its turn.
+        await self._context.check_disks(record)
         if budget.is_spent and (written.root == root or not budget.block_count):
             raise HostError("its node has no space to prepare a point", hint="free some disk space on that node")
         return Staged(

@@ -27,6 +27,7 @@ from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, Quota
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
+from formation.vmm.hypervisor.process.disk_check import DiskChecker
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
@@ -72,6 +73,7 @@ class ProcessHypervisor(Generic[V]):
         self._clock = clock
         self._quota = quota
         self._vms: dict[str, V] = {}
+        self._checkers: dict[str, DiskChecker] = {}
         self._starting: set[str] = set()
         self._nursery: trio.Nursery | None = None
 
@@ -224,6 +226,7 @@ class ProcessHypervisor(Generic[V]):
 
     async def _end_processes(self, vm_id: str) -> VmDirectory:
         """Kill every process of the VM, and return its directory."""
+        self._checkers.pop(vm_id, None)
         vm = self._vms.pop(vm_id, None)
         if vm is not None and not vm.has_ended:
             await vm.stop(ask_guest=False)
@@ -256,6 +259,17 @@ class ProcessHypervisor(Generic[V]):
     async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
         """See `Hypervisor`."""
         await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).move_volume_from, name, source)
+
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+        """See `Hypervisor`."""
+        return await self._checker(vm_id).find_damage(name, replays=replays)
+
+    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
+        """See `Hypervisor`."""
+        return await self._checker(vm_id).repair(name, keep)
+
+    def _checker(self, vm_id: str) -> DiskChecker:
+        return self._checkers.setdefault(vm_id, DiskChecker(VmDirectory(self._root, vm_id)))
 
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""

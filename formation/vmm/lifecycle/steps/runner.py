@@ -15,6 +15,7 @@ from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.copies.restorer import Restorer
 from formation.vmm.dependencies import Pack
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.admission import BAR_LIFTED
@@ -60,6 +61,7 @@ class StepRunner:
         migration: Migration,
         arrivals: MigrationTarget,
         volumes: NamedVolumes,
+        integrity: DiskIntegrity,
         restorer: Restorer,
         host_devices: HostDevices | None,
         sleep_reserved_percent: int,
@@ -70,7 +72,13 @@ class StepRunner:
         self.jobs = jobs = JobRunner(context)
         self.supervisor = supervisor = ProcessSupervisor(context, jobs=jobs, find_secrets=secrets.find, on_started=on_started)
         self.provisioner = Provisioner(
-            context, pack=pack, host_devices=host_devices, volumes=volumes, find_secrets=secrets.find, supervisor=supervisor
+            context,
+            pack=pack,
+            host_devices=host_devices,
+            volumes=volumes,
+            integrity=integrity,
+            find_secrets=secrets.find,
+            supervisor=supervisor,
         )
         self.sleeper = Sleeper(
             context,

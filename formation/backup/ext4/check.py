@@ -1,0 +1,137 @@
+"""Finds and repairs damage in an ext4 image, and replays its journal.
+
+The functions that take a descriptor block, and raise `OSError`, or `HostError` if e2fsck cannot run.
+Source of the offsets: Documentation/filesystems/ext4/super.rst in Linux.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+from dataclasses import dataclass
+
+from formation.backup.ext4.tool import Poll, keep_running, run_tool
+from formation.core.errors import HostError
+
+SUPERBLOCK_OFFSET = SUPERBLOCK_SIZE_BYTES = 1024
+# A boot waits for the check, which takes about a second at this size. Of a larger file system, e2fsck reads the group
+# descriptors and the journal's header, and the rest only if those are damaged.
+FULL_CHECK_INODE_COUNT_MAX = 100_000
+# A repair from a backup superblock prints about 200 bytes for each 128 MiB.
+REPORT_SIZE_MAX_BYTES = 32 * 1024 * 1024
+_MAGIC, _STATE_ERRORS, _INCOMPAT_RECOVER, _INCOMPAT_64BIT, _RO_COMPAT_CHECKSUMS = 0xEF53, 2, 4, 0x80, 0x400
+_LOG_BLOCK_SIZE_MAX = 6
+_CRC32C_POLYNOMIAL = 0x82F6_3B78
+# The first backup superblock, as mke2fs places it in a disk of 1 GiB or more.
+_FROM_BACKUP = ("-b", "32768", "-B", "4096")
+_UNCORRECTED, _ABORTED = 4, 8
+# A guest removes an empty lost+found, and Linux writes the totals only when it unmounts.
+_HARMLESS = re.compile(
+    rb"/lost\+found not found\.\s+Create\? no|Free (blocks|inodes) count wrong \(\d+, counted=\d+\)\.\s+Fix\? no|Optimize\? no"
+)
+# These rebuild what follows from other metadata. The other repairs clear, truncate or move files.
+_LOSSLESS = re.compile(rb"(Fix|Create|Recreate|Optimize|Run journal anyway|Clear HTree index)\? yes")
+_NEW_JOURNAL = re.compile(rb"^(Superblock has.*journal|Journal inode).*\s+Clear\? yes|Recreate journal\? yes", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Superblock:
+    """The state of a file system."""
+
+    size_bytes: int
+    used_inode_count: int
+    has_errors: bool
+    needs_replay: bool
+    """It is mounted, or was not unmounted."""
+
+
+def parse_superblock(data: bytes) -> Superblock | None:
+    """Parse a superblock; None if it is invalid."""
+    if len(data) != SUPERBLOCK_SIZE_BYTES:
+        return None
+    inode_count, block_count, free_inode_count, log_block_size, magic, state = struct.unpack_from("<II8xI4xI28xHH", data)
+    incompat, ro_compat = struct.unpack_from("<II", data, 0x60)
+    if magic != _MAGIC or log_block_size > _LOG_BLOCK_SIZE_MAX or (ro_compat & _RO_COMPAT_CHECKSUMS and _crc32c(data)):
+        return None
+    if incompat & _INCOMPAT_64BIT:
+        block_count |= struct.unpack_from("<I", data, 0x150)[0] << 32
+    return Superblock(
+        size_bytes=block_count * 1024 << log_block_size,
+        used_inode_count=inode_count - free_inode_count,
+        has_errors=bool(state & _STATE_ERRORS),
+        needs_replay=bool(incompat & _INCOMPAT_RECOVER),
+    )
+
+
+def read_superblock(fd: int) -> Superblock | None:
+    """Read an image's superblock; None if it is invalid."""
+    # A running guest's write can tear one read.
+    reads = (parse_superblock(os.pread(fd, SUPERBLOCK_SIZE_BYTES, SUPERBLOCK_OFFSET)) for _ in range(2))
+    return next(filter(None, reads), None)
+
+
+def is_truncated(fd: int) -> bool:
+    """Whether an image is shorter than its file system."""
+    superblock = read_superblock(fd)
+    return os.fstat(fd).st_size < (superblock.size_bytes if superblock else SUPERBLOCK_OFFSET + SUPERBLOCK_SIZE_BYTES)
+
+
+def needs_replay(fd: int) -> bool:
+    """Whether an image is whole, and has changes in its journal."""
+    superblock = read_superblock(fd)
+    return superblock is not None and superblock.needs_replay and not is_truncated(fd)
+
+
+def replay_journal(fd: int, poll: Poll = keep_running) -> bool:
+    """Do what mounting and unmounting would, to an image that no guest has mounted. Returns False if damage prevents that."""
+    if needs_replay(fd):
+        _e2fsck(fd, "-p", "-E", "journal_only", poll=poll)
+    return not needs_replay(fd)
+
+
+def find_damage(fd: int, poll: Poll = keep_running) -> str:
+    """Describe an image's damage; empty if none was found. Until its journal is replayed, only the superblock is checked."""
+    if is_truncated(fd):
+        return "its file is truncated"
+    if (superblock := read_superblock(fd)) is None:
+        return "its superblock is invalid"
+    if superblock.has_errors:
+        return "its guest found file system errors"
+    if superblock.needs_replay:
+        return ""
+    status, report = _e2fsck(fd, "-fn" if superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX else "-n", poll=poll)
+    is_damaged = status >= _ABORTED or (status and b"? no" in _HARMLESS.sub(b"", report)) or b"trying backup blocks" in report
+    return "e2fsck found errors" if is_damaged else ""
+
+
+def repair(fd: int, poll: Poll = keep_running) -> bool:
+    """Repair a copy of a damaged image. Returns whether it is now intact, with every file in its place."""
+    superblock = read_superblock(fd)
+    status, report = _e2fsck(fd, "-fy", *(() if superblock else _FROM_BACKUP), poll=poll)
+    if superblock is not None and not superblock.needs_replay:
+        report = _NEW_JOURNAL.sub(b"", report)
+    return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll)
+
+
+def _e2fsck(fd: int, mode: str, *options: str, poll: Poll) -> tuple[int, bytes]:
+    report = bytearray()
+    with run_tool(("e2fsck", mode, *options), fd, may_write="n" not in mode, poll=poll) as tool:
+        for chunk in tool.output():
+            report += chunk
+            if len(report) > REPORT_SIZE_MAX_BYTES:
+                return _ABORTED, b""
+    if b"Get a newer version of e2fsck" in tool.errors + report:
+        raise HostError("this e2fsck is older than the file system", hint="upgrade e2fsprogs")
+    assert tool.status is not None
+    return tool.status, bytes(report)
+
+
+def _crc32c(data: bytes) -> int:
+    """Return 0 for data that ends with its own checksum."""
+    crc = 0xFFFF_FFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ _CRC32C_POLYNOMIAL * (crc & 1)
+    return crc

@@ -1,0 +1,108 @@
+"""Keeps a missing or damaged disk away from its guest and from the VM's copies.
+
+Damage is repaired if that loses no file, and the original is retained. Otherwise the VM waits: restoring one disk would
+discard writes and leave the VM's disks at different times, so its owner decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from formation.core.errors import HostError
+from formation.core.ids import NodeId
+from formation.core.model.workload.reasons import DAMAGED_ON, MISSING_ON
+from formation.core.spec import ROOT_DISK, VmRecord
+from formation.vmm.dependencies import State, node_name
+from formation.vmm.disks.retention import Retention
+from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.process.layout import disk_file
+
+log = structlog.get_logger(__name__)
+
+BEFORE_REPAIR = "the damaged original of a repaired disk"
+"""An `Origin.reason`. It is stored and compared, so it never changes."""
+# A guest that damages its disk at every boot must not fill the node with originals.
+ORIGINAL_COUNT_MAX = 8
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskIntegrity:
+    """Checks the disks of this node's VMs. Each method raises a `HostError` whose message names the disk and the fix."""
+
+    node_id: NodeId
+    state: State
+    hypervisor: Hypervisor
+    retention: Retention
+    on_retained: Callable[[], Awaitable[None]]
+
+    def check_present(self, record: VmRecord, names: Collection[str]) -> None:
+        """Check that the VM has not lost any of these disks."""
+        if lost := self.retention.lost_disks(record).intersection(names):
+            name = min(lost, key=lambda one: (one == ROOT_DISK, one))
+            raise HostError(f"{self._subject(name, MISSING_ON)}; {self._fix(record, name)}; or put {_path(record, name)} back")
+
+    async def check(self, record: VmRecord, names: Collection[str]) -> None:
+        """Check disks that a guest may be using."""
+        self.check_present(record, names)
+        for name in sorted(self.retention.disk_names(record.vm_id).intersection(names)):
+            if damage := await self.hypervisor.find_damage(record.vm_id, name, replays=False):
+                subject = self._subject(name, DAMAGED_ON)
+                raise HostError(f"{subject}: {damage}; the VM's next start tries a repair; or {self._fix(record, name)}")
+
+    async def prepare(self, record: VmRecord, names: Collection[str]) -> None:
+        """Replay the journals of disks that no guest has mounted, and repair their damage."""
+        for name in sorted(self.retention.disk_names(record.vm_id).intersection(names)):
+            damage = await self.hypervisor.find_damage(record.vm_id, name, replays=True)
+            if damage and (obstacle := await self._repair(record, name)):
+                raise HostError(
+                    f"{self._subject(name, DAMAGED_ON)}: {damage}, and {obstacle}; {self._fix(record, name)}; "
+                    f"or stop the VM and salvage {_path(record, name)} with e2fsck"
+                )
+
+    async def _repair(self, record: VmRecord, name: str) -> str:
+        """Return why the disk was not repaired; empty if it was."""
+        vm_id = record.vm_id
+        if (
+            sum((one.vm_id, one.reason) == (vm_id, BEFORE_REPAIR) for one in self.retention.origins.values())
+            >= ORIGINAL_COUNT_MAX
+        ):
+            return "earlier originals must be removed before another repair (formation disk list)"
+        try:
+            if not await self.hypervisor.repair_disk(vm_id, name, keep=partial(self._open_set, vm_id)):
+                return "a repair could lose files"
+        except HostError as exc:
+            return f"the repair failed ({exc.message})"
+        log.warning("vm.disk_repaired", vm_id=vm_id, disk=name)
+        await self.retention.add_notice(record, f"{_title(name)} was repaired; formation disk list has its damaged original")
+        await self.on_retained()
+        return ""
+
+    async def _open_set(self, vm_id: str) -> Path:
+        origin = self.retention.origin_of(vm_id, BEFORE_REPAIR)
+        return await self.retention.open_set(self.retention.folders.free_id(vm_id, origin.fence), origin)
+
+    def _subject(self, name: str, condition: str) -> str:
+        return _title(name) + condition + node_name(self.state.view, self.node_id)
+
+    def _fix(self, record: VmRecord, name: str) -> str:
+        view = self.state.view
+        backups, volume = view.backup_set(record.vm_id), self.retention.named_volume(record, name)
+        command = f"formation vm recover {record.spec.name} --to {node_name(view, self.node_id)}"
+        if (backups and (name in backups.newest_disks if backups.points else backups.head)) or (
+            volume and view.volume_point(volume)
+        ):
+            return f"restore the newest backup with: {command}"
+        return f"it has no backup; start again without data with: {command} --empty"
+
+
+def _title(name: str) -> str:
+    return "the root disk" if name == ROOT_DISK else f"volume {name}"
+
+
+def _path(record: VmRecord, name: str) -> str:
+    return f"vms/{record.vm_id}/{disk_file(name)}"

@@ -1,0 +1,74 @@
+"""Checks and repairs of real ext4 images, by the real e2fsck in its sandbox."""
+
+import os
+
+import pytest
+
+from formation.backup.ext4.tool import run_tool
+from formation.core.linux.syscalls import landlock_version
+from formation.vmm.hypervisor.process.disk_check import DiskChecker, replayed_copies
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+from tests.unit.backup.ext4_images import BLOCK_SIZE, debugfs, make_image, overwrite, write_to_journal
+
+pytestmark = pytest.mark.slow
+
+VM = "vm-aaaaaaaaaaaaaaaa"
+# Name -> (whether a repair keeps every file, the damage).
+DAMAGE = {
+    "superblock": (True, lambda image: overwrite(image, 1024, bytes(512))),
+    "one byte of the superblock": (True, lambda image: overwrite(image, 1024 + 5, b"\xff")),
+    "group descriptors": (True, lambda image: overwrite(image, BLOCK_SIZE, bytes(512))),
+    "journal header": (True, lambda image: debugfs(image, "zap_block -f <8> 0")),
+    "error flag": (True, lambda image: debugfs(image, "ssv state 3")),
+    "root directory": (False, lambda image: debugfs(image, "zap_block -f / 0")),
+    "inode": (False, lambda image: debugfs(image, "clri rows")),
+    "first megabytes": (False, lambda image: overwrite(image, 0, bytes(4 << 20))),
+    "half of the file": (False, lambda image: os.truncate(image, 1 << 29)),
+    "all of the file": (False, lambda image: os.truncate(image, 0)),
+}
+
+
+@pytest.fixture
+def image(tmp_path):
+    for name in ("tree", VM):
+        (tmp_path / name).mkdir()
+    (tmp_path / "tree/rows").write_text("old")
+    return make_image(tmp_path / VM / "volume-data.raw", tmp_path / "tree")
+
+
+def identity(path):
+    return path.stat().st_ino, path.stat().st_mtime_ns
+
+
+@pytest.mark.parametrize("name", DAMAGE)
+async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouched(tmp_path, image, name):
+    async def keep():
+        return tmp_path
+
+    (is_repairable, damage), checker = DAMAGE[name], DiskChecker(VmDirectory(tmp_path, VM))
+    damage(image)
+    original = identity(image)
+    assert await checker.find_damage("data", replays=True)
+    assert await checker.repair("data", keep) == is_repairable
+    assert identity(tmp_path / image.name if is_repairable else image) == original
+    assert list(image.parent.rglob("*.raw*")) == [image]
+    if is_repairable:
+        assert (await checker.find_damage("data", replays=True), debugfs(image, "cat rows")) == ("", "old")
+
+
+async def test_a_journal_is_replayed_for_a_boot_and_an_export_but_not_for_a_check(tmp_path, image):
+    write_to_journal(image, "rows", b"new")
+    checker = DiskChecker(VmDirectory(tmp_path, VM))
+    async with replayed_copies(image.parent, [image], tmp_path / "scratch") as copies:
+        assert debugfs(copies[image] / image.name, "cat rows") == "new"
+    assert not any((tmp_path / "scratch").iterdir())
+    assert (await checker.find_damage("data", replays=False), debugfs(image, "cat rows")) == ("", "old")
+    assert (await checker.find_damage("data", replays=True), debugfs(image, "cat rows")) == ("", "new")
+
+
+@pytest.mark.skipif(landlock_version() < 1, reason="needs Landlock")
+def test_a_confined_program_reads_its_image_and_no_other_file(tmp_path, image):
+    with image.open("rb") as file, run_tool(("wc", "-c", __file__), file.fileno()) as tool:
+        assert str(image.stat().st_size).encode() in b"".join(tool.output())
+    assert b"Permission denied" in tool.errors
+    assert image.stat().st_uid == os.geteuid()
