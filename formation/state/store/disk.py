@@ -4,6 +4,7 @@
     state/feed                  the change feed's id: 8 hex digits, chosen for each new journal
     state/journal/*.log         every commit since the last checkpoint
     state/state.db              buckets, meta, and the journal's current generation
+    state.spare                 a copy of the database's contents, for repairs
 
 A checkpoint takes four steps: (1) stage its buckets in the database, a few at a time between commits; (2) write the records
 that it keeps to a new journal generation, and sync; (3) write the remaining buckets, meta and the new generation number in one
@@ -25,18 +26,25 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from threading import Lock
 
+import structlog
+
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
 from formation.state.change_feed import FEED_ID_LENGTH
 from formation.state.store.disk_files import Files, host_error
-from formation.state.store.interface import Loaded, Record
+from formation.state.store.interface import DamagedStoreError, Loaded, Record
+from formation.state.store.spare import Checkpoint, read_spare, spare_of, write_spare
 from formation.state.store.sqlite import SqliteView, WriteUnknownError, old_release
 from formation.state.store.wal import SEGMENT_SIZE_BYTES, SegmentLog
 
 NETWORK_ID_SIZE_BYTES = 32
+# Commits wait while the spare is written. A larger database renews its spare only when the store is opened.
+SPARE_SIZE_MAX_BYTES = 8 * 1024 * 1024
 _FOLDER_MODE = 0o700
 _FEED_ID = re.compile(rf"[0-9a-f]{{{FEED_ID_LENGTH}}}")
 _FEED_ID_LINE_LENGTH_MAX = 64
+
+_logger = structlog.get_logger(__name__)
 
 
 class DiskStore:
@@ -47,6 +55,7 @@ class DiskStore:
       files: performs the journal's file operations; tests substitute a recorder.
       view: the database; tests substitute a recorder.
       segment_size_bytes: size of new segments.
+      has_spare: keep a spare checkpoint, and reject a store that is older than its spare.
     """
 
     def __init__(
@@ -56,13 +65,16 @@ class DiskStore:
         files: Files | None = None,
         view: SqliteView | None = None,
         segment_size_bytes: int = SEGMENT_SIZE_BYTES,
+        has_spare: bool = False,
     ) -> None:
+        self._has_spare = has_spare
         self._folder = folder
         self._files = files or Files()
         self._view = view or SqliteView(folder / "state.db")
         self._log = SegmentLog(folder / "journal", self._files, segment_size_bytes=segment_size_bytes)
         self._lock_fd: int | None = None
         self._feed_id = ""
+        self._network_id = b""
         self._notes: tuple[str, ...] = ()
         # Makes commits and checkpoints appear atomically to readers in other threads.
         self._guard = Lock()
@@ -77,6 +89,9 @@ class DiskStore:
             self._make_folders()
             self._take_lock()
             notes = self._view.open(network_id)
+            spare = read_spare(self._folder, network_id) if self._has_spare else None
+            if spare is not None and spare.generation > self._view.generation:
+                raise DamagedStoreError(f"state store {self._folder} is damaged: it lacks a checkpoint that it once had")
             if self._view.generation:
                 notes += self._log.open(network_id, self._view.generation, self._view.frame_count)
                 self._feed_id = self._read_feed_id() or self._make_feed_id()
@@ -91,7 +106,18 @@ class DiskStore:
         except BaseException:
             self.close()
             raise
-        self._notes = tuple(notes)
+        self._notes, self._network_id = tuple(notes), network_id
+        if self._has_spare and (spare is None or spare.generation < self._view.generation):
+            self._renew_spare(spare)
+
+    def _renew_spare(self, previous: Checkpoint | None) -> None:
+        try:
+            with self._guard:
+                contents = self._view.contents(previous)
+            write_spare(self._folder, contents)
+        except (OSError, HostError) as exc:
+            # The store works without it, and the next checkpoint tries again.
+            _logger.warning("state.spare_not_written", path=str(spare_of(self._folder)), reason=str(exc))
 
     def _make_folders(self) -> None:
         for folder in (self._folder, self._folder / "journal"):
@@ -182,6 +208,9 @@ class DiskStore:
                 self._log.abandon(following)
                 raise
             self._log.switch(following)
+            is_small = self._has_spare and self._view.content_size_bytes <= SPARE_SIZE_MAX_BYTES
+        if is_small:
+            self._renew_spare(read_spare(self._folder, self._network_id))
 
     def read_blocks(self, lane: bytes, *, first_seq: int, last_seq: int, size_max_bytes: int) -> tuple[bytes, ...]:
         """See Store."""

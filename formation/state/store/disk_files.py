@@ -10,6 +10,7 @@ from formation.core.errors import HostError
 from formation.core.files.atomic_write import sync_directory
 from formation.state.store.interface import DiskFullError
 
+HINT_DISK_ERROR = "check the disk for errors (dmesg), then restart the node; if it fails again: formation state repair"
 _FILE_MODE = 0o600
 
 
@@ -26,7 +27,7 @@ def host_error(path: Path, exc: OSError) -> HostError:
         case errno.ENOENT | errno.ENOTDIR:
             what, hint = "cannot be opened", "check that the data directory exists and that you own it"
         case _:
-            what, hint = "failed", "check the disk for errors (dmesg), then restart the node"
+            what, hint = "failed", HINT_DISK_ERROR
     return HostError(f"state store {path} {what}: {exc.strerror}", hint=hint)
 
 

@@ -23,10 +23,22 @@ from formation.core.errors import HostError
 KIND_MAX = 255
 SEQ_MAX = (1 << 63) - 1
 LANE_SIZE_BYTES = 42
+HINT_REPAIR = "with the node stopped, run: formation state repair"
 
 
 class DiskFullError(HostError):
     """The disk is full. Nothing was written, and the call can be retried once there is space."""
+
+
+class DamagedStoreError(HostError):
+    """The store's files are damaged, missing, or older than what the node has written."""
+
+    def __init__(self, message: str, *, hint: str = HINT_REPAIR) -> None:
+        super().__init__(message, hint=hint)
+
+
+class NewerStoreError(HostError):
+    """A newer version of Formation wrote the store."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,9 +25,11 @@ from struct import Struct
 from zlib import crc32
 
 from formation.core.errors import HostError, UsageError
-from formation.state.store.interface import DiskFullError
+from formation.state.store.correction import corrections
+from formation.state.store.disk_files import HINT_DISK_ERROR
+from formation.state.store.interface import DamagedStoreError, DiskFullError, NewerStoreError
+from formation.state.store.spare import Checkpoint
 
-HINT_MOVE = "move {folder} away and restart the node: it fetches all certified data from its peers again"
 # The WAL is truncated to this size after a large checkpoint.
 WAL_SIZE_MAX_BYTES = 16 * 1024 * 1024
 # Longer than a backup program would hold a lock. After that, the error reports the lock.
@@ -133,10 +135,12 @@ class SqliteView:
             raise self._refuse_old(db, tables)
         done = {version for (version,) in db.execute("SELECT version FROM migrations")} if tables else set()
         known = {migration.version for migration in self._migrations}
+        if done - known and known - done:
+            raise self._damage("its list of migrations is corrupt")
         if done - known:
-            raise HostError(
+            raise NewerStoreError(
                 f"state store {self.path} has schema {max(done - known)}, this version knows {max(known)}",
-                hint=f"upgrade formation; or {HINT_MOVE.format(folder=self.path.parent)}",
+                hint="upgrade formation on this node",
             )
         notes: list[str] = []
         for migration in self._migrations:
@@ -324,8 +328,9 @@ class SqliteView:
         Raises:
           HostError: the read failed, or the content is corrupt.
         """
-        if number not in self._crcs:
-            return b""
+        return self._checked(number, self._read_row(number)) if number in self._crcs else b""
+
+    def _read_row(self, number: int) -> object:
         try:
             rows = (
                 self._db()
@@ -334,17 +339,60 @@ class SqliteView:
             )
         except _FAILURES as exc:
             raise self._error(exc) from exc
-        return self._checked(number, rows[0][0] if rows else None)
+        return rows[0][0] if rows else None
 
     def buckets(self) -> Iterator[tuple[int, bytes]]:
         """Yield every (number, content) in ascending order. Raises like `read_bucket`."""
         for number in sorted(self._crcs):
             yield number, self.read_bucket(number)
 
+    def contents(self, spare: Checkpoint | None) -> Checkpoint:
+        """Return the checkpoint despite damage: unchanged buckets come from the spare, and one wrong byte is corrected.
+
+        Raises:
+          HostError: a bucket is unreadable even so.
+        """
+        known, buckets = dict(spare.buckets if spare else ()), []
+        for number, crc in sorted(self._crcs.items()):
+            content: object = known.get(number)
+            if not isinstance(content, bytes) or _crc_of(number, content) != crc:
+                row = self._read_row(number)
+                content = next(corrections(row, crc, seed=number), None) if isinstance(row, bytes) else None
+            buckets.append((number, self._checked(number, content)))
+        return Checkpoint(
+            network_id=self._network_id,
+            generation=self.generation,
+            frame_count=self.frame_count,
+            meta=self.meta,
+            buckets=tuple(buckets),
+        )
+
+    def verify(self) -> None:
+        """Raise HostError if a bucket or a page is damaged, including the pages that only a write would use."""
+        for number in self._crcs:
+            self.read_bucket(number)
+        try:
+            (verdict,) = self._db().execute("PRAGMA integrity_check(1)").fetchone()
+        except _FAILURES as exc:
+            raise self._error(exc) from exc
+        if verdict != "ok":
+            raise self._damage(" ".join(str(verdict).split()))
+
     def _checked(self, number: int, content: object) -> bytes:
         if not isinstance(content, bytes) or _crc_of(number, content) != self._crcs[number]:
             raise self._damage(f"bucket {number} fails its checksum")
         return content
+
+    @property
+    def content_size_bytes(self) -> int:
+        """The size of the pages in use. Raises HostError."""
+        query = (
+            "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+        )
+        try:
+            return int(self._db().execute(query).fetchone()[0])
+        except _FAILURES as exc:
+            raise self._error(exc) from exc
 
     @property
     def size_bytes(self) -> int:
@@ -372,7 +420,7 @@ class SqliteView:
         return self._connection
 
     def _damage(self, why: str) -> HostError:
-        return HostError(f"state store {self.path} is damaged: {why}", hint=HINT_MOVE.format(folder=self.path.parent))
+        return DamagedStoreError(f"state store {self.path} is damaged: {why}")
 
     def _error(self, exc: Exception) -> HostError:
         """Convert an SQLite error to a user-facing error."""
@@ -386,7 +434,7 @@ class SqliteView:
             case sqlite3.SQLITE_READONLY | sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM:
                 what, hint = "cannot be opened for writing", "check owner and mode of the file and its directory"
             case sqlite3.SQLITE_IOERR:
-                what, hint = "failed", "check the disk for errors (dmesg), then restart the node"
+                what, hint = "failed", HINT_DISK_ERROR
             case _:
                 # Our statements are valid, so any other error means that the file is damaged.
                 return self._damage(str(exc))

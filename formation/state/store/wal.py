@@ -22,7 +22,7 @@ from pathlib import Path
 
 from formation.core.errors import HostError
 from formation.state.store.disk_files import Files, host_error
-from formation.state.store.interface import Record
+from formation.state.store.interface import DamagedStoreError, Record
 from formation.state.store.wal_format import (
     SALT_SIZE_BYTES,
     SECTOR_SIZE_BYTES,
@@ -36,6 +36,7 @@ from formation.state.store.wal_format import (
     decode_segment_header,
     encode_frame,
     encode_record,
+    ends_in_unused_space,
     frame_size_bytes,
     next_offset,
     read_frame,
@@ -48,7 +49,6 @@ SEGMENT_SIZE_BYTES = 64 * 1024 * 1024
 # A checkpoint's records are written in frames of about this size, to avoid a second full copy in memory.
 CHECKPOINT_FRAME_SIZE_BYTES = 1024 * 1024
 FIRST_GENERATION = 1
-HINT_DAMAGED = "move {folder} away and restart the node: it fetches all certified data from its peers again"
 
 
 @dataclass(slots=True)
@@ -298,6 +298,7 @@ class Generation:
                     if record.lane:
                         self.index.put(record.lane, record.seq, segment=number, offset=offset, size_bytes=size_bytes)
                 segment.end, self.lsn = frame.next_offset, frame.lsn + 1
+            notes += self._recover_size(segment)
             notes += self._recover_tail(segment, is_newest=segment is self._newest())
         self.sync()
         return notes
@@ -312,7 +313,21 @@ class Generation:
             tail = classify_tail(segment.read, SECTOR_SIZE_BYTES, segment.header.size_bytes, mark=segment.mark)
         except OSError as exc:
             raise host_error(segment.path, exc) from exc
-        return tail.end is End.CLEAN
+        return tail.end is End.CLEAN and os.fstat(segment.fd).st_size == segment.header.size_bytes
+
+    def _recover_size(self, segment: _Segment) -> list[str]:
+        """Allocate the end of a segment again, if the file has lost only unused space."""
+        wanted_bytes = segment.header.size_bytes
+        try:
+            size_bytes = os.fstat(segment.fd).st_size
+            if size_bytes >= wanted_bytes:
+                return []
+            if not ends_in_unused_space(segment.read, segment.end, size_bytes):
+                raise self._damage(segment, segment.end, f"the file has {size_bytes} bytes, not {wanted_bytes}")
+            os.posix_fallocate(segment.fd, 0, wanted_bytes)
+        except OSError as exc:
+            raise host_error(segment.path, exc) from exc
+        return [f"{segment.path}: restored {wanted_bytes - size_bytes} unused bytes that were missing at its end"]
 
     def _recover_tail(self, segment: _Segment, *, is_newest: bool) -> list[str]:
         try:
@@ -340,8 +355,7 @@ class Generation:
 
 def damage(path: Path, why: str) -> HostError:
     """Return the error for a damaged file in the store's directory or its journal."""
-    folder = path.parent.parent if path.suffix == ".log" else path.parent
-    return HostError(f"state store {path} is damaged: {why}", hint=HINT_DAMAGED.format(folder=folder))
+    return DamagedStoreError(f"state store {path} is damaged: {why}")
 
 
 class SegmentLog:
@@ -531,8 +545,6 @@ class SegmentLog:
                 raise FrameError("the segment belongs to another cluster")
             if path.name != f"{header.number:010}.log":
                 raise FrameError(f"the header says it is segment {header.number}")
-            if os.fstat(fd).st_size != header.size_bytes:
-                raise FrameError(f"the file has {os.fstat(fd).st_size} bytes, not {header.size_bytes}")
         except FrameError as exc:
             os.close(fd)
             raise damage(path, f"at offset 0: {exc}") from exc

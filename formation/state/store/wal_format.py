@@ -23,12 +23,15 @@ Sources: Mohan et al. 1992, "ARIES" (LSNs); Pillai et al. 2014, "All File System
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from struct import Struct
 from zlib import crc32
 
+from formation.state.store.correction import corrected_header, corrections
 from formation.state.store.interface import Record, check_record
 
 # The unit that disks write atomically. Larger physical sectors tear at this granularity at worst.
@@ -46,6 +49,8 @@ _FRAME_END = b"\xa5"
 # kind, lane length, mask, padding, body length, seq, CRC.
 _RECORD = Struct("<BBBxIQI")
 _RECORD_CRC_OFFSET = 16
+# A kind, no lane or a whole one, any mask, the padding, and a body below 2 MiB.
+_RECORD_START = re.compile(rb"[^\0](?=[\0\x2a].\0..[\0-\x1f]\0)", re.DOTALL)
 # Frames are built in memory and have 32-bit lengths. A voter commits only a few MiB at once.
 FRAME_SIZE_MAX_BYTES = 1 << 30
 # A sector, less more than the other bytes of a record that can be zero (18 header bytes and the lane).
@@ -155,6 +160,16 @@ def decode_record(raw: bytes, offset: int = 0) -> tuple[Record, int]:
     return Record(kind, body, lane, seq), at + size_bytes
 
 
+def find_records(raw: bytes) -> Iterator[Record]:
+    """Yield whatever has the form and the checksum of a record, at any offset."""
+    end = 0
+    for match in _RECORD_START.finditer(raw, 0, len(raw.rstrip(b"\0"))):
+        if match.start() >= end:
+            with suppress(FrameError):
+                record, end = decode_record(raw, match.start())
+                yield record
+
+
 def _mask_of(body: bytes) -> int:
     """Return 0 if the body has no long run of zeros, else a byte value of which it has no long run."""
     if _ZERO_RUN not in body:
@@ -236,6 +251,21 @@ def read_frame(read: Read, offset: int, *, mark: Mark) -> Frame | None:
     return Frame(offset, lsn, count, raw[:size_bytes])
 
 
+def correct_frame(read: Read, offset: int, *, mark: Mark) -> Frame | None:
+    """Return the frame at an offset if at most one byte of its header and one of the rest are wrong."""
+    head = corrected_header(read(offset, _FRAME.size), seed=mark.seed)
+    header = _read_frame_header(lambda _at, _size: head, offset, mark=mark)
+    if header is None:
+        return None
+    size_bytes, lsn, count, checksum = header
+    for raw in corrections(read(offset + _FRAME.size, size_bytes + len(_FRAME_END)), checksum, seed=mark.seed):
+        frame = Frame(offset, lsn, count, raw[:size_bytes])
+        with suppress(FrameError):
+            if raw[size_bytes:] == _FRAME_END and list(frame.records()):
+                return frame
+    return None
+
+
 def _read_frame_header(read: Read, offset: int, *, mark: Mark) -> tuple[int, int, int, int] | None:
     """Return (payload length, LSN, record count, payload CRC); None unless the header is intact."""
     head = read(offset, _FRAME.size)
@@ -271,7 +301,7 @@ def classify_tail(read: Read, offset: int, size_bytes: int, *, mark: Mark) -> Ta
     dirty_end = _dirty_end(read, offset, size_bytes)
     if dirty_end == offset:
         return Tail(End.CLEAN, offset)
-    behind = _frame_behind(read, offset, dirty_end, mark=mark)
+    behind = frame_behind(read, offset, dirty_end, mark=mark)
     if behind is not None:
         return Tail(End.DAMAGED, dirty_end, f"an intact later commit follows at offset {behind}")
     sector_end = offset + (-offset % SECTOR_SIZE_BYTES or SECTOR_SIZE_BYTES)
@@ -289,6 +319,11 @@ def classify_tail(read: Read, offset: int, size_bytes: int, *, mark: Mark) -> Ta
     return Tail(End.DAMAGED, dirty_end, "the frame was written completely but fails its checksum")
 
 
+def ends_in_unused_space(read: Read, offset: int, size_bytes: int) -> bool:
+    """Whether a truncated segment shows that no frame follows `offset`: frames leave no gaps, and no header is all zeros."""
+    return size_bytes - offset >= _FRAME.size and _dirty_end(read, offset, size_bytes) == offset
+
+
 def _dirty_end(read: Read, offset: int, size_bytes: int) -> int:
     end = offset
     for at in range(offset, size_bytes, _WINDOW_SIZE_BYTES):
@@ -298,7 +333,7 @@ def _dirty_end(read: Read, offset: int, size_bytes: int) -> int:
     return end
 
 
-def _frame_behind(read: Read, offset: int, dirty_end: int, *, mark: Mark) -> int | None:
+def frame_behind(read: Read, offset: int, dirty_end: int, *, mark: Mark) -> int | None:
     """Return the offset of the first intact frame after `offset`."""
     for start in range(offset, dirty_end, _WINDOW_SIZE_BYTES):
         # Windows overlap so that a mark that spans two is found.

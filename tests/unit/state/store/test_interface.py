@@ -645,7 +645,7 @@ def test_modified_database_is_reported_as_damaged(tmp_path: Path, statement: str
     with pytest.raises(HostError, match="damaged") as caught:
         contents(opened(store))
     assert told in str(caught.value)
-    assert "peers" in caught.value.hint
+    assert "state repair" in caught.value.hint
     store.close()
 
 
@@ -671,7 +671,7 @@ def test_os_error_has_a_specific_hint(error: int, told: str) -> None:
 
 @pytest.mark.parametrize(
     ("code", "told"),
-    [(sqlite3.SQLITE_READONLY, "owner"), (sqlite3.SQLITE_IOERR, "dmesg"), (sqlite3.SQLITE_CORRUPT, "peers")],
+    [(sqlite3.SQLITE_READONLY, "owner"), (sqlite3.SQLITE_IOERR, "dmesg"), (sqlite3.SQLITE_CORRUPT, "state repair")],
 )
 def test_sqlite_error_has_a_specific_hint(code: int, told: str) -> None:
     exc = sqlite3.OperationalError("no")
@@ -800,7 +800,7 @@ def test_database_older_than_the_journal_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "state" / "state.db").write_bytes(old)
     with pytest.raises(HostError, match="no segment of generation 1") as caught:
         disk_store(tmp_path).open(NETWORK)
-    assert "move" in caught.value.hint
+    assert "state repair" in caught.value.hint
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])

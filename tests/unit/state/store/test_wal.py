@@ -305,8 +305,7 @@ def test_fixture_spans_three_segments(folder: Path) -> None:
 def damage_of(folder: Path) -> str:
     with pytest.raises(HostError, match="damaged") as caught:
         reopened(folder)
-    assert f"move {folder} away" in caught.value.hint
-    assert "peers" in caught.value.hint
+    assert "formation state repair" in caught.value.hint
     return str(caught.value)
 
 
@@ -349,6 +348,18 @@ def test_torn_tail_is_wiped_and_reported_once(folder: Path) -> None:
     store.close()
 
 
+def test_a_truncated_segment_opens_only_if_it_provably_lost_nothing(folder: Path) -> None:
+    path = folder / "journal" / "0000000003.log"
+    image, before = path.read_bytes(), reopened(folder)
+    end = len(image.rstrip(b"\0"))
+    path.write_bytes(image[: end + 100])
+    assert reopened(folder) == before
+    assert path.read_bytes() == image
+    for size_bytes in (end, end - 100, SECTOR_SIZE_BYTES):
+        path.write_bytes(image[:size_bytes])
+        assert f"the file has {size_bytes} bytes" in damage_of(folder)
+
+
 def test_missing_and_foreign_segments_are_detected(folder: Path) -> None:
     journal = folder / "journal"
     first, second = journal / "0000000001.log", journal / "0000000002.log"
@@ -356,8 +367,8 @@ def test_missing_and_foreign_segments_are_detected(folder: Path) -> None:
     second.rename(aside)
     assert "a segment between 1 and 3 is missing" in damage_of(folder)
     image = aside.read_bytes()
-    second.write_bytes(image[:-1])
-    assert f"the file has {SIZE_BYTES - 1} bytes, not {SIZE_BYTES}" in damage_of(folder)
+    second.write_bytes(image[:1000])
+    assert f"the file has 1000 bytes, not {SIZE_BYTES}" in damage_of(folder)
     second.write_bytes(first.read_bytes())
     assert "it is segment 1" in damage_of(folder)
     second.write_bytes(image)
