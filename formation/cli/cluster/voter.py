@@ -102,7 +102,11 @@ def approve(
 
     An approval lasts for a week. The exit status is 8 while other voters must still approve, or the new voter is not ready.
     """
-    return _finish(cli, *change_voters(cli, {"action": "approve", "nodes": nodes, "force": force}))
+    before = cli.client.get("/v1/voters")
+    voters, is_done = change_voters(cli, {"action": "approve", "nodes": nodes, "force": force}, before=before)
+    if is_done and any(proposal.get("is_dismissal") for proposal in before["proposals"]):
+        _name_admitted(cli, voters, before=before)
+    return _finish(cli, voters, is_done)
 
 
 @command(
@@ -156,6 +160,7 @@ def dismiss(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="
     """
     voters = cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node})
     _show(cli, voters)
+    _name_admitted(cli, voters, before=voters)
     for seat in voters["seats"]:
         if seat["name"] == node or seat["node_id"].startswith(node):
             cli.out.warn(f"{seat['name']} still votes and writes. To end that: formation voter remove {seat['node_id']}")
@@ -173,7 +178,28 @@ def _remove(cli: Cli, request: dict[str, Any], *, dismiss: bool) -> int:
             cli.out.hint(
                 f"{node['name']} is still a member. To end that, on {node['by']}: formation voter dismiss {node['node_id']}"
             )
+    if dismiss:
+        _name_admitted(cli, voters, before=before)
     return _finish(cli, voters, is_done)
+
+
+def _name_admitted(cli: Cli, voters: Row, *, before: Row) -> None:
+    """Say what became of the nodes that former members admitted. The thief of a voter's key may have admitted some."""
+    seated = {seat["node_id"] for seat in voters["seats"]}
+    members = seated | {node["node_id"] for node in voters["admitted"]}
+    former = {seat["node_id"] for seat in before["seats"]} - seated
+    for node in before["admitted"]:
+        if node.get("by_id") in former and node["node_id"] not in members | former:
+            cli.out.warn(
+                f"{node['name']} was admitted by {node['by']}, and is dismissed with it. "
+                f"If you trust it: formation voter admit {node['node_id']}"
+            )
+    for node in voters["admitted"]:
+        if "by_id" in node and node["by_id"] not in members and node["node_id"] not in seated:
+            cli.out.warn(
+                f"{node['name']} was admitted by {node['by']}, and is still a member. "
+                f"Unless you trust it: formation voter dismiss {node['node_id']}"
+            )
 
 
 def _finish(cli: Cli, voters: Row, is_done: bool) -> int:

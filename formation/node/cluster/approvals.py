@@ -152,9 +152,9 @@ def admins_decisions(
         at_ms = signed.intent.created_ms
         known = newest.get(motion.change_id) or state.approvals.held.get((own_id, motion.change_id))
         is_current = now_ms - LIFETIME_MS < at_ms <= now_ms + FUTURE_MS_MAX and motion.height <= state.height
-        # The motion's height came from a node, and may be false. The intent's times are the client's own.
+        # The motion's height came from a node, and may be false. The time of signing is the client's own.
         changes = (state.approvals.changed.get(node_id_of(key)) for key in motion.public_keys)
-        if any(change is not None and change.time_ms > signed.intent.expires_ms for change in changes):
+        if any(change is not None and change.time_ms > at_ms for change in changes):
             continue
         if is_current and (known is None or known.at_ms < at_ms) and not state.approvals.check(motion):
             newest[motion.change_id] = VoterApproved(motion=motion, at_ms=at_ms, intent=raw)

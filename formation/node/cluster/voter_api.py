@@ -1,7 +1,8 @@
 """API routes for the committee and the admitted nodes. Changes require a voter's unix socket or one of its `node.admins`.
 
 While some member is older than 0.2.0, approvals cannot be recorded. A request then becomes this voter's one proposal for the
-next epoch, as in that version, and counts for no other voter.
+next epoch, as in that version, and counts for no other voter. If only the voters to be removed are older, a forced removal
+first raises the feature level without them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from formation.core.codec import encode, verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
 from formation.core.event import CommitteeProposed, NodeAdmitted, NodeDismissed
 from formation.core.event.state import Seat
-from formation.core.event.voters import APPROVAL_OBJECT_ID, Motion, VoterApproved
+from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import node_id_of, public_key_of_node
 from formation.core.intent import check_intent
 from formation.core.manifest import without_placeholders
@@ -39,6 +40,7 @@ from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, che
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, command_of
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
+from formation.state.machine.members.features import NEWEST_LEVEL
 
 # A node that has just started connects and catches up within seconds, so wait that long before refusing it.
 READY_WAIT_S = 8.0
@@ -186,6 +188,7 @@ class VoterApi:
                 return {"motions": rows, "can_sign": not self._is_direct(motions)}
             if self._is_direct(motions) or (body.action == "withdraw" and not body.nodes and not motions):
                 await self._propose_directly(motions, is_withdrawal=body.action == "withdraw")
+                await self._complete_dismissals(motions)
             else:
                 await self._approve([VoterApproved(motion=each, at_ms=now_ms(self._reads), intent=b"") for each in motions])
         return await self.get_voters(request)
@@ -221,12 +224,23 @@ class VoterApi:
                 await trio.sleep(_POLL_S)
 
     def _check_versions(self, motion: Motion) -> None:
+        if (void := self._version_void(motion)) and not self._raises_level(motion):
+            hint = "upgrade those nodes (formation node list shows versions), or replace or dismiss them"
+            if self._raises_level(msgspec.structs.replace(motion, is_forced=True)):
+                hint = "upgrade those nodes, or add --force; a node that really is older then stops until it is upgraded"
+            raise ConflictError(f"cannot change to committee size {len(seats_after(self._seats, motion))}: {void}", hint=hint)
+
+    def _version_void(self, motion: Motion) -> str:
         event = CommitteeProposed(voters=seats_after(self._seats, motion))
-        if void := self._reads.state.replica.state.size_gate.void_reason(public_key_of_node(self._reads.node_id), event):
-            raise ConflictError(
-                f"cannot change to committee size {len(event.voters)}: {void}",
-                hint="upgrade those nodes (formation node list shows versions), or replace or dismiss them",
-            )
+        return self._reads.state.replica.state.size_gate.void_reason(public_key_of_node(self._reads.node_id), event)
+
+    def _raises_level(self, motion: Motion) -> bool:
+        """Whether this is a forced removal of the only voters that, with their admitted nodes, keep the feature level down."""
+        features = self._reads.state.replica.state.features
+        if not motion.is_forced or motion.add or motion.is_withdrawn or features.recorded:
+            return False
+        is_needed = motion.is_dismissal or bool(self._version_void(motion))
+        return is_needed and not features.void_raise(NEWEST_LEVEL, without=motion.remove)
 
     async def _check_safe(self, motion: Motion) -> None:
         reads, seats = self._reads, seats_after(self._seats, motion)
@@ -247,6 +261,8 @@ class VoterApi:
 
     def _is_direct(self, motions: Sequence[Motion]) -> bool:
         """Whether to propose directly: approvals are unavailable, or other voters began this change before they were."""
+        if any(map(self._raises_level, motions)):
+            return False
         try:
             check_approvals_usable(self._reads)
         except ConflictError:
@@ -285,6 +301,8 @@ class VoterApi:
     async def _approve(self, events: Sequence[VoterApproved]) -> None:
         reads = self._reads
         for event in events:
+            if self._raises_level(event.motion):
+                await write_final(reads, LevelRaised(level=NEWEST_LEVEL, without=event.motion.remove), LEVEL_OBJECT_ID)
             await self._keep_members(event.motion)
             own = reads.state.replica.state.approvals.held.get((reads.node_id, event.motion.change_id))
             # This decision must be the newest, whatever the clocks say.
@@ -302,6 +320,25 @@ class VoterApi:
                 change.is_approved and change.motion.change_id in wanted for change in pending(reads)
             ):
                 await trio.sleep(_POLL_S)
+        if not reads.state.replica.state.features.recorded:
+            await self._complete_dismissals([event.motion for event in events])
+
+    async def _complete_dismissals(self, motions: Sequence[Motion]) -> None:
+        """Dismiss removed voters one by one. A direct proposal dismisses nobody, and in 0.2.0 a voter can admit itself again.
+
+        Raises:
+          ConflictError: the voter is removed, but only another voter can dismiss it.
+        """
+        reads = self._reads
+        for motion in (each for each in motions if each.is_dismissal and not each.is_withdrawn):
+            await self._wait_handed_over()
+            is_made = self._is_made(motion)
+            for key in sorted(set(motion.remove) - {seat.public_key for seat in motion.add}):
+                state = reads.state.replica.state
+                # The admitting voter may not be the last to propose. The seat keeps the node a member until the change.
+                is_due = is_made or (state.host_of(key) == reads.node_id and self._is_direct([motion]))
+                if is_due and key in state.admitted and reads.state.status().is_voter:
+                    await self._admit_or_dismiss(VoterRequest(action="dismiss", node=node_id_of(key)))
 
     def _is_made(self, motion: Motion) -> bool:
         """Whether other voters completed the change while this one approved it."""

@@ -159,7 +159,8 @@ class StateQueries:
             if decision is None
             else {"height": decision.height, "command": command_of(committee.seats, decision.seats)},
             "admitted": [
-                self._node(node_id_of(key)) | {"by": self.reads.node_name(by)} for key, by in sorted(state.admitted.items())
+                self._node(node_id_of(key)) | {"by": self.reads.node_name(by), "by_id": by}
+                for key, by in sorted(state.admitted.items())
             ],
         }
 

@@ -58,7 +58,7 @@ from formation.core.event import (
 )
 from formation.core.event.apps import AppEvent
 from formation.core.event.copies import BackupEvent
-from formation.core.event.invitation import InvitationEvent
+from formation.core.event.invitation import InvitationEvent, InvitationRedeemed
 from formation.core.event.jobs import JobEvent, JobRemoved
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.event.volumes import VolumeEvent
@@ -91,6 +91,7 @@ from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.jobs import apply_job_event
 from formation.state.machine.members.approvals import Approvals
+from formation.state.machine.members.dismissal import dismissed_with, nodes_in_use
 from formation.state.machine.members.features import UNRECORDED_LEVEL, Features
 from formation.state.machine.members.invitations import Invitations
 from formation.state.machine.members.size_gate import SIZED_EVENTS, SizeGate
@@ -116,6 +117,7 @@ _LANE, _KEY, _SPINE, _BURIED = "lane", "key", "spine", "buried"
 HOLDER_COUNT_MAX = ADMITTED_COUNT_MAX + 2 * VOTER_COUNT_MAX
 _NODE_WRITER, _HOLDER_WRITER = Writer.NODE, Writer.HOLDER
 _NOTE = Effect.NOTE
+_STRICT_DISMISSAL_SINCE = "0.3.0"
 _REMOVERS = (ValueRemoved, VmLabelled, VmDescribed)
 """Events that may leave tombstones."""
 
@@ -533,6 +535,8 @@ class State:
                 if not self._is_upgraded():
                     return f"not all members run version {event.since}"
                 return self.writers.leave(op, self.height) or self._follow_dismissal(op.node_id)
+            case NodeAdmitted() | InvitationRedeemed() if self._is_admitted_by_leaver(op):
+                return "the admitting voter is leaving the committee"
             case NodeAdmitted():
                 return self._admit(op)
             case NodeDismissed():
@@ -555,12 +559,30 @@ class State:
                 return void
         return self.writers.admit(op) or self._follow_membership(op.object_id)
 
+    def _is_admitted_by_leaver(self, op: ValidatedOp) -> bool:
+        """Whether the admitting voter's removal is decided. It could otherwise undo its dismissal before the handover."""
+        if self.committee.decision is None or not self.features.has(_STRICT_DISMISSAL_SINCE):
+            return False
+        host = op.node_id
+        if isinstance(op.event, InvitationRedeemed) and (invitation := self.invitations.issued.get(op.event.invitation.hex())):
+            host = invitation.issuer
+        return host not in self.committee.current_and_next()[-1].node_ids
+
     def _follow_decision(self) -> str:
         """If the proposal just applied has decided the next committee, settle the approvals."""
-        if self.committee.decision is not None:
-            for key in self.approvals.settle(height=self.height, now_ms=self.time_ms):
-                if not self.writers.end_admission(key, self.height):
-                    self._follow_dismissal(node_id_of(key))
+        if self.committee.decision is None:
+            return ""
+        dismissed, intents = self.approvals.settle(height=self.height, now_ms=self.time_ms)
+        if dismissed and self.features.has(_STRICT_DISMISSAL_SINCE):
+            in_use = nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values())
+            invited = self.invitations.members
+            for voter in list(map(node_id_of, dismissed)):
+                dismissed += dismissed_with(
+                    voter, intents, committee=self.committee, admitted=self.admitted, invited=invited, in_use=in_use
+                )
+        for key in dismissed:
+            if not self.writers.end_admission(key, self.height):
+                self._follow_dismissal(node_id_of(key))
         return ""
 
     def _follow_dismissal(self, node_id: str) -> str:

@@ -135,16 +135,20 @@ class Approvals:
         decision = self._committee.decision
         return check_motion(self._committee.seats, motion) or ("" if decision is None else check_motion(decision.seats, motion))
 
-    def settle(self, *, height: int, now_ms: int) -> list[bytes]:
-        """End the approvals that the change decided at this height has settled. Return the leaving voters to dismiss."""
+    def settle(self, *, height: int, now_ms: int) -> tuple[list[bytes], dict[str, bytes]]:
+        """End the approvals that the change decided at this height has settled.
+
+        Returns:
+          The leaving voters to dismiss, and the voters that asked for that, each with its approval's intent.
+        """
         assert self._committee.decision is not None
         before, after = self._committee.seats, self._committee.decision.seats
         staying = {seat.public_key for seat in after}
         changed = {seat.public_key for seat in set(before) ^ set(after)}
         ended = {key: held.motion for key, held in self.held.items() if held.motion.public_keys & changed}
         dismissers = {
-            voter
-            for (voter, _), motion in ended.items()
+            voter: self.held[voter, change_id].intent
+            for (voter, change_id), motion in ended.items()
             if motion.public_keys == changed and motion.is_dismissal and not motion.is_withdrawn
         }
         # A cluster that never wrote an approval must keep the state root that version 0.1.0 computes.
@@ -154,7 +158,7 @@ class Approvals:
             self._put(key, None)
         # A dismissal stops the node's VMs, so it needs a correct voter's approval, or the node's own.
         is_approved = len(dismissers) > byzantine_count_max(len(before))
-        return [key for key in sorted(changed - staying) if is_approved or node_id_of(key) in dismissers]
+        return [key for key in sorted(changed - staying) if is_approved or node_id_of(key) in dismissers], dismissers
 
     def withdraw_additions(self, public_key: bytes) -> None:
         """Withdraw all approvals that would make a node a voter, because its membership has ended."""

@@ -3,7 +3,7 @@
 Version 0.1.0 voids every operation that contains a committee of another size than 1, 4, 7 and so on, whether it is this
 cluster's next committee, or another cell's manifest or handover. It also cannot parse a recovered cluster's manifest. These
 operations stay void until no member would fold them differently. This is the rule of 0.2.0, which its nodes and journals still
-need. A recorded feature level opens the gate for good.
+need. A recorded feature level opens the gate for good, except that a member below that level gets no seat.
 """
 
 from __future__ import annotations
@@ -32,6 +32,10 @@ class SizeGate:
         """Return why the event must wait for an upgrade, if the node with key `writer` writes it now."""
         if isinstance(event, CommitteeProposed):
             keys = [seat.public_key for seat in event.voters]
+            if level := self._features.recorded:
+                older = self._features.older_than(level)
+                names = [older[key] for key in keys if key in older and key not in self._committee.committee.index_of]
+                return f"a new voter needs version {level}; older: {describe_names(names)}" if names else ""
             is_legacy = is_legacy_size(len(keys)) and is_legacy_size(len(self._committee.seats))
             return "" if is_legacy else self.void_until_upgraded(_SIZES, writer, *keys)
         if isinstance(event, CellRecorded | RootNamed | AccountImported) and (what := _new_feature(event)):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import base64
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from formation.cli.cluster.voter import _checked
+from formation.cli.cluster.voter import _checked, _name_admitted
 from formation.core.codec import encode
 from formation.core.errors import ConflictError
 from formation.core.event.state import Seat
@@ -48,3 +49,15 @@ def test_the_requested_motion_is_signed(text: str) -> None:
 def test_any_other_motion_is_refused(text: str, answer: dict[str, Any]) -> None:
     with pytest.raises(ConflictError, match="different change"):
         _checked({"action": "propose", "add": [text]}, answer)
+
+
+def test_a_dismissal_names_the_nodes_that_the_voter_admitted() -> None:
+    def voters(seats: str, **admitted: str) -> dict[str, Any]:
+        rows = [{"node_id": node, "name": node, "by": by, "by_id": by} for node, by in admitted.items()]
+        return {"seats": [{"node_id": seat} for seat in seats], "admitted": rows}
+
+    warnings: list[str] = []
+    cli: Any = SimpleNamespace(out=SimpleNamespace(warn=warnings.append))
+    staying = {"a": "b", "busy": "b", "other": "a"}
+    _name_admitted(cli, voters("a", **staying), before=voters("ab", b="b", idle="b", **staying))
+    assert [text.partition(": ")[2] for text in warnings] == ["formation voter admit idle", "formation voter dismiss busy"]
