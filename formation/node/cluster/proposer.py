@@ -43,7 +43,7 @@ IDLE_POLL_S = 10.0
 # Retry interval after a failed write, so that a permanent failure does not fill the log of operations.
 RETRY_S = 5.0
 _HEIGHT_POLL_S = 0.05
-_WANTED = ChangeFilter(topics=frozenset({Topic.COMMITTEE, Topic.NODE}), levels=frozenset({Level.FINAL}))
+_WANTED = ChangeFilter(topics=frozenset({Topic.COMMITTEE, Topic.NODE}), levels=frozenset({Level.CERTIFIED, Level.FINAL}))
 
 
 async def write_final(reads: NodeQueries, event: Event, object_id: str) -> None:
@@ -174,6 +174,11 @@ class Proposer:
     async def _raise_level(self) -> None:
         """Record this release's feature level once all members advertise it."""
         features, view = self._reads.state.replica.state.features, self._reads.state.view
+        if features.has(NEWEST_LEVEL):
+            return
+        with trio.move_on_after(BUSY_POLL_S):
+            while view.nodes() != view.nodes(Level.FINAL):  # noqa: ASYNC110 - the feed omits an advertisement's finality
+                await trio.sleep(_HEIGHT_POLL_S)
         if features.has(NEWEST_LEVEL) or features.void_raise(NEWEST_LEVEL):
             return
         if self._raisable_since_s is None:
