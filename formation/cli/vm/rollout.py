@@ -92,12 +92,11 @@ def _keep_two(cli: Cli, first: Vm, *, for_s: float) -> bool:
 
     from formation.cli.actions.signing import submit_event
     from formation.client.intents import now_ms
+    from formation.client.vms.copy_policy import nodes_older_than
     from formation.core.event import ValuePut
-    from formation.core.event.base import release_of
     from formation.core.model.activity import ROLLOUT_SINCE, Activity, rollout_key
 
-    oldest = min(release_of(str(node.get("version"))) for node in cli.client.rows("/v1/nodes", "nodes"))
-    if oldest < release_of(ROLLOUT_SINCE) or first["owner"] != own_id(cli):
+    if nodes_older_than(ROLLOUT_SINCE, cli.client.rows("/v1/nodes", "nodes")) or first["owner"] != own_id(cli):
         # Older nodes know only the minimum, and only the owner can write the activity.
         return _change_minimum(cli, str(first["vm_id"]), before=1 if for_s else 2, after=2 if for_s else 1)
     value = msgspec.json.encode(Activity(until_ms=now_ms() + round(for_s * 1000) if for_s else 0))

@@ -61,4 +61,13 @@ def with_default_copies(request: VmRequested, nodes: Iterable[Mapping[str, Any]]
 
 def nodes_without_copies(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return the names of the members whose version does not know copies."""
-    return sorted(str(node["name"]) for node in nodes if release_of(str(node.get("version"))) < release_of(VmCopiesSet.since))
+    return nodes_older_than(VmCopiesSet.since, nodes)
+
+
+def nodes_older_than(level: str, nodes: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the names of the members that keep the cluster below a feature level."""
+    return sorted(
+        str(node["name"])
+        for node in nodes
+        if all(release_of(str(node.get(key))) < release_of(level) for key in ("version", "feature_level"))
+    )

@@ -18,9 +18,9 @@ from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.client.vm_request import update_event
 from formation.client.vms.condition import start_failure
+from formation.client.vms.copy_policy import nodes_older_than
 from formation.core.errors import ConflictError, FormationError, QuorumError, UnavailableError
 from formation.core.event import VmRedefined, VmTrialRequested, VmUpdated
-from formation.core.event.base import release_of
 from formation.core.health import HealthCheck
 from formation.core.model.workload.trial import default_trial_timeout_s
 from formation.core.spec import Definition, VmRecord, VmSpec, check_vm_spec, definition_of, repeats_guest_port, with_definition
@@ -59,7 +59,7 @@ def spec_of(vm: Vm) -> VmSpec:
 
 def nodes_without_trials(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return the names of the members whose version cannot revert an update."""
-    return sorted(str(node["name"]) for node in nodes if release_of(str(node.get("version"))) < release_of(VmRedefined.since))
+    return nodes_older_than(VmRedefined.since, nodes)
 
 
 def with_image(definition: Definition, image: Mapping[str, Any], *, old_image: Mapping[str, Any]) -> Definition:

@@ -81,6 +81,8 @@ class ShownNode(NodeRecord, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     vms: int
     promised: Resources
     """Resources allocated to VMs."""
+    feature_level: str = ""
+    """A release whose features the cluster uses, whatever `version` this node advertises; may be empty."""
 
 
 class Tag(_Shape):

@@ -20,7 +20,7 @@ from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders,
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.guest.exit_reason import printable
 
-HOLDER_VERSION_MIN = (0, 2, 0)
+HOLDER_VERSION_MIN = "0.2.0"
 # 1, 2, 4, … 60 s between requests to a node that fails.
 RETRY_PAUSE_S_MIN = 1.0
 RETRY_PAUSE_S_MAX = 60.0
@@ -161,7 +161,9 @@ class Candidates:
     ) -> Candidate:
         spec, free = record.spec, self._context.free(NodeId(node.node_id))
         policy = self._context.state.view.sharing(node.node_id).policy
-        if release_of(node.version) < HOLDER_VERSION_MIN:
+        if release_of(node.version) < release_of(HOLDER_VERSION_MIN) and not self._context.state.view.has_level(
+            HOLDER_VERSION_MIN
+        ):
             problem = "runs an older version"
         elif policy.limits_of(record.owner) is None:
             problem = "does not admit the account"
