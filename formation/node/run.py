@@ -174,6 +174,7 @@ async def start_services(services: trio.Nursery, node: Node) -> None:
     services.start_soon(propose_ipv4_range, node.reads)
     services.start_soon(Proposer(node.reads).run)
     services.start_soon(node.reads.owners.run)
+    services.start_soon(node.reads.notifier.run)
 
 
 async def _start_listeners(services: trio.Nursery, node: Node) -> None:

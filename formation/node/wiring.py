@@ -44,6 +44,8 @@ from formation.node.identity import load_or_make_key, read_network_key
 from formation.node.images.gc_roots import image_needs
 from formation.node.liveness import Liveness, SteadyClock
 from formation.node.mesh_backend import MakeFabric, choose_fabric, choose_shortcut, share_port
+from formation.node.observability.problem_sources import add_sources
+from formation.node.owner.notifier import Notifier
 from formation.node.owner.problem import Problems
 from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.attach import Attach
@@ -319,10 +321,16 @@ def assemble(
     p2p.on_peer(dispatch.on_peer)
     p2p.on_peer(names_feed.on_peer)
     p2p.on_peer(rotation.on_peer)
-    owners = OwnerSettings(
-        settings.data_dir, node_id=key.node_id, admins=settings.admins, state=state, p2p=p2p, is_live=liveness.is_live
-    )
+    owners = OwnerSettings(settings.data_dir, node_id=key.node_id, state=state, p2p=p2p)
     problems = Problems()
+    notifier = Notifier(
+        node_id=key.node_id,
+        node_name=settings.name,
+        cluster_name=manifest.name,
+        owners=owners,
+        problems=problems,
+        is_live=liveness.is_live,
+    )
     reads = NodeQueries(
         node_id=key.node_id,
         settings=settings,
@@ -339,10 +347,11 @@ def assemble(
         liveness=liveness,
         owners=owners,
         problems=problems,
+        notifier=notifier,
         clock=clock,
         started_ns=clock.now_ns(),
     )
-    problems.add_source(owners.problems)
+    add_sources(reads)
     MigrateApi(reads).serve()
     SleepApi(reads).serve()
     DiskApi(reads).serve()

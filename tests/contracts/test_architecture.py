@@ -56,6 +56,7 @@ OTHER_PURE = """
     pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
     vmm/copies/choice vmm/copies/runner/cadence vmm/start_order
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
+    node/owner/entries node/owner/notices node/owner/problem node/queries/problems
     vmm/copies/keeping vmm/copies/objects/wire
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
     vmm/machine/restart vmm/machine/states vmm/machine/status vmm/machine/steps vmm/machine/transition
@@ -79,7 +80,14 @@ IMPORTERS = {
     "starlette": ("node/api/app",),
     "hypercorn": ("node/http/connection", "node/run"),
     "httpcore": (),
-    "httpx": ("client/transport", "client/node", "pack/oci/registry", "vmm/hypervisor/cloud_hypervisor/api"),
+    "httpx": (
+        "client/transport",
+        "client/node",
+        "node/owner/send_worker",
+        "pack/oci/registry",
+        "vmm/hypervisor/cloud_hypervisor/api",
+    ),
+    "apprise": ("node/owner/send_worker",),
     "blake3": ("backup/cipher",),
     "zstandard": ("backup/cipher", "pack/oci/blob", "pack/pull/protocol"),
     "prometheus_client": ("node/observability/prometheus",),

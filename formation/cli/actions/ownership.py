@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def claim_node(cli: Cli) -> str:
-    """Claim the connected node, and return the account's id. Raises DeniedError unless the caller is an admin of the node."""
+    """Claim the connected node, and return the account's id. Raises DeniedError for someone else's remote node."""
     import msgspec
 
     from formation.core.crypto.ownership import sign_ownership

@@ -43,6 +43,7 @@ SECTIONS = {
         "top": _entry("Watch the cluster in a terminal.", "launchers"),
         "dashboard": _entry("Open the web dashboard.", "node.dashboard"),
         "events": _entry("Show or follow cluster events.", "events"),
+        "notify": _entry("Get a message when something fails.", "node.notify"),
         "doctor": _entry("Diagnose this node and its host.", "node.doctor"),
         "bugreport": _entry("Write a diagnostic archive.", "launchers"),
     },

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 
 from formation.core.errors import HostError, UsageError
@@ -113,6 +114,15 @@ def read_certificate(chain: Path, key: Path) -> tuple[tuple[str, ...], str]:
     if len(pem) > PEM_SIZE_MAX_BYTES:
         raise HostError(f"{chain}: the chain and key exceed {PEM_SIZE_MAX_BYTES} bytes", hint="use a shorter chain")
     return tuple(name.lower() for name in subjects.get_values_for_type(x509.DNSName)), pem.decode()
+
+
+@lru_cache(maxsize=CERTIFICATE_COUNT_MAX)
+def validity_of(pem: str) -> tuple[float, float]:
+    """Return when a certificate from `read_certificate` begins and ends, in seconds since the Unix epoch."""
+    from cryptography import x509
+
+    certificate = x509.load_pem_x509_certificate(pem.encode())
+    return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
 
 
 def _pairs(folder: Path) -> Iterator[tuple[Path, Path]]:

@@ -122,6 +122,7 @@ class IngressService:
             settings.resolvers or (), settings.data_dir / "proofs.json" if settings.data_dir is not None else None
         )
         self._acme: Acme | None = None
+        self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._challenges: dict[str, str] = {}
         self._drained: frozenset[str] = frozenset()
         self._config = ProxyConfig(places=(), table=Table())
@@ -264,6 +265,7 @@ class IngressService:
                     self._config, wanted = config, await trio.to_thread.run_sync(plan.derive, config.table)
             if wanted is not previous or pems != self._certificates.pems:
                 certificates = plan.select_certificates(wanted, self._certificates.pems)
+                self.served_certificates = tuple(certificates.values())
             pause_s = max(LOOK_S, _PAUSE_RATIO * (trio.current_time() - began_s))
             try:
                 relay.add(wanted.relayed)

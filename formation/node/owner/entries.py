@@ -10,7 +10,7 @@ import msgspec
 
 from formation.core.errors import UsageError
 
-# An SSH private key with its host's key fits.
+# Twice the longest URL.
 VALUE_SIZE_MAX_BYTES = 8 * 1024
 NAME_LENGTH_MAX = 256
 # All settings travel in one message, so these limits apply to each kind.
@@ -59,6 +59,7 @@ def written(entries: tuple[Entry, ...], kind: str, changes: Mapping[str, bytes |
     counter = min(1 + max((entry.counter for entry in entries), default=0), COUNTER_MAX)
     result = merged((*entries, *(Entry(kind, name, counter, value) for name, value in changes.items())))
     values = values_of(result, kind).values()
-    if any(changes.values()) and (len(values) > ENTRY_COUNT_MAX or sum(map(len, values)) > KIND_SIZE_MAX_BYTES):
+    is_growing = len(values) > len(values_of(entries, kind))
+    if is_growing and (len(values) > ENTRY_COUNT_MAX or sum(map(len, values)) > KIND_SIZE_MAX_BYTES):
         raise UsageError(f"cannot store another {kind} setting: the account has too many", hint="remove one first")
     return result

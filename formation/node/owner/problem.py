@@ -71,16 +71,16 @@ class Problems:
 
     def shown(self) -> list[Problem]:
         """Return what is wrong at this moment."""
-        begun = {problem.key for problem in self.begun()}
+        begun = {key for key, episode in self._episodes.items() if episode.has_begun}
         return [problem for problem in self._present() if not problem.is_expected or problem.key in begun]
 
-    def begun(self) -> list[Problem]:
-        """Return the problems that have begun and not ended."""
-        return [episode.problem for episode in self._episodes.values() if episode.has_begun]
+    def ongoing(self) -> list[Problem]:
+        """Return the problems that have begun, and were present in the latest sample."""
+        return [one.problem for one in self._episodes.values() if one.has_begun and one.seen_s == self._sampled_s]
 
-    def is_over(self, key: str) -> bool:
-        """Whether a problem has neither begun nor been present recently."""
-        return key not in self._episodes or not self._episodes[key].progress
+    def recent(self) -> list[Problem]:
+        """Return the problems that have not ended, including those that have yet to begin."""
+        return [episode.problem for episode in self._episodes.values() if episode.progress]
 
     def sample(self, now_s: float) -> tuple[list[Problem], list[Problem]]:
         """Query the sources. Return the problems that begin now, and those that end."""

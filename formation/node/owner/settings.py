@@ -1,6 +1,6 @@
 """Keeps the secret settings of this node's owners, and exchanges them with the owners' other nodes.
 
-An account *owns* a node if both agree: the account has signed the node's id, and its admin has stored that signature.
+An account *owns* a node if both agree: the account has signed the node's id, and the node's operator has stored that.
 So an account cannot make someone else's node act on its settings, and no other node can obtain them. Nothing here enters the
 replicated state or needs a quorum.
 
@@ -12,7 +12,7 @@ nothing. A verified node stays trusted after a rotation of the account's key, fo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
@@ -53,8 +53,6 @@ class Exchange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 class _Owner(msgspec.Struct, frozen=True, kw_only=True):
     ownership: Ownership
-    is_remote: bool = False
-    """The account is an owner only while it is in `node.admins`."""
     peers: frozenset[str] = frozenset()
     """The account's other nodes."""
     entries: tuple[Entry, ...] = ()
@@ -63,18 +61,9 @@ class _Owner(msgspec.Struct, frozen=True, kw_only=True):
 class OwnerSettings:
     """Small secret documents, by account, kind and name."""
 
-    def __init__(
-        self,
-        data_dir: Path,
-        *,
-        node_id: NodeId,
-        admins: Collection[str],
-        state: StateService,
-        p2p: P2pService,
-        is_live: Callable[[NodeId], bool],
-    ) -> None:
-        self._path, self._node_id, self._admins = data_dir / FILE_NAME, node_id, admins
-        self._state, self._p2p, self._is_live = state, p2p, is_live
+    def __init__(self, data_dir: Path, *, node_id: NodeId, state: StateService, p2p: P2pService) -> None:
+        self._path, self._node_id = data_dir / FILE_NAME, node_id
+        self._state, self._p2p = state, p2p
         self._owners: dict[str, _Owner] = {}
         self._lock = trio.Lock()
         self._seen: dict[str, dict[str, tuple[Entry, ...] | None]] = {}
@@ -98,7 +87,7 @@ class OwnerSettings:
 
     def accounts(self) -> list[str]:
         """Return the accounts that own this node."""
-        return [account for account, owner in self._owners.items() if not owner.is_remote or account in self._admins]
+        return list(self._owners)
 
     def get(self, account: str, kind: str) -> dict[str, bytes]:
         """Return an account's documents of one kind, by name."""
@@ -113,17 +102,13 @@ class OwnerSettings:
         others = (peer for peer in self.nodes(account) if peer != self._node_id)
         return [peer for peer in others if self._seen.get(peer, {}).get(account) != self._owners[account].entries]
 
-    def is_leader(self, account: str) -> bool:
-        """Whether this is the first of an owner's reachable nodes. Each side of a partition has a leader."""
-        return next(filter(self._is_live, self.nodes(account))) == self._node_id
-
     def problems(self) -> list[Problem]:
         """Report a file that cannot be read."""
         error = self._unreadable
         return [] if error is None else [Problem(kind="settings", text=error.message, hint=error.hint)]
 
-    async def claim(self, ownership: Ownership, *, is_remote: bool) -> None:
-        """Make an account an owner, for an admin of this node, and fetch its settings. Raises DeniedError or UsageError."""
+    async def claim(self, ownership: Ownership) -> None:
+        """Make an account an owner, and fetch its settings. Raises DeniedError or UsageError."""
         account = ownership.account
         if not self._is_valid(ownership, self._node_id):
             raise DeniedError(
@@ -132,8 +117,8 @@ class OwnerSettings:
         if account not in self._owners and len(self.accounts()) >= OWNER_COUNT_MAX:
             raise UsageError(f"cannot claim this node: it has {OWNER_COUNT_MAX} owners", hint="use one of their accounts")
         async with self._lock:
-            known = self._owners.get(account, _Owner(ownership=ownership, is_remote=is_remote))
-            self._owners[account] = replace(known, ownership=ownership, is_remote=is_remote and known.is_remote)
+            known = self._owners.get(account, _Owner(ownership=ownership))
+            self._owners[account] = replace(known, ownership=ownership)
         self._seen.clear()
         self._retry_s.clear()
         await self._sync(account)
@@ -162,25 +147,26 @@ class OwnerSettings:
         await self._sync(account)
 
     async def run(self) -> None:
-        """Bring nodes up to date when they connect, and repeat failed writes."""
+        """Keep the owners' nodes connected and up to date, and repeat failed writes."""
         while True:
             await trio.sleep(POLL_S)
             for account in self.accounts():
                 if self._owners[account].entries:
-                    await self._sync(account)
+                    await self._sync(account, dial=self._owners[account].peers)
             await self._save()
 
     def _on_peer(self, node_id: NodeId, _is_up: bool) -> None:
         self._seen.pop(node_id, None)
         self._retry_s.pop(node_id, None)
 
-    async def _sync(self, account: str) -> None:
+    async def _sync(self, account: str, *, dial: frozenset[str] = frozenset()) -> None:
         now_s, entries = trio.current_time(), self._owners[account].entries
         async with trio.open_nursery() as nursery:
             for peer in map(NodeId, self._state.view.member_ids()):
                 seen = self._seen.get(peer, {})
                 is_current = account in seen and seen[account] in (None, entries)
-                if not is_current and self._p2p.is_connected(peer) and self._retry_s.get(peer, now_s) <= now_s:
+                is_reachable = peer in dial or self._p2p.is_connected(peer)
+                if not is_current and is_reachable and self._retry_s.get(peer, now_s) <= now_s:
                     nursery.start_soon(self._exchange, account, peer)
 
     async def _exchange(self, account: str, peer: NodeId) -> None:

@@ -32,6 +32,7 @@ from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
+from formation.node.owner.notifier import Notifier
 from formation.node.owner.problem import Problems
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.copies import summarise_copies
@@ -74,6 +75,7 @@ class NodeQueries:
     liveness: Liveness
     owners: OwnerSettings
     problems: Problems
+    notifier: Notifier
     clock: Clock
     started_ns: int
 
@@ -81,6 +83,7 @@ class NodeQueries:
         """Return a summary of the node, cluster, state, host and VMs, with warnings."""
         state = self.state.status()
         phases = [(vm, self.phase(vm)[0]) for vm in self.state.view.vms()]
+        problems = self.problems.shown() + self.notifier.reported_elsewhere()
         return {
             "node": {
                 "id": self.node_id,
@@ -132,15 +135,18 @@ class NodeQueries:
             "vms": dict(Counter(phase.value for _, phase in phases)),
             "sleeping_count": sum(self.is_asleep(vm, phase) for vm, phase in phases),
             "sole_backups": self.sole_backups(),
-            "warnings": self._warnings()
-            + [{"kind": one.kind, "text": one.text, "hint": one.hint} for one in self.problems.shown()],
+            "warnings": [
+                *({"kind": one.kind, "text": one.text, "hint": one.hint} for one in problems),
+                *(advice for advice in self.warnings() if "kind" not in advice),
+            ],
         }
 
     def sole_backups(self) -> list[dict[str, Any]]:
         """Describe the backup sets with points that only this node holds."""
         return sole_backups(self.state.view, self.node_id, is_live=self.liveness.is_live)
 
-    def _warnings(self) -> list[dict[str, str]]:
+    def warnings(self) -> list[dict[str, str]]:
+        """Return what is wrong with this node. A warning with a `kind` is a problem, and the others are advice."""
         state = self.state.status()
         warnings = lineage_warnings(
             self.manifest, self.state.lineage.foreign, has_quorum=state.has_quorum, name_of=self.node_name
@@ -149,18 +155,12 @@ class NodeQueries:
         if not state.has_quorum:
             warnings.append(
                 {
+                    "kind": "quorum",
                     "text": (
                         f"no quorum: {len(state.voters) - len(silent)} of {len(state.voters)} voters are online, "
                         f"{state.quorum_size} are needed; writes are blocked"
                     ),
                     "hint": f"restart these voters: {', '.join(silent)}; if they are lost for good: formation cluster recover",
-                }
-            )
-        elif silent:
-            warnings.append(
-                {
-                    "text": f"offline voters: {', '.join(silent)}",
-                    "hint": "the cluster still has a quorum; on each offline voter, run `formation node`",
                 }
             )
         if relayed := self.relayed_voters():

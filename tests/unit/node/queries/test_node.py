@@ -55,7 +55,7 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
         # A witness is configured to have no hypervisor.
         assert len(nodes[0].reads.status()["warnings"]) == 1
         silent, host = replace(nodes[0].reads, settings=replace(nodes[0].settings, hypervisor="auto")).status()["warnings"]
-        assert silent["text"] == "offline voters: n3"
+        assert silent["text"] == "the voter n3 is offline"
         assert host == {"text": "this node cannot run VMs: none was asked for", "hint": "formation node --hypervisor auto"}
         await nodes.stop(2)
         await eventually(lambda: not nodes[0].state.status().has_quorum)

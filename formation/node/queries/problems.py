@@ -1,0 +1,121 @@
+"""Decides which states of VMs, jobs, copies and certificates are problems. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from formation.core.clock import COUNTER_BITS
+from formation.core.failover import EMPTY_DISKS, failover_source, reports_empty_disks
+from formation.core.model.copies import CopyState, CopySummary
+from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
+from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.units import format_duration, format_names
+from formation.node.owner.problem import DELAY_S, Problem
+
+# Allows for an image transfer and a database's first start on a small machine.
+START_DELAY_S = 900.0
+# A guest reports a single restart of its service for a while, and a holder of copies may be rebooting.
+MINOR_DELAY_S = 300.0
+# A first copy over a home uplink takes hours.
+FIRST_COPY_DELAY_S = 24 * 3600.0
+# How long `status` shows something that happened once.
+EVENT_MS = 24 * 3600 * 1000
+# ACME clients renew when a third of the lifetime is left, so half of that time has passed in vain.
+CERTIFICATE_SHARE_MIN, CERTIFICATE_WARNING_S_MAX = 1 / 6, 14 * 24 * 3600
+_DOWN_REASONS = (Reason.STALLED, Reason.RESTARTING, Reason.CANNOT_RESTORE, Reason.BARRED, Reason.LAPSED)
+
+
+def vm_problems(
+    vm: VmRecord, phase: VmPhase, reason: str, copies: CopySummary, *, node_name: str, now_ms: int
+) -> Iterator[Problem]:
+    """Return a VM's problems, given its reported phase and reason, and the name of its node."""
+    for one in (_service(vm, phase, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms), _copies(vm, copies)):
+        if one is not None:
+            yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, is_shared=True)
+
+
+def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:
+    name, kind = vm.spec.name, parse_reason(reason)
+    if vm.spec.desired is not Desired.RUNNING or phase in (VmPhase.STANDBY, VmPhase.DELETING, VmPhase.GONE):
+        return None
+
+    def problem(state: str) -> Problem:
+        text = f"{name} {state}" + (f": {reason}" if reason else "")
+        return Problem(kind="service", text=text, hint=f"formation vm show {name}; formation logs {name}")
+
+    if phase in (VmPhase.STOPPED, VmPhase.FAILED) and vm.status.generation >= vm.spec.generation and kind not in _DOWN_REASONS:
+        is_done = phase is VmPhase.STOPPED and (has_completed(vm) or (kind is Reason.POWERED_OFF and not vm.status.exit_status))
+        is_between_runs = vm.spec.job is not None and (phase is VmPhase.STOPPED or _last_failure(vm))
+        return None if is_done or is_between_runs else problem("is down")
+    if phase is VmPhase.UNKNOWN:
+        return problem("is unreachable")
+    if kind in _DOWN_REASONS:
+        return problem("is down")
+    if kind is Reason.SERVICE_ENDED:
+        return replace(problem("is failing"), delay_s=MINOR_DELAY_S, is_expected=True)
+    if kind.is_failing:
+        return problem("is failing")
+    if phase is VmPhase.RUNNING:
+        return None
+    return replace(problem(f"is still {phase.value}"), delay_s=START_DELAY_S, is_expected=True)
+
+
+def _last_failure(vm: VmRecord) -> JobRun | None:
+    """Return a job's latest result if it is a failure. A run that is open, or that the owner stopped, changes nothing."""
+    runs = [run for run in vm.status.job.runs if run.outcome not in (RunOutcome.RUNNING, RunOutcome.STOPPED)]
+    return runs[-1] if runs and runs[-1].exit_status != 0 else None
+
+
+def _job(vm: VmRecord, now_ms: int) -> Problem | None:
+    job, run, name = vm.spec.job, _last_failure(vm), vm.spec.name
+    if job is None or run is None or vm.spec.desired is not Desired.RUNNING:
+        return None
+    problem = Problem(kind="job", text=f"the job {name} failed: {run.result}", hint=f"formation job logs {name}", delay_s=0)
+    if job.schedule:
+        return problem
+    # The delay passes over a job that its owner runs in a terminal and removes at once.
+    return replace(problem, is_event=True, delay_s=DELAY_S) if abs(now_ms - run.ended_ms) < EVENT_MS else None
+
+
+def _failover(vm: VmRecord, node_name: str, now_ms: int) -> Problem | None:
+    placement, name = vm.placement, vm.spec.name
+    if placement is None or not vm.spec.failover_s or abs(now_ms - (placement.hlc >> COUNTER_BITS)) >= EVENT_MS:
+        return None
+    if not (source := failover_source(placement)):
+        return None
+    disks = f", and {EMPTY_DISKS}" if reports_empty_disks(vm.status.reason) else ""
+    return Problem(
+        kind="failover",
+        subject=f"/{placement.fence[0]}",
+        text=f"{name} failed over from {source} to {node_name}{disks}",
+        hint=f"its latest writes may be missing; see formation vm show {name}",
+        delay_s=0,
+        is_event=True,
+    )
+
+
+def _copies(vm: VmRecord, copies: CopySummary) -> Problem | None:
+    def problem(state: str) -> Problem:
+        name = vm.spec.name
+        return Problem(kind="copy", text=f"{name} has {state}: {copies.cause}", hint=copies.fix or f"formation vm show {name}")
+
+    match copies.state:
+        case CopyState.LATE | CopyState.MISSING:
+            return problem("no current copy")
+        case CopyState.DEGRADED:
+            return replace(problem("fewer copies than requested"), delay_s=MINOR_DELAY_S)
+        case CopyState.STARTING:
+            return replace(problem("no copy yet"), delay_s=FIRST_COPY_DELAY_S, is_expected=True)
+    return None
+
+
+def certificate_problem(hosts: Sequence[str], *, begins_s: float, ends_s: float, now_s: float) -> Problem | None:
+    """Return a problem if the certificate of these hostnames should have been renewed by now."""
+    left_s = ends_s - now_s
+    if left_s > min((ends_s - begins_s) * CERTIFICATE_SHARE_MIN, CERTIFICATE_WARNING_S_MAX):
+        return None
+    state = f"expires in {format_duration(left_s)}" if left_s > 0 else "has expired"
+    text = f"the certificate of {format_names(hosts, count_max=3)} {state}"
+    return Problem(kind="certificate", subject=hosts[0], text=text, hint="replace its file; with ACME, see formation doctor")
