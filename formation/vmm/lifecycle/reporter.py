@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import structlog
 
 from formation.core.clock import NS_PER_MS, Clock
@@ -17,6 +18,7 @@ from formation.core.event import (
     NetLeased,
     VmBooted,
     VmFailed,
+    VmFitted,
     VmGone,
     VmReady,
     VmScheduled,
@@ -28,6 +30,7 @@ from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.net.service import NetService
 from formation.state.change_feed import Level
+from formation.vmm.allocator.scoring import fits
 from formation.vmm.dependencies import State
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.observer import VmObserver
@@ -73,6 +76,19 @@ class StatusReporter:
             self._state.append_event_nowait(event, vm_id)
         except FormationError as exc:
             raise ReportError(exc.message, hint=exc.hint) from exc
+
+    def report_granted(self, record: VmRecord) -> None:
+        """Lower the size in an admitted VM's status to that in its spec. Raises `ReportError`.
+
+        A stopped VM's status shows a size that was never checked. In any later phase, a restarted node takes it as granted.
+        """
+        status = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        if status.has is None:
+            return
+        granted = msgspec.structs.replace(record.spec.resources, disk_gib=status.has.disk_gib)
+        if not fits(status.has, granted):
+            kept = {name: getattr(status, name) for name in ("generation", "reason", "revision", "rest", "snapshots", "unkept")}
+            self.report_nowait(VmFitted(**kept, trace_id=record.trace_id, has=granted), record.vm_id)
 
     def report_local_ports(self, record: VmRecord) -> None:
         """Report the VM's ports on the loopback address, if they have changed. Raises `ReportError`."""

@@ -202,6 +202,7 @@ class StepRunner:
 
     async def _admit(self, record: VmRecord) -> None:
         if not (shortfall := self._context.admission.grant_start(record)):
+            self._context.reporter.report_granted(record)
             return
         reason = f"its node has no room to start it: {shortfall}"
         if record.spec.job is not None:

@@ -80,7 +80,8 @@ async def test_a_rejected_recovery_later_gets_its_disks(tmp_path: Path, monkeypa
         assert await nodes[0].vmm.disks.list() == ()
 
 
-async def test_a_size_set_while_stopped_is_not_a_grant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_size_set_while_stopped_is_not_a_grant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool) -> None:
     async with cluster(tmp_path) as nodes:
         await nodes.allow(USER.account_id, memory_mib=256)
         vm_id = await nodes.run_vm("web")
@@ -96,6 +97,9 @@ async def test_a_size_set_while_stopped_is_not_a_grant(tmp_path: Path, monkeypat
             await nodes.reach(vm_id, "attaching")
         await nodes.force(VmResized(memory_mib=4096), vm_id)
         await trio.sleep(1)
+        if restarts:
+            await nodes.stop(0)
+            await nodes.start(nodes.nursery, 0)
         resume.set()
         await nodes.reach(vm_id, "running")
         assert (await nodes.usage())["memory_mib"] == 256
