@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import trio
 
@@ -154,9 +155,7 @@ async def _reach(
 async def _ask(transport: Transport, token: JoinToken, member: Member, address: str, request: JoinRequest) -> Welcome:
     try:
         with trio.fail_after(REQUEST_TIMEOUT_S):
-            raw = await Requests(transport).request(
-                member.node_id, join_wire.PROTOCOL, encode(request), response_size_max_bytes=join_wire.RESPONSE_SIZE_MAX_BYTES
-            )
+            raw = await _send_request(Requests(transport), member.node_id, request)
         response = decode(raw, JoinResponse)
         manifest = parse_manifest(response.manifest)
         if manifest.network_id != token.network_id:
@@ -171,6 +170,21 @@ async def _ask(transport: Transport, token: JoinToken, member: Member, address: 
         if each.public_key != request.node_key:
             bootstrap[each.node_id] = tuple(dict.fromkeys((*bootstrap.get(each.node_id, ()), *each.addresses)))
     return Welcome(manifest=manifest, bootstrap=bootstrap, is_unneeded=response.is_unneeded)
+
+
+async def _send_request(requests: Requests, member: NodeId, request: JoinRequest) -> bytes:
+    """Send a request in the newest protocol that the member serves. Raises as `Requests.request`."""
+    send = partial(requests.request, member, payload=encode(request), response_size_max_bytes=join_wire.RESPONSE_SIZE_MAX_BYTES)
+    try:
+        return await send(join_wire.PROTOCOL)
+    except UnavailableError:
+        try:
+            return await send(join_wire.FIRST_PROTOCOL)
+        except ConflictError as exc:
+            if not exc.message.startswith(join_wire.TOO_OLD):
+                raise
+        # The member is not an older one, so the first failure had another cause.
+        raise
 
 
 async def _with_owner_key(

@@ -6,12 +6,15 @@ void operations out of the log. A request without a valid signature learns nothi
 
 from __future__ import annotations
 
+from functools import partial
+
 import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.event.base import release_of
 from formation.core.event.invitation import redeem_statement
 from formation.core.ids import NodeId, node_id_of
 from formation.core.units import format_duration
@@ -46,9 +49,12 @@ class JoinServer:
 
     def serve(self) -> None:
         """Register the protocol."""
-        self._reads.p2p.serve_requests(join_wire.PROTOCOL, self._serve, request_size_max_bytes=join_wire.REQUEST_SIZE_MAX_BYTES)
+        for protocol, level in join_wire.LEVELS.items():
+            self._reads.p2p.serve_requests(
+                protocol, partial(self._serve, level), request_size_max_bytes=join_wire.REQUEST_SIZE_MAX_BYTES
+            )
 
-    async def _serve(self, caller: NodeId, raw: bytes) -> bytes:
+    async def _serve(self, level: str, caller: NodeId, raw: bytes) -> bytes:
         request, reads = decode(raw, JoinRequest), self._reads
         node_id, event = node_id_of(request.node_key), request.redemption
         try:
@@ -57,6 +63,11 @@ class JoinServer:
             _limit(self._invalid, caller)
             raise
         _limit(self._requests, event.invitation)
+        if release_of(level) < release_of(needed := reads.state.view.proven_level()):
+            raise ConflictError(
+                f"{join_wire.TOO_OLD} {needed} or later, but this machine runs {level}",
+                hint="upgrade Formation on this machine, and run the same command again; this attempt has not used the token",
+            )
         if not self._is_member(request) and not request.is_dry_run:
             _limit(self._writes, event.invitation)
             await self._redeem(request)
