@@ -15,6 +15,7 @@ from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
 from formation.core.event import CommitteeProposed, Event, Topic
+from formation.core.event.base import release_of
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import NodeId, public_key_of_node
@@ -176,15 +177,15 @@ class Proposer:
         features, view = self._reads.state.replica.state.features, self._reads.state.view
         if features.has(NEWEST_LEVEL):
             return
-        with trio.move_on_after(BUSY_POLL_S):
-            while view.nodes() != view.nodes(Level.FINAL):  # noqa: ASYNC110 - the feed omits an advertisement's finality
-                await trio.sleep(_HEIGHT_POLL_S)
-        if features.has(NEWEST_LEVEL) or features.void_raise(NEWEST_LEVEL):
+        # Certified advertisements count, because they become final with the write at the latest.
+        members = [view.node(node_id) for node_id in view.member_ids() if view.may_write(node_id)]
+        if any(node is not None and release_of(node.version) < release_of(NEWEST_LEVEL) for node in members):
+            self._raisable_since_s = None
             return
         if self._raisable_since_s is None:
             self._raisable_since_s = trio.current_time()
         has_waited = trio.current_time() >= self._raisable_since_s + UNKNOWN_MEMBER_WAIT_S
-        if has_waited or all(view.node(each, Level.FINAL) is not None for each in view.member_ids()):
+        if None not in members or (has_waited and not features.void_raise(NEWEST_LEVEL)):
             await write_final(self._reads, LevelRaised(level=NEWEST_LEVEL, without=()), LEVEL_OBJECT_ID)
 
     # ── approving ──
