@@ -47,6 +47,7 @@ def notify(url: str, *, title: str, body: str, level: str, is_check: bool) -> st
         return "services on the node's own desktop or system log are not supported"
     if is_check:
         return ""
+    logging.getLogger("apprise").setLevel(logging.DEBUG)
     result = apprise.Apprise(service, asset=asset).notify(body, title, level, body_format="text", log_level=logging.DEBUG)
     # Debug lines also repeat the message, whose text must not be taken for the cause.
     lines = (entry.message for entry in result.logs() if entry.level != "DEBUG" or "Exception" in entry.message[:40])
