@@ -9,6 +9,7 @@ import pytest
 
 from formation.core.codec import decode, encode
 from formation.core.crypto.owner_key import OwnerKey
+from formation.core.crypto.ownership import Ownership
 from formation.core.errors import ConflictError
 from formation.core.event import InvitationRedeemed
 from formation.core.event.copies import Receipt
@@ -32,6 +33,8 @@ from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.apps.routing import RoutingRequest, RoutingResponse
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.owner.entries import Entry as OwnerEntry
+from formation.node.owner.settings import Exchange
 from formation.node.proxy.attach import AttachRequest, RunLogRequest, TimedRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
 from formation.node.proxy.images import WorkRequest
@@ -101,6 +104,15 @@ GOLDEN = {
         "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "7847" + b"sha256:".hex() + "30" * 64,
     ),
     "secrets_copy": (encode(["vm-" + "a" * 16, b"12"]), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "42" + "3132"),
+    "owner_exchange": (
+        encode(
+            Exchange(
+                ownership=Ownership(account="a", key=bytes(32), signature=bytes(64)), entries=(OwnerEntry("k", "n", 1, b"1"),)
+            )
+        ),
+        f"a267{b'entries'.hex()}8184616b616e01413169{b'ownership'.hex()}"
+        f"a363{b'key'.hex()}5820{'00' * 32}67{b'account'.hex()}616169{b'signature'.hex()}5840{'00' * 64}",
+    ),
     "key_request": (encode(KeyRequest("s", "v", b"12")), "83" + "6173" + "6176" + "42" + "3132"),
     "migrate_wish": (
         encode(MigratePermit(from_node="a", to_node="")),
