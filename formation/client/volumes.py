@@ -166,6 +166,23 @@ class Volumes:
             return volume
         return self._change(volume, VolumeRecovered(volume_id=volume.id, node_id=node_id), volume.owner)
 
+    def recovery_node(self, volume: Volume) -> str:
+        """Return the id of the best node for `recover`: a holder of the copy, if one can run VMs. Raises `ConflictError`."""
+        row = volume.record
+        nodes = [
+            node
+            for node in self._api.rows("/v1/nodes", "nodes")
+            if node["live"]
+            and node["hypervisor"]
+            and node["cordon"] == "open"
+            and node["node_id"] in (row["only_on"] or (node["node_id"],))
+        ]
+        if not nodes:
+            raise ConflictError(f"no reachable node may run a VM with volume {volume.name}", hint="formation node list")
+        holders = row["copy"]["holders"] if row["copy"] else ()
+        best = min(nodes, key=lambda node: (node["node_id"] == row["node_id"], node["name"] not in holders, node["name"]))
+        return str(best["node_id"])
+
     def recover_empty(self, name: str) -> Volume:
         """Give up the volume's file, which is retained, and its copy. A VM that lacks the file gets an empty volume."""
         from formation.core.event.volumes import VolumeRecovered

@@ -55,6 +55,8 @@ _ADDRESS_VERBS = frozenset(
     {"ipv4.range_proposed", "ipv4.configured", "node.admitted", "node.dismissed", "node.left", "invitation.redeemed"}
 )
 _MESH_VERBS = _NETWORK_VERBS | _ADDRESS_VERBS
+# Changes that can name newly uploaded secrets.
+_DEFINING_VERBS = frozenset({"app.released", "vm.requested", "vm.submitted", "vm.redefined"})
 _PLACEMENT_PREFIX = "placement/"
 # The claims that decide which guest ports are open to the ingress.
 _INGRESS_PREFIXES = ("ingress/", "handle/", "name/")
@@ -108,6 +110,8 @@ class Dispatch:
         is_moved = vm_id is not None and change.verb not in _BACKUP_VERBS
         if is_moved or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
             self._mesh.reconcile_nowait()
+        if change.verb in _DEFINING_VERBS:
+            self._vmm.secrets.note_definition()
         if vm_id is not None:
             await self._vmm.reconcile_vm(vm_id)
         elif change.void:

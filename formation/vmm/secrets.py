@@ -51,6 +51,8 @@ QUERIED_COUNT_MAX = 32
 UNUSED_S_MAX = 3600.0
 # Delay before another copy to a node that did not accept one.
 COPY_PAUSE_S = 10.0
+# A copy can arrive just before the definition that names it.
+USE_WAIT_S, USE_POLL_S = 1.0, 0.1
 # Above this a node accepts no more copies, so that other accounts cannot fill its disk. It still fetches what it must run.
 COPIES_SIZE_MAX_BYTES = 1024 * 1024 * 1024
 # An older node accepts a copy only from the holder of the VM's lease.
@@ -81,6 +83,7 @@ class SecretStore:
         """The stored digests that were in use when last checked."""
         self._lock = trio.Lock()
         """Keeps a cleanup from removing secrets that are uploaded again meanwhile."""
+        self._has_new_use = trio.Event()
 
     def serve(self) -> None:
         """Register the protocol handlers and announce the stored secrets. Call it before the P2P service starts."""
@@ -139,6 +142,16 @@ class SecretStore:
             return None
         _check_owner(secrets := parse_secrets(data), record)
         return secrets
+
+    def note_definition(self) -> None:
+        """Note that a VM or a release was defined, which may name secrets that so far only this node has."""
+        if self._owners.keys() - self._used:
+            self._has_new_use.set()
+
+    async def wait_for_new_use(self) -> None:
+        """Wait until a sweep is urgent: the command that has uploaded secrets is about to report success."""
+        await self._has_new_use.wait()
+        self._has_new_use = trio.Event()
 
     async def sweep(self, is_up: Callable[[str], bool]) -> list[tuple[Digest, NodeId]]:
         """Delete the secrets that are unused or not allowed here, and return the copies to make now."""
@@ -270,6 +283,10 @@ class SecretStore:
         _, data = decode(payload, tuple[str, bytes])
         # The digest proves the content, so a node takes its copy from whichever node has one.
         digest = digest_of(data)
+        if self._view().may_write(node_id):
+            with trio.move_on_after(USE_WAIT_S):
+                while not self._find_uses({digest}):  # noqa: ASYNC110 - a use may come with a snapshot, which is no event
+                    await trio.sleep(USE_POLL_S)
         if not self._find_uses({digest}) or not is_entitled(self._uses(digest, parse_secrets(data).account), self._node_id):
             raise DeniedError("in this node's state, these secrets are unused or for other nodes", hint="try again in a moment")
         if digest not in self._used and await trio.to_thread.run_sync(self._size_bytes) + len(data) > COPIES_SIZE_MAX_BYTES:

@@ -69,7 +69,6 @@ def test_reports_are_true_without_exception(name):
 
 
 @pytest.mark.deep("seeds")
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="new secrets are on one node until its next sweep")
 def test_a_job_keeps_its_secrets_if_the_deploying_machine_is_destroyed():
     assert not any("no reachable node has the VM's secrets" in run(plan).describe(has_logs=True) for plan in variants(24707))
 

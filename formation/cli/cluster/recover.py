@@ -104,6 +104,8 @@ def _print_next_steps(cli: Cli, plan: Row) -> None:
     elif plan["action"] == "found":
         if others := [node for node in plan["members"] if node not in plan["voters"]]:
             cli.out.hint(f"Next, on {_names(others)}: formation cluster recover")
+        if plan["lost"]:
+            cli.out.hint(f"To bring your apps back from {_names(plan['lost'])}: formation vm recover --all")
         cli.out.hint("This node is the only voter. Add more: formation voter add NAME, or formation cluster invite --voter")
 
 

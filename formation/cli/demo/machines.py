@@ -75,11 +75,12 @@ class Machines:
         *,
         is_voter: bool,
         options: Sequence[str] = (),
+        is_same_owner: bool = False,
         inviter: LocalNode | None = None,
     ) -> LocalNode:
         """Invite a new machine with the founder's account, run `join` there with `options`, and start its node."""
         inviter = inviter or self.cluster.nodes[0]
-        invite = ("cluster", "invite", *(("--voter",) if is_voter else ()))
+        invite = ("cluster", "invite", *(("--voter",) if is_voter else ()), *(("--same-owner",) if is_same_owner else ()))
         self._show(f"formation {shlex.join(invite)}    # on {inviter.name}")
         token = _run(invite, self.cluster.env | {"FORMATION_HOST": str(inviter.socket)}).strip()
         cache = f"cache_dir = {json.dumps(str(self.folder / name / 'cache'))}"

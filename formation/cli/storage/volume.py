@@ -264,21 +264,7 @@ def _target(cli: Cli, volume: Volume, wanted: str) -> str:
     vm = find_vm(cli, volume.vm_id) if volume.vm_id else {}
     if vm.get("placement") and vm["phase"] != "unknown":
         return str(vm["placement"]["node_id"])
-    row = volume.record
-    nodes = [
-        node
-        for node in cli.client.rows("/v1/nodes", "nodes")
-        if node["live"]
-        and node["hypervisor"]
-        and node["cordon"] == "open"
-        and node["node_id"] in (row["only_on"] or (node["node_id"],))
-    ]
-    if not nodes:
-        raise ConflictError(f"no reachable node may run a VM with volume {volume.name}", hint="formation node list")
-    best = min(
-        nodes, key=lambda node: (node["node_id"] == row["node_id"], node["name"] not in row["copy"]["holders"], node["name"])
-    )
-    return str(best["node_id"])
+    return volumes_of(cli).recovery_node(volume)
 
 
 @command(group, "remove", examples=("formation volume remove data        asks first, on a terminal",), aliases=("rm", "delete"))

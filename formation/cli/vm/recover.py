@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from formation.cli.actions.flags import Name, NoWait, Timeout
+from formation.cli.actions.flags import NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, label_of
 from formation.cli.actions.vm_columns import VM_FIELDS
 from formation.cli.framework.command import command
+from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
@@ -32,13 +33,16 @@ if TYPE_CHECKING:
     "recover",
     examples=(
         "formation vm recover db                          its node is lost: start it elsewhere, from its newest copy",
+        "formation vm recover --all                       the same for all your apps, VMs and volumes on lost nodes",
         "formation vm recover db --point 12               start it from an earlier point: formation backup list db",
         "formation vm recover db --disk disk-ab3de5gh7j   start it from retained disks, on their node",
     ),
 )
 def recover_vm(
     cli: Cli,
-    vm: Name,
+    vm: Annotated[
+        str, typer.Argument(metavar="[VM]", help="VM name, id, or unique id prefix.", autocompletion=complete_vms)
+    ] = "",
     disk: Annotated[
         str, typer.Option("--disk", metavar="DISK", help="Retained disks to start from: formation disk list.")
     ] = "",
@@ -52,6 +56,7 @@ def recover_vm(
         str, typer.Option("--point", metavar="POINT", help="Number or name of the point to start from. Default: the newest.")
     ] = "",
     empty: Annotated[bool, typer.Option("--empty", help="Start with empty disks even if there is a copy.")] = False,
+    is_all: Annotated[bool, typer.Option("--all", help="Recover all your VMs and volumes on unreachable nodes.")] = False,
 ) -> int:
     """Recover a VM.
 
@@ -61,6 +66,14 @@ def recover_vm(
     from formation.client.vms.recovery import check_needs_recovery, find_point, fitting_nodes, prepare_recovery
     from formation.core.event import VmRecovered
 
+    if is_all:
+        from formation.cli.cluster.stranded import recover_all
+
+        if vm or disk or to or point or empty:
+            raise UsageError("--all excludes a VM, --disk, --to, --point and --empty", hint="formation vm recover --all")
+        return recover_all(cli, yes=yes, no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
+    if not vm:
+        raise UsageError("no VM was given", hint="formation vm recover VM, or formation vm recover --all")
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
     label = label_of(found)
     if disk and to:

@@ -39,6 +39,7 @@ from formation.node.queries.copies import summarise_copies
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
 from formation.node.queries.sole_backups import sole_backups, unknown_sets_warning
+from formation.node.queries.stranded import find_stranded, stranded_warnings
 from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
@@ -134,12 +135,16 @@ class NodeQueries:
             "host": self.vmm.host_report(),
             "vms": dict(Counter(phase.value for _, phase in phases)),
             "sleeping_count": sum(self.is_asleep(vm, phase) for vm, phase in phases),
+            "stranded_vms": self._stranded(),
             "sole_backups": self.sole_backups(),
             "warnings": [
                 *({"kind": one.kind, "text": one.text, "hint": one.hint} for one in problems),
                 *(advice for advice in self.warnings() if "kind" not in advice),
             ],
         }
+
+    def _stranded(self) -> dict[str, str]:
+        return find_stranded(self.state.view, is_reachable=self._is_reachable_member, name_of=self.node_name)
 
     def sole_backups(self) -> list[dict[str, Any]]:
         """Describe the backup sets with points that only this node holds."""
@@ -163,6 +168,7 @@ class NodeQueries:
                     "hint": f"restart these voters: {', '.join(silent)}; if they are lost for good: formation cluster recover",
                 }
             )
+        warnings += stranded_warnings(self._stranded(), has_quorum=state.has_quorum)
         if relayed := self.relayed_voters():
             warnings.append(
                 {

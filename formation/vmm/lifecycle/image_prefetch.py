@@ -9,6 +9,7 @@ from typing import Any
 import structlog
 import trio
 
+from formation.core.app import AppRecord, Outcome
 from formation.core.errors import FormationError
 from formation.core.ids import Digest, NodeId
 from formation.core.model.restriction import permits
@@ -46,7 +47,7 @@ class ImagePrefetcher:
         self._not_before = {digest: at_s for digest, at_s in self._not_before.items() if at_s > now_s}
         hosts = [node.node_id for node in self._placer.live_nodes() if node.hypervisor]
         # The copy is useful only on a node that may run the VM.
-        for digest, only_on in sorted({(vm.spec.image, vm.spec.only_on) for vm in vms if vm.placement is not None}):
+        for digest, only_on in _needed_images(vms, self._state.view.apps()):
             image = self._state.view.image(digest)
             if image is None or digest in self._not_before:
                 continue
@@ -69,3 +70,18 @@ class ImagePrefetcher:
             # Also wait after a success, until the state lists this node as a provider.
             self._not_before[digest] = trio.current_time() + PREFETCH_PAUSE_S
             self._copying = None
+
+
+def _needed_images(vms: Iterable[VmRecord], apps: Iterable[AppRecord]) -> list[tuple[str, tuple[str, ...]]]:
+    """Return the images of placed VMs, then those that an app's next update or a rollback needs, with their restrictions."""
+    placed = {(vm.spec.image, vm.spec.only_on) for vm in vms if vm.placement is not None}
+    releases = (release for app in apps if app.releases[-1].outcome is not Outcome.REMOVED for release in app.releases)
+    released = {
+        (digest, service.spec.only_on)
+        for release in releases
+        for service in release.services
+        for digest in (service.spec.image, service.base_image)
+        if digest and release.outcome is Outcome.APPLIED
+    }
+    in_use = {digest for digest, _ in placed}
+    return [*sorted(placed), *sorted(each for each in released if each[0] not in in_use)]

@@ -342,6 +342,7 @@ class VmmService:
                 nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
+                nursery.start_soon(self._spread_new_secrets)
                 task_status.started(None)
                 while True:
                     await self._sweep()
@@ -515,6 +516,14 @@ class VmmService:
         self.sharing.publish()
         waiting = () if self.sharing.is_published else unplaced[:SWEEP_UNPLACED_COUNT_MAX]
         self._is_in_the_way = any(map(self._places.is_in_the_way, waiting))
+        await self._spread_secrets()
+
+    async def _spread_new_secrets(self) -> None:
+        while True:
+            await self.secrets.wait_for_new_use()
+            await self._spread_secrets()
+
+    async def _spread_secrets(self) -> None:
         for digest, node_id in await self.secrets.sweep(self._places.is_up):
             self._workers.spawn(self.secrets.copy, digest, node_id)
 

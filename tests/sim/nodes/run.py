@@ -13,6 +13,7 @@ from formation.state.sync import service as sync
 from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.clock import JumpingClock
 from tests.sim.nodes.faults import Faults
+from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.system import RUNNING_AS, simulated_system
 from tests.sim.nodes.user import User
@@ -58,18 +59,18 @@ class Result:
         return "\n".join([*lines, f"trace {self.trace_hash}; replay: python -m tests.sim.nodes --seed {plan.seed} --logs"])
 
 
-def run(plan, mutation=None):
-    """Return the `Result`. `mutation` is called with a `MonkeyPatch`."""
+def run(plan, mutation=None, *, play=None):
+    """Return the `Result`. `mutation` is called with a `MonkeyPatch`, and `play` replaces the plan's episodes."""
     # Everything that a run allocates stays in the youngest generation, and is collected once.
     gc.disable()
     try:
         with TemporaryDirectory(prefix="sim-", dir="/dev/shm") as directory, virtual_time(plan.seed):
-            return trio.run(_run, plan, mutation, Path(directory), clock=JumpingClock())
+            return trio.run(_run, plan, mutation, Path(directory), play or _play, clock=JumpingClock())
     finally:
         gc.enable()
 
 
-async def _run(plan, mutation, directory):
+async def _run(plan, mutation, directory, play):
     trace = Trace(directory)
 
     def on_log(level, fields):
@@ -85,7 +86,7 @@ async def _run(plan, mutation, directory):
         async with trio.open_nursery() as nursery:
             world = World(directory, nursery, plan, trace)
             world.checks.watch_points(patch)
-            nursery.start_soon(_play, world, User(world, patch))
+            nursery.start_soon(play, world, User(world, patch))
             with trio.move_on_after(RUN_S_MAX) as limit:
                 await world.checks.ended.wait()
             if limit.cancelled_caught:
@@ -115,6 +116,7 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    await maybe_lose_first(world, user)
     world.checks.check_disks()
     world.trace("END")
     world.checks.ended.set()

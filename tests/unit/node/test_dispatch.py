@@ -48,7 +48,7 @@ class Woken:
 
     def __init__(self) -> None:
         self.vm_ids: list[str] = []
-        self.deadlines = self
+        self.deadlines = self.secrets = self
         self.refresh_count = 0
         self.may_return = trio.Event()
         self.may_return.set()
@@ -56,6 +56,9 @@ class Woken:
     async def reconcile_vm(self, vm_id: str) -> None:
         self.vm_ids.append(vm_id)
         await self.may_return.wait()
+
+    def note_definition(self) -> None:
+        """No VM of these tests has secrets."""
 
     def refresh(self) -> None:
         self.refresh_count += 1

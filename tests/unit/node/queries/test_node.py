@@ -27,7 +27,18 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
         await eventually(lambda: all(peer.linked for peer in nodes[0].p2p.peers()))
         await eventually(lambda: len(nodes[0].state.view.nodes()) == 4)
         status = nodes[0].reads.status()
-        assert set(status) == {"node", "network", "state", "peers", "host", "vms", "sleeping_count", "sole_backups", "warnings"}
+        assert set(status) == {
+            "node",
+            "network",
+            "state",
+            "peers",
+            "host",
+            "vms",
+            "sleeping_count",
+            "sole_backups",
+            "stranded_vms",
+            "warnings",
+        }
         assert (status["node"]["name"], status["node"]["id"]) == ("n0", nodes[0].key.node_id)
         assert status["node"]["uptime_s"] > 0
         assert status["network"] == {

@@ -1,0 +1,192 @@
+"""Brings back everything that an account has on unreachable nodes: its VMs, and the volumes of apps that are down.
+
+Nothing that may have had data starts without it, and what was stopped stays stopped. One that fails does not hold
+the others up. The nodes start the VMs in the order of their dependencies.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from formation.client.intents import network_id_of, sign_and_submit
+from formation.client.keystore import Signer
+from formation.client.node import Client
+from formation.client.vms.condition import is_failing
+from formation.client.vms.recovery import find_point, fitting_nodes, prepare_recovery
+from formation.client.volumes import Volume, Volumes
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
+from formation.core.event import VmRecovered, VmRecoveredFromPoint
+from formation.core.failover import UNKNOWN_PLACEMENT
+
+POLL_S = 0.5
+# `cluster recover` returns as soon as its node responds again, which may be just before that has a quorum.
+QUORUM_WAIT_S = 10.0
+
+Row = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stranded:
+    """A VM or a volume, and what becomes of it."""
+
+    kind: Literal["vm", "volume"]
+    id: str
+    name: str
+    node: str
+    """The name of the unreachable node."""
+    app: str = ""
+    taken_ms: int = 0
+    """The time of the copy from which it continues; 0: it has no data, or a problem."""
+    problem: str = ""
+    hint: str = ""
+
+
+class StrandedRecovery:
+    """The steps of `formation vm recover --all`."""
+
+    def __init__(self, api: Client, signer: Signer) -> None:
+        self._api, self._signer, self._volumes = api, signer, Volumes(api, lambda: signer)
+
+    def plan(self) -> list[Stranded]:
+        """Return what the account has on unreachable nodes, volumes first. Nothing is changed.
+
+        Raises:
+          QuorumError: the cluster must be recovered first.
+          DeniedError: there are such VMs, but the account has no VM at all, so this is probably the wrong key.
+        """
+        lost, vms = self._stranded(), self._vms()
+        found = [
+            Stranded(kind="volume", id=volume.id, name=volume.name, node=volume.node)
+            for volume in self._own_volumes()
+            if volume.state != "attached" and volume.node and not volume.record["is_node_up"]
+        ]
+        if lost and not (vms or found):
+            raise DeniedError(
+                "the VMs on unreachable nodes belong to other accounts than this machine's",
+                hint="with their owner's saved words: formation key restore words.txt owner; then run this command with "
+                "FORMATION_ACCOUNT_KEY set to the file that it names",
+            )
+        found += [
+            Stranded(kind="vm", id=vm["vm_id"], name=vm["spec"]["name"], node=lost[vm["vm_id"]], app=_app_of(vm))
+            for vm in sorted(vms, key=lambda vm: vm["spec"]["name"])
+            if vm["vm_id"] in lost
+        ]
+        return [_attempt(self._with_copy, item) for item in found]
+
+    def apply(self, plan: Sequence[Stranded]) -> list[Stranded]:
+        """Recover the items without a problem, and return all of them with the problems that arose."""
+        return [item if item.problem else _attempt(self._recover, item) for item in plan]
+
+    def wait(self, items: Sequence[Stranded]) -> Iterator[dict[str, str]]:
+        """Yield the states of the VMs that are not back, by name, until none of them is on its way.
+
+        The other VMs of their apps count too, because the outage may have stopped them.
+        """
+        ids, apps = {item.id for item in items if not item.problem}, {item.app for item in items}
+        apps -= {"", *(item.app for item in items if item.problem)}
+        while True:
+            late = [vm for vm in self._vms() if (vm["vm_id"] in ids or _app_of(vm) in apps) and not _is_back(vm)]
+            yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
+            if all(vm["phase"] == "failed" for vm in late):
+                return
+            time.sleep(POLL_S)
+
+    def _stranded(self) -> Mapping[str, str]:
+        deadline_s = time.monotonic() + QUORUM_WAIT_S
+        while not (status := self._api.get("/v1/status"))["state"]["has_quorum"]:
+            if time.monotonic() > deadline_s:
+                raise QuorumError(
+                    "cannot recover VMs without a quorum",
+                    hint="start the voters, or if they are lost for good, first run: formation cluster recover",
+                )
+            time.sleep(POLL_S)
+        if "stranded_vms" not in status:
+            raise ConflictError("--all needs version 0.3.0 on this node", hint="upgrade it, or run formation vm recover VM")
+        return dict(status["stranded_vms"])
+
+    def _vms(self) -> list[dict[str, Any]]:
+        return [vm for vm in self._api.rows("/v1/vms", "vms") if vm["owner"] == self._signer.account_id]
+
+    def _own_volumes(self) -> list[Volume]:
+        return [volume for volume in self._volumes.list() if volume.owner == self._signer.account_id]
+
+    def _disks_of(self, vm_id: str) -> list[Volume]:
+        return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
+
+    def _with_copy(self, item: Stranded) -> Stranded:
+        """Add the time of the item's copy. Raises ConflictError if it may have data that no reachable node holds."""
+        has_uncopied_data = False
+        if item.kind == "volume":
+            volumes = [self._volumes.get(item.id)]
+        else:
+            vm, volumes = self._api.get(f"/v1/vms/{item.id}"), self._disks_of(item.id)
+            if (source := find_point(self._api, vm)) and all(volume.record["copy"] for volume in volumes):
+                return replace(item, taken_ms=source[1].taken_ms)
+            # Without the placement, the state cannot tell whether the VM has written to its volumes.
+            is_unknown = (
+                not vm["placement"] and tuple((vm["spec"].get("recovery") or {}).get("fence", ())) == UNKNOWN_PLACEMENT.fence
+            )
+            has_uncopied_data = _keeps_root_disk(vm["spec"]) or (is_unknown and bool(vm["spec"]["volumes"]))
+        copies = [volume.record["copy"] if volume.is_named else None for volume in volumes]
+        live = {node["name"] for node in self._api.rows("/v1/nodes", "nodes") if node["live"]}
+        times_ms = [copy["taken_ms"] for copy in copies if copy and live.intersection(copy["holders"])]
+        if has_uncopied_data or len(times_ms) < len(volumes):
+            raise ConflictError(
+                "no reachable node has a copy of its data",
+                hint=f"start {item.node}, restore a backup, or give the data up: "
+                f"formation {item.kind} recover {item.name} --empty",
+            )
+        return replace(item, taken_ms=min(times_ms, default=0))
+
+    def _recover(self, item: Stranded) -> Stranded:
+        """The plan may have waited for an answer, while its node has returned or its VM has failed over."""
+        if item.kind == "volume":
+            if not (volume := self._volumes.get(item.id)).record["is_node_up"]:
+                self._volumes.recover(item.id, self._volumes.recovery_node(volume))
+        elif item.id in self._stranded():
+            item = self._with_copy(item)
+            self._recover_vm(self._api.get(f"/v1/vms/{item.id}"))
+        return item
+
+    def _recover_vm(self, vm: Row) -> None:
+        # A volume that is newer in the VM than the VM's point comes from the copy that an earlier VM made.
+        copied = (volume for volume in self._disks_of(vm["vm_id"]) if volume.record["copy"])
+        inherited = [volume for volume in copied if volume.record["copy"]["set_id"] != vm["vm_id"]]
+        event: VmRecovered | VmRecoveredFromPoint
+        if source := find_point(self._api, vm):
+            event = prepare_recovery(self._api, vm, source[0], source[1].number, self._signer.key)
+        else:
+            fitting = fitting_nodes(self._api, vm)
+            event = VmRecovered(node_id=fitting[0] if inherited else "")
+        for volume in inherited:
+            self._volumes.recover(volume.id, event.node_id)
+        sign_and_submit(self._api, self._signer, network_id_of(self._api), event, vm["vm_id"])
+
+
+def _attempt(step: Callable[[Stranded], Stranded], item: Stranded) -> Stranded:
+    try:
+        return step(item)
+    except (ConflictError, DeniedError, NotFoundError, UnavailableError) as error:
+        return replace(item, problem=error.message, hint=error.hint)
+
+
+def _app_of(vm: Row) -> str:
+    return str((vm["spec"].get("app") or {}).get("app", ""))
+
+
+def _keeps_root_disk(spec: Row) -> bool:
+    """Whether a VM's root disk is data: neither an update, a run nor a failover would replace it with an empty one."""
+    if spec.get("app") or spec.get("job") or spec.get("scaling"):
+        return bool(spec.get("snapshots"))
+    return not spec["failover_s"] or spec["desired"] != "running" or bool((spec.get("copies") or {}).get("count"))
+
+
+def _is_back(vm: Row) -> bool:
+    if vm["spec"]["desired"] != "running" or vm["phase"] in ("standby", "stopped"):
+        return True
+    if vm["spec"].get("job"):
+        return vm["phase"] in ("running", "failed")
+    return vm["phase"] == "running" and (vm["serving"] or not is_failing(vm["phase"], vm["reason"]))
