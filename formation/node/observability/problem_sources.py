@@ -36,7 +36,7 @@ def _nodes(reads: NodeQueries) -> Iterator[Problem]:
         watched |= {NodeId(node.node_id) for node in view.nodes() if view.may_write(node.node_id)}
     for node_id in sorted(watched):
         voter = voters.get(node_id)
-        if reads.liveness.silent_s(node_id) > UNKNOWN_AFTER_S if voter is None else not voter.is_online:
+        if reads.liveness.silent_s(NodeId(node_id)) > UNKNOWN_AFTER_S if voter is None else not voter.is_online:
             text = f"the {'node' if voter is None else 'voter'} {reads.node_name(node_id)} is offline"
             hint = "check that machine and its network, and that its node runs"
             yield Problem(kind="node", subject=node_id, text=text, hint=hint, is_shared=True)
