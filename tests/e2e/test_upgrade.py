@@ -20,6 +20,7 @@ import pytest
 from formation import __version__
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.core.manifest import read_draft
+from formation.state.machine.members.features import NEWEST_LEVEL
 from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
@@ -110,11 +111,13 @@ def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_pa
     assert [len(pids) for pids in before.values()] == [1, 1]
     for index, node in enumerate(nodes):
         assert versions(nodes) == [__version__] * index + [version] * (len(nodes) - index)
+        assert feature_level(node) != NEWEST_LEVEL
         network.stop([node])
         network.start(node)
         network.wait_until_meshed(timeout_s=PATIENCE_S)
         write_and_await_copy(node.name)
     assert versions(nodes) == [__version__] * len(nodes)
+    wait_for(lambda: set(map(feature_level, nodes)) == {NEWEST_LEVEL}, what="the level is recorded", timeout_s=PATIENCE_S)
 
     for commands in (new, old):
         commands(*up)
@@ -195,6 +198,10 @@ def wait_for_ipv4(formation: Commands, vm_id: str) -> str:
 
     wait_for(has_it, what="the guest has its IPv4 address", timeout_s=PATIENCE_S)
     return shown()
+
+
+def feature_level(node: LocalNode) -> str:
+    return str(node.client.rows("/v1/nodes", "nodes")[0].get("feature_level"))
 
 
 def versions(nodes: list[LocalNode]) -> list[str]:

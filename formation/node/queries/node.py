@@ -43,6 +43,7 @@ from formation.node.queries.stranded import find_stranded, stranded_warnings
 from formation.node.queries.tolerance import Tolerance, tolerance_of
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
+from formation.state.machine.members.features import describe_names
 from formation.state.service import Level, StateService
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.allocator.scoring import NOTHING
@@ -169,6 +170,14 @@ class NodeQueries:
                 }
             )
         warnings += stranded_warnings(self._stranded(), has_quorum=state.has_quorum)
+        level = self.state.view.proven_level()
+        if older := self.state.replica.state.features.older_than(level):
+            warnings.append(
+                {
+                    "text": f"members below the cluster's feature level {level}: {describe_names(older.values())}",
+                    "hint": "they cannot follow the cluster; upgrade them, or remove them with formation voter",
+                }
+            )
         if relayed := self.relayed_voters():
             warnings.append(
                 {
@@ -278,6 +287,7 @@ class NodeQueries:
         shown["silent_s"] = round(self.liveness.silent_s(NodeId(record.node_id)), 1)
         placed = [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == record.node_id]
         shown["vms"] = len(placed)
+        shown["feature_level"] = self.state.view.proven_level()
         shown["promised"] = msgspec.to_builtins(self.vmm.reservations.promises().get(record.node_id, NOTHING))
         return shown
 

@@ -26,5 +26,6 @@ MUTATIONS = {
     ),
     "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
+    "level-falls": Mutation("level", 0, {"state.view.View.proven_level": lambda _: ""}),
     "never-unknown": Mutation("reports", 3973, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
 }

@@ -53,6 +53,8 @@ class Plan:
     episodes: tuple[Episode, ...]
     sync_slowdown: int
     """Stretches the pause between idle anti-entropy rounds, which are a fifth of a run's cost."""
+    liar: tuple[int, str] | None = None
+    """A member, and the old version that it advertises."""
 
 
 def draw_plan(seed):
@@ -74,7 +76,14 @@ def draw_plan(seed):
         stateful=tuple(name for name, service in services.items() if service.get("volumes")),
         quiet=("web",) * (rng.random() < 0.4),
         episodes=tuple(episodes),
+        liar=_draw_liar(random.Random(f"liar {seed}"), node_count),
         sync_slowdown=_weighted(rng, {1: 1, 5: 7}),
+    )
+
+
+def _draw_liar(rng, node_count):
+    return (
+        (rng.randrange(node_count), rng.choice(("0.1.0", "0.1.0", "0.2.0"))) if node_count > 1 and rng.random() < 0.2 else None
     )
 
 

@@ -18,6 +18,7 @@ from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from tests.sim.machines import Cluster
 from tests.sim.nodes.checks import Checks
 from tests.sim.nodes.hypervisor import KILLED, Host, Hypervisor
+from tests.sim.nodes.liar import advertise_old_version
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.system import RUNNING_AS, Transport
 from tests.unit.node.nodes import USER, eventually
@@ -59,6 +60,9 @@ class World(Cluster):
         for node in self.running.values():
             await node.state.append_event(ImageHeld(), IMAGE)
         self._nursery.start_soon(self._tick)
+        if self.plan.liar:
+            await eventually(lambda: all(node.state.replica.state.features.recorded for node in self.running.values()))
+            self._nursery.start_soon(advertise_old_version, self, *self.plan.liar)
 
     # --- node processes ---
 
