@@ -7,6 +7,7 @@
    Its time is the last final time. Leases therefore expire at the successor's first height, as after any outage.
 3. The founder becomes the only voter, and admits the other survivors. Invitations and votes in progress are dropped.
 4. Everything else is kept, including the placements on lost nodes: they are what keeps a VM from starting with empty disks.
+5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement.
 """
 
 from __future__ import annotations
@@ -14,15 +15,20 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from formation.core.codec import Hash, encode, sha256, verify_ed25519
 from formation.core.errors import HostError
 from formation.core.event.state import Seat
+from formation.core.failover import UNKNOWN_PLACEMENT, is_disposable
 from formation.core.ids import NetworkId, NodeId, node_id_of
 from formation.core.manifest import Manifest
 from formation.state.checkpoint import BUCKET_COUNT, Key, StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import Head, LaneId, ValidatedOp
 from formation.state.machine.apply import State
+from formation.state.machine.object_table import VM
+from formation.state.machine.vm_changes import read_spec, write_spec
 from formation.state.replica.checkpoints import META_FORMAT
 from formation.state.replica.order import Covered, cover
 from formation.state.replica.replica import Replica
@@ -92,6 +98,7 @@ def initial_state(last: LastState, *, founder: Seat, survivors: Collection[NodeI
     state.load_items((item.section, item.id, item.value) for item in tree.items())
     last_height = state.height
     pending_count = _apply_pending(state, last)
+    _mark_unplaced(state)
     tree.update(state.take_dirty())
 
     founder_id = node_id_of(founder.public_key)
@@ -140,6 +147,17 @@ def _apply_pending(state: State, last: LastState) -> int:
     # Other nodes can only join from a checkpoint that the founder has signed, so one is due with the first operation.
     state.checkpoint_op_count, state.checkpoint_time_ms = state.op_count, 0
     return verdicts.count("")
+
+
+def _mark_unplaced(state: State) -> None:
+    for vm_id in sorted(state.objects.cells[VM]):
+        cell = state.objects.find(VM, vm_id)
+        if cell is None or cell.is_deleted or cell.placed is not None or "" not in cell.fields:
+            continue
+        spec = read_spec(cell.fields[""])
+        if spec.recovery is None and not is_disposable(spec) and (spec.volumes or not spec.failover_s):
+            write_spec(cell.fields[""], spec, replace(spec, recovery=UNKNOWN_PLACEMENT), (0, state.hash))
+            state.objects.touch(VM, vm_id, cell)
 
 
 def _is_dropped(section: str, identity: str) -> bool:

@@ -12,12 +12,13 @@ from msgspec.structs import replace
 from formation.core.codec import verify_ed25519
 from formation.core.errors import DeniedError, HostError, UsageError
 from formation.core.event import GrantGiven, NodeAdmitted, ValuePut, VmCopiesSet, VmRecovered
+from formation.core.event.volumes import VolumeCreated
 from formation.core.failover import EMPTY_DISKS
 from formation.core.grants import Role
 from formation.core.manifest import read_manifest
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.recovered import manifest_in_force, state_folder
-from formation.core.spec import VolumeSpec
+from formation.core.spec import Cordon, VolumeSpec
 from formation.node.http.caller import Caller, with_caller
 from formation.state.change_feed import Level
 from formation.state.proofs.bundles import verify_state
@@ -27,15 +28,12 @@ from formation.testing.store import MemoryDisk, MemoryStore
 from tests.sim.machines import Cluster
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import NO_IMAGE, OTHER, USER, eventually, requested
+from tests.unit.node.vms.test_volumes import request
 
 pytestmark = pytest.mark.slow
 
 PATH = "/v1/cluster/recover"
 DATA = VolumeSpec(name="data", size_gib=1, path="/data")
-
-
-class EmptyDisksError(AssertionError):
-    """A VM runs without its data."""
 
 
 class Recovering(Cluster):
@@ -354,9 +352,7 @@ async def test_a_successor_is_recovered_again_and_a_late_node_skips_one(tmp_path
         assert (nodes.rows(db), nodes.value(4, "first")) == ([row], b"v")
 
 
-@pytest.mark.xfail(raises=pytest.RaisesGroup(EmptyDisksError), reason="the node retains its disks, and boots it with new ones")
 async def test_a_vm_whose_placement_the_founder_missed_does_not_boot_empty(tmp_path, autojump_clock):
-    """The VM may get its disks again, or wait for its owner."""
     async with cluster(tmp_path, members=2) as nodes:
         await nodes.kill(4)
         db = await nodes.submit(requested(NO_IMAGE, "db", require={"at": "4"}, volumes=(DATA,), failover_s=0))
@@ -375,10 +371,44 @@ async def test_a_vm_whose_placement_the_founder_missed_does_not_boot_empty(tmp_p
         await nodes[3].state.append_event(NodeAdmitted(), nodes.keys[4].node_id, level=Level.FINAL)
         await eventually(lambda: nodes[4].state.status().may_write)
         await nodes[4].state.append_event(nodes.advertisement(4, nodes[4]), nodes.keys[4].node_id)
-        await trio.sleep(120)
-        nodes.check()
-        if nodes.runs_on(db) and nodes.rows(db) != [row]:
-            raise EmptyDisksError(f"the guest has {nodes.rows(db)}")
+        await nodes.settle(db)
+        assert (nodes.rows(db), nodes.retained_rows()) == ([row], set())
+
+
+@pytest.mark.parametrize("does_return", [True, pytest.param(False, marks=pytest.mark.deep("seeds"))])
+async def test_the_founder_does_not_claim_a_vm_that_may_have_run_elsewhere(tmp_path, autojump_clock, does_return):
+    async with cluster(tmp_path, voters=1, members=2) as nodes:
+
+        async def set_cordon(index, cordon):
+            await nodes[index].vmm.set_cordon(cordon)
+            await nodes[index].state.append_event(nodes.advertisement(index, nodes[index]), nodes.keys[index].node_id)
+
+        for index in range(3):
+            await set_cordon(index, Cordon.CORDONED)
+        await nodes.submit(VolumeCreated(name=DATA.name, size_gib=1), USER.account_id)
+        db = await request(nodes, "db")
+        await trio.sleep(5)
+        await nodes.kill(1)
+        await set_cordon(2, Cordon.OPEN)
+        await nodes.settle(db)
+        row = nodes.write(db)
+        await nodes.kill(0, 2)
+        await nodes.boot_machines(1)
+        await trio.sleep(30)
+        await nodes.recover(1)
+        await set_cordon(1, Cordon.OPEN)
+        await trio.sleep(20)
+        assert nodes.holder(db) is None
+        assert "formation vm recover db" in nodes[1].reads.vm(nodes.record(db))["reason"]
+        if does_return:
+            await nodes.boot_machines(2)
+            await nodes.recover(2, follow="n1")
+            await nodes[1].state.append_event(NodeAdmitted(), nodes.keys[2].node_id, level=Level.FINAL)
+        else:
+            await nodes.cut_power(2)
+            await nodes.submit(VmRecovered(), db)
+        await nodes.settle(db)
+        assert nodes.rows(db) == [row] * does_return
 
 
 async def test_a_follower_founds_only_if_no_member_survives(tmp_path, autojump_clock):
