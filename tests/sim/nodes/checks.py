@@ -10,6 +10,7 @@ import trio
 
 from formation.core.failover import policy_of
 from formation.core.spec import Desired, WhenCutOff
+from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
 from formation.vmm.copies.runner import staging
 from formation.vmm.devices.boot_request import boot_digest
 
@@ -22,6 +23,7 @@ REPORTS_EVERY_S = 5.0
 RESUME_S_MAX = 60.0
 # A point is transferred and recorded within this time.
 TRANSFER_S_MAX = 3.0
+DAMAGE = {REPAIRABLE, UNREPAIRABLE}
 CAPTURED_ROWS = ContextVar("captured_rows")
 """The rows in the current task's last capture."""
 
@@ -75,6 +77,8 @@ class Checks:
         def write_point(*arguments, write=staging.write_point, **options):
             written = write(*arguments, **options)
             self._points[written.root] = CAPTURED_ROWS.get()
+            if DAMAGE & CAPTURED_ROWS.get():
+                self.fail("empty", "a damaged volume was copied")
             return written
 
         patch.setattr(staging, "write_point", write_point)
@@ -91,6 +95,10 @@ class Checks:
         """A node whose clock was set back gets nothing certified until the clock has caught up (docs/state.md)."""
         self._skewed_until_s[index] = max(self._skewed_until_s[index], trio.current_time() + max(0, -step_s))
 
+    def note_destroyed_rows(self, service, *, kept):
+        data = self._data[service]
+        data.rows, data.copied = {row: at_s for row, at_s in data.rows.items() if row in kept}, data.copied | kept
+
     def note_write(self, process, row):
         if not process.plugged:
             self.fail("writes", f"{process} acknowledged row {row} without the volume of its service")
@@ -103,6 +111,8 @@ class Checks:
         service = process.model.service
         if self._data[service].rows and not (has_volume or self._data[service].may_be_empty):
             self.fail("empty", f"{process} booted empty, but its service has {len(self._data[service].rows)} rows")
+        if DAMAGE.intersection(process.rows):
+            self.fail("empty", f"{process} booted with a damaged volume")
         if process.model.is_job and (record := self._own_record(process)):
             tick_ms = next((run.tick_ms for run in record.status.job.runs if run.number == process.run), 0)
             if (run := (process.vm_id, tick_ms or process.run)) in self._runs:

@@ -14,6 +14,7 @@ from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.clock import JumpingClock
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
+from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.system import RUNNING_AS, simulated_system
 from tests.sim.nodes.user import User
@@ -118,5 +119,6 @@ async def _play(world, user):
     await world.checks.check_return()
     await maybe_lose_first(world, user)
     world.checks.check_disks()
+    await lose_volume(world, user)
     world.trace("END")
     world.checks.ended.set()
