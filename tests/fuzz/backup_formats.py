@@ -9,6 +9,8 @@ import zstandard
 
 from formation.backup.attachment import Attachment, decode_attachment, encode_attachment
 from formation.backup.cipher import Cipher
+from formation.backup.ext4 import files
+from formation.backup.ext4.check import parse_superblock
 from formation.backup.index import Entry, read_page
 from formation.backup.key_bundle import open_bundle
 from formation.backup.keyring import Keyring
@@ -54,6 +56,12 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "backup keyring": (Keyring.decode, (Keyring((*KEYRING.keys, (2, bytes(32)))).encode(),)),
     "backup key request": (lambda data: codec.decode(data, KeyRequest), (codec.encode(KeyRequest("vm-a", "", b"keys")),)),
     "backup key bundle": (lambda data: open_bundle(seal(data, _NODE.node_id), _NODE), (codec.encode([KEYRING.encode()]),)),
+    "ext4 superblock": (parse_superblock, ((bytes(56) + b"\x53\xef").ljust(1024, b"\0"),)),
+    "debugfs listing": (files.parse_listing, (b"/2/040755/0/0/.//\n/12/100644/-2/0/a\nb/1/\n\n",)),
+    "debugfs status": (
+        lambda text: files.parse_status(files.Entry(name=b"a", inode=12, mode=0o120777, size_bytes=1), text),
+        (b' mtime: 0x6b34469c:00000001\nFast link dest: "b"\n',),
+    ),
     "backup attachment": (decode_attachment, (encode_attachment(Attachment(_SPEC, b"secrets")),)),
 }
 """Name → (decoder, valid inputs)."""

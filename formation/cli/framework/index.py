@@ -55,7 +55,9 @@ SECTIONS = {
         ),
         "image": _entry("Manage images.", "image.show image.build image.tag image.history image.manage image.import_export"),
         "job": _entry("Inspect and run jobs.", "apps.jobs"),
-        "backup": _entry("Manage backups of VMs.", "storage.backup storage.backup_restore storage.backup_files"),
+        "backup": _entry(
+            "Manage backups of VMs.", "storage.backup storage.backup_restore storage.backup_files storage.backup_browse"
+        ),
         "volume": _entry("Manage volumes that outlive VMs.", "storage.volume"),
         "disk": _entry("Manage retained disks.", "vm.disk"),
         "net": _entry(

@@ -53,7 +53,6 @@ def decryption_key(cli: Cli, file: Path | None) -> KeyPair:
         "formation backup list       the backups of all VMs, also of deleted ones",
         "formation backup list db    the points of one VM",
     ),
-    aliases=("ls",),
 )
 def list_backups(
     cli: Cli,

@@ -31,7 +31,7 @@ from formation.core.errors import (
 if TYPE_CHECKING:
     from formation.backup.attachment import Attachment
     from formation.backup.reader import PointManifest
-    from formation.client.backups.files import OnProgress
+    from formation.client.backups.files import OnProgress, VerifiedFile
     from formation.client.backups.new_vm import NewVm
     from formation.client.keystore import Signer
     from formation.core.crypto.keys import KeyPair
@@ -247,18 +247,27 @@ class Backups:
           DeniedError: the key does not open the point.
           UnavailableError: no holder of the point or its image is reachable.
         """
-        from formation.client.backups.files import VerifiedFile, no_progress
+        from formation.client.backups.files import no_progress
         from formation.core.files.atomic_write import write_stream
 
         backups, found = self.point(vm, point)
-        what = f"point {found['number']} of {backups['name']}"
-        chunks = self._begin_export(backups, found, {} if has_image else {"no_image": "1"}, on_progress)
-        file = VerifiedFile(chunks, key or self._find_signer().key, what=what)
-        if file.header.root != b64decode(found["root"]):
-            raise UnavailableError(f"the node sent another point than {what}", hint="export it through another node")
+        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress)
         pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
         size_bytes = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
         return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
+
+    def read_point(
+        self, backups: Record, point: Record, *, has_image: bool, key: KeyPair | None, on_progress: OnProgress | None
+    ) -> VerifiedFile:
+        """Begin to download a point in the format of an exported file. Raises as `export` does."""
+        from formation.client.backups.files import VerifiedFile
+
+        what = f"point {point['number']} of {backups['name']}"
+        chunks = self._begin_export(backups, point, {} if has_image else {"no_image": "1"}, on_progress)
+        file = VerifiedFile(chunks, key or self._find_signer().key, what=what)
+        if file.header.root != b64decode(point["root"]):
+            raise UnavailableError(f"the node sent another point than {what}", hint="export it through another node")
+        return file
 
     def import_file(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -14,11 +14,12 @@ from typing import IO
 from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.attachment import Attachment, decode_attachment
 from formation.backup.cipher import Cipher
+from formation.backup.ext4.check import replay_journal
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, open_keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, DeniedError, UsageError
+from formation.core.errors import DecodeError, DeniedError, HostError, UsageError
 from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.files.atomic_write import disk_errors, publish_directory
 from formation.core.ids import account_id_of
@@ -146,6 +147,9 @@ def extract_disks(file: VerifiedFile, directory: Path, on_progress: OnProgress =
                     restore_disk(
                         store, file.keyring, file.header.root, name, target, lambda *done: on_progress("writing", *done)
                     )
+                # Without e2fsck, or with a damaged journal, the image is still what its owner needs.
+                with target.open("rb") as disk, suppress(HostError):
+                    replay_journal(disk.fileno())
             publish_directory(result, directory)
         finally:
             shutil.rmtree(work, ignore_errors=True)

@@ -31,6 +31,12 @@ def is_unpacked_link(path: Path) -> bool:
     return path.is_symlink() and path.lstat().st_mtime_ns == _LINK_TIME_NS
 
 
+def make_untrusted_link(path: Path, target: str) -> None:
+    """Create a symbolic link that `is_unpacked_link` recognises."""
+    path.symlink_to(target)
+    os.utime(path, ns=(_LINK_TIME_NS, _LINK_TIME_NS), follow_symlinks=False)
+
+
 class Unpacker:
     """Extracts tar members into an existing directory.
 
@@ -72,8 +78,7 @@ class Unpacker:
             if not self._keeps_links:
                 self._check_symlink(member, parts)
             place.unlink(missing_ok=True)
-            place.symlink_to(member.linkname)
-            os.utime(place, ns=(_LINK_TIME_NS, _LINK_TIME_NS), follow_symlinks=False)
+            make_untrusted_link(place, member.linkname)
         elif member.islnk():
             linked = self._inner_parts(member.name, member.linkname)
             self._check_no_link(member.name, linked)

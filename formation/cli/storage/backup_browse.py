@@ -1,0 +1,209 @@
+"""`formation backup ls|cp`: single files of a point."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from formation.cli.framework.command import command
+from formation.cli.framework.completion import complete_backups
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.cli.storage.backup import KeyFile, backups_of, decryption_key, group, list_backups
+from formation.cli.storage.backup_output import point_text, shown_progress
+from formation.core.errors import DeniedError, NotFoundError, UsageError
+from formation.core.units import format_count, format_size
+
+if TYPE_CHECKING:
+    from formation.client.backups.guest_files import GuestFile, GuestFiles
+
+_SOURCE_HELP = "A VM, a named volume or an exported file, and a path in the guest."
+At = Annotated[
+    str | None,
+    typer.Option("--at", "--point", metavar="POINT", help="Number, name, or a time such as 2h. Default: the newest point."),
+]
+IsVolume = Annotated[bool, typer.Option("--volume", help="SOURCE is a named volume, even if a VM has that name.")]
+_COLUMNS = (
+    Column("MODE", lambda row: row["mode"]),
+    Column("OWNER", lambda row: f"{row['uid']}:{row['gid']}"),
+    Column("SIZE", lambda row: format_size(row["size_bytes"]) if row["mode"][0] == "-" else ""),
+    Column("MODIFIED", lambda row: time.strftime("%F %R", time.localtime(row["modified_ms"] // 1000)) * bool(row["disk"])),
+    Column("NAME", lambda row: row["name"] + (f" -> {row['target']}" if row["target"] else ""), whole=True),
+)
+
+
+@command(
+    group,
+    "ls",
+    examples=(
+        "formation backup ls db:/data              a directory in the newest point",
+        "formation backup ls notes:/ --at 2h       a named volume, two hours ago",
+        "formation backup ls db.backup:/data       in an exported file; needs no node",
+    ),
+)
+def list_files(
+    cli: Cli,
+    vm: Annotated[
+        str | None, typer.Argument(metavar="[SOURCE:PATH]", help=_SOURCE_HELP, autocompletion=complete_backups)
+    ] = None,
+    at: At = None,
+    volume: IsVolume = False,
+    key: KeyFile = None,
+) -> None:
+    """List the files in a backup.
+
+    A point has the VM's volumes and its changes to the image. Without :PATH, this is formation backup list.
+    """
+    if not (at or volume or key) and (vm is None or not (":" in vm or _is_file(vm))):
+        list_backups(cli, vm)
+        return
+    source, path = _split(vm or "")
+    with _open(cli, source, at=at, is_volume=volume, key=key) as files:
+        found = files.find(path)
+        rows = [_row(one) for one in files.describe(files.children([found]) if found.is_directory else [found])]
+    cli.out.rows(rows, _COLUMNS, name="path", empty="The directory is empty.")
+
+
+@command(
+    group,
+    "cp",
+    examples=(
+        "formation backup cp db:/data/report.pdf .",
+        "formation backup cp db:/data/uploads old-uploads --at before-upgrade",
+        "formation backup cp db.backup:/etc/app.conf -      from an exported file to standard output",
+    ),
+)
+def copy_files(
+    cli: Cli,
+    location: Annotated[str, typer.Argument(metavar="SOURCE:PATH", help=_SOURCE_HELP, autocompletion=complete_backups)],
+    target: Annotated[
+        str, typer.Argument(metavar="TARGET", help="A new name, an existing directory, or - for standard output.")
+    ],
+    at: At = None,
+    volume: IsVolume = False,
+    follow_link: Annotated[bool, typer.Option("--follow-link", "-L", help="If PATH is a link, copy its target.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    key: KeyFile = None,
+) -> None:
+    """Copy a file or directory out of a backup.
+
+    It is written to this machine, with its permissions and times. formation vm cp puts it back into a VM.
+    """
+    from formation.client.backups.file_copy import copy_out
+    from formation.core.files.safe_tar import is_unpacked_link
+
+    if ":" not in location:
+        raise UsageError("the path in the backup is missing", hint="formation backup cp VM:PATH TARGET")
+    if ":" in target.partition("/")[0]:
+        raise UsageError("TARGET must be on this machine", hint="copy it here, then run formation vm cp; or write ./a:b")
+    (source, path), place = _split(location), Path(target)
+    if target != "-" and (target.endswith("/") or (place.is_dir() and not is_unpacked_link(place))):
+        place /= PurePosixPath(os.path.normpath(f"/{path}")).name or Path(source).stem
+    if not place.parent.is_dir():
+        raise NotFoundError(f"the directory {place.parent} does not exist", hint="create it first")
+    with _open(cli, source, at=at, is_volume=volume, key=key) as files:
+        found = files.find(path, follows_link=follow_link or target == "-")
+        if target == "-":
+            _print_file(files, found)
+            return
+        copied = copy_out(files, found, place, replaces=force)
+    if copied.skipped_count:
+        cli.out.warn(f"skipped {format_count(copied.skipped_count, 'special file')}: sockets, pipes or devices")
+    row = {"path": _text(os.fsencode(place)), "file_count": copied.file_count, "size_bytes": copied.size_bytes}
+    summary = f"{row['path']}: {format_count(copied.file_count, 'file')}, {format_size(copied.size_bytes)}"
+    cli.out.record(row, (Column("Wrote", lambda _: summary),), name="path")
+
+
+def _print_file(files: GuestFiles, file: GuestFile) -> None:
+    from formation.cli.framework.terminal_text import DataWriter
+
+    if not stat.S_ISREG(file.entry.mode):
+        raise UsageError(f"{file.path} is not a regular file", hint="give a name instead of -")
+    writer = DataWriter()
+    for _, chunks in files.read([file]):
+        for chunk in chunks:
+            writer.write(chunk)
+
+
+def _split(location: str) -> tuple[str, str]:
+    """Split SOURCE:PATH. A file's name may have colons, as in a time, if the path is absolute."""
+    source, _, path = location.partition(":/" if ":/" in location else ":")
+    if not source:
+        raise UsageError("the VM, volume or file is missing", hint="write it before the path, as in db:/data")
+    return source, f"/{path}"
+
+
+def _is_file(source: str) -> bool:
+    """No VM or volume has these characters in its name."""
+    return "/" in source or "." in source
+
+
+@contextmanager
+def _open(cli: Cli, source: str, *, at: str | None, is_volume: bool, key: Path | None) -> Iterator[GuestFiles]:
+    from formation.client.backups.files import VerifiedFile, read_chunks
+    from formation.client.backups.guest_files import open_files
+    from formation.core.files.user_file import open_user_file
+
+    secret = decryption_key(cli, key)
+    with ExitStack() as stack:
+        if _is_file(source):
+            if at or is_volume:
+                raise UsageError("an exported file has one point of one VM", hint="omit --at and --volume")
+            with (
+                open_user_file(Path(source), hint="give a file that formation backup export wrote") as stream,
+                shown_progress(cli, f"read {source}") as on_progress,
+            ):
+                file = VerifiedFile(read_chunks(stream, source), secret, what=source)
+                files = stack.enter_context(open_files(file, on_progress=on_progress))
+        else:
+            backups, point, volume = _find_point(cli, source, at, is_volume=is_volume)
+            with shown_progress(cli, f"read {point_text(backups, point)}") as on_progress:
+                file = backups_of(cli).read_point(backups, point, has_image=False, key=secret, on_progress=on_progress)
+                files = stack.enter_context(open_files(file, volume=volume, on_progress=on_progress))
+        yield files
+
+
+def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[dict[str, Any], dict[str, Any], str]:
+    """Return a set and its point, and the volume's name if `name` is that of a named volume and not of a VM with backups."""
+    from formation.cli.actions.named_volumes import volumes_of
+
+    client = backups_of(cli)
+    try:
+        volume = volumes_of(cli).get(name)
+    except NotFoundError:
+        if is_volume:
+            raise
+        return *client.point(name, at), ""
+    if not is_volume:
+        with suppress(DeniedError, NotFoundError):
+            if client.get_own(name)["name"] == name:
+                return *client.point(name, at), ""
+    if (newest := volume.record["copy"]) is None:
+        raise NotFoundError(f"volume {volume.name} has no backups", hint="back up its VM: formation backup create VM")
+    return *client.point(newest["set_id"], at or newest["number"]), volume.name
+
+
+def _row(file: GuestFile) -> dict[str, Any]:
+    entry = file.entry
+    return {
+        "name": _text(entry.name),
+        "path": _text(os.fsencode(file.path)),
+        "disk": file.disk,
+        "mode": stat.filemode(entry.mode),
+        "uid": entry.user,
+        "gid": entry.group,
+        "size_bytes": entry.size_bytes,
+        "modified_ms": entry.modified_s * 1000,
+        "target": _text(entry.target),
+    }
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="backslashreplace")
