@@ -58,6 +58,7 @@ from formation.node.http.certificate import check_certificate, own_certificate
 from formation.node.http.connection import use_connections
 from formation.node.identity import prepare_data_dir
 from formation.node.settings import NodeSettings, split_host_port
+from formation.node.sharing.space import claim_free_space
 from formation.node.systemd import find_supervisor
 from formation.node.wiring import Node, build_node
 from formation.p2p.transport import TaskStatus
@@ -121,6 +122,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
             try:
                 async with trio.open_nursery() as services:
                     await start_services(services, node)
+                    services.start_soon(claim_free_space, settings, node.vmm)
                     await _start_listeners(services, node)
                     gc.freeze()
                     log.info("node.ready", name=settings.name, node_id=node.key.node_id, api=str(settings.api_socket))

@@ -10,6 +10,7 @@ import msgspec
 
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock, SystemClock
 from formation.core.crypto.keys import KeyPair
+from formation.core.files.reserve import Reserve
 from formation.core.ids import NodeId
 from formation.core.manifest import Manifest, read_manifest
 from formation.core.model.recovered import manifest_in_force, state_folder
@@ -63,8 +64,8 @@ from formation.p2p.service import P2pService, Reach, RelayMode
 from formation.pack.service import PackService
 from formation.state.cell_reader import CellReader
 from formation.state.service import StateService
-from formation.state.store.disk import DiskStore
 from formation.state.store.interface import Store
+from formation.state.store.reserved import ReservedStore
 from formation.vmm.devices.passthrough import HostDevices, find_host_devices
 from formation.vmm.devices.shares import check_folder
 from formation.vmm.hypervisor.hardware import Quota
@@ -172,7 +173,7 @@ async def build_node(settings: NodeSettings) -> Node:
         clock=clock,
         rng=rng,
         p2p=p2p,
-        store=DiskStore(state_folder(settings.data_dir, manifest)),
+        store=ReservedStore(state_folder(settings.data_dir, manifest), Reserve(settings.data_dir)),
         pack=PackService(
             data_dir=settings.data_dir / "images",
             cache_dir=settings.cache_dir,
@@ -282,6 +283,7 @@ def assemble(
         announcer=announcer,
         key=key,
     )
+    state.is_peer_blocked = vmm.conditions.is_blocked
     # Read `state.view` on each call, because loading the state replaces it.
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))
     names.set_live(key.node_id, True)

@@ -29,8 +29,10 @@ class Goal(StrEnum):
     """No node holds the VM, and this node should claim it."""
     LEAVING = "leaving"
     """This node is draining, and another node can take the VM."""
+    STRANDED = "stranded"
+    """This node's full disk has kept the VM down for its failover delay, and another node can take it."""
     LEFT = "left"
-    """This node released the VM in a drain, and no other node has claimed it yet."""
+    """This node released the VM, and no other node has claimed it yet."""
     MOVING = "moving"
     """The VM should be live-migrated to another node."""
     UNDECIDED = "undecided"
@@ -176,6 +178,9 @@ def _step_when_awake(goal: Goal, seen: Observed) -> Step | None:
             return _suspend(seen)
         case Goal.LEAVING:
             return Step.STOP if seen.has_process else Step.RELEASE
+        case Goal.STRANDED:
+            # The guest cannot write, so it cannot shut down either.
+            return Step.KILL if seen.has_process else Step.RELEASE
         case Goal.SPARE:
             return Step.PARK
         case Goal.LEFT | Goal.PARKED:

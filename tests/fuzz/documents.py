@@ -17,6 +17,7 @@ import zstandard
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.event.copies import Receipt
+from formation.core.files.space import Space
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
 from formation.core.model.images.builds import with_build
@@ -54,6 +55,7 @@ from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
+from formation.vmm.service.conditions import Condition
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D
 
@@ -215,6 +217,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "objects' request": (struct_of(Open), (encode(Open("vm-" + "a" * 16, True, b"proof")),)),
     "objects' ids": (split_ids, (bytes(64),)),
+    "node condition": (struct_of(Condition), (encode(Condition(Space.FULL, ("vm-" + "a" * 16,))),)),
     "hold request": (struct_of(HoldRequest), (encode(HoldRequest("vm-" + "a" * 16, bytes(32), 7, False, (bytes(32),))),)),
     "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),

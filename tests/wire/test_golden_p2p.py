@@ -13,6 +13,7 @@ from formation.core.crypto.ownership import Ownership
 from formation.core.errors import ConflictError
 from formation.core.event import InvitationRedeemed
 from formation.core.event.copies import Receipt
+from formation.core.files.space import Space
 from formation.core.manifest import TrustedCommittee
 from formation.core.model.copies import PointRef
 from formation.core.model.join_token import JoinToken, Member
@@ -47,6 +48,7 @@ from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open
 from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
+from formation.vmm.service.conditions import Condition
 
 TEXT = (Path(__file__).parents[2] / "schemas" / "p2p.cddl").read_text()
 ACCEPTED = Accepted(object_id="vm-" + "a" * 16, trace_id="0123456789abcdef", lane="ab" * 42, seq=7)
@@ -149,6 +151,7 @@ GOLDEN = {
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),
     "rotation_drained": (encode(Drained(7)), "81" + "07"),
     "objects_open": (encode(Open("vm-" + "a" * 16, True, b"p")), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "f5" + "4170"),
+    "node_condition": (encode(Condition(Space.FULL, ("b",))), "82" + "01" + "81" + "6162"),
     "hold_request": (
         encode(HoldRequest("vm-" + "a" * 16, b"r" * 32, 7, False, (b"h" * 32,))),
         "85" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "5820" + "72" * 32 + "07" + "f4" + "81" + "5820" + "68" * 32,

@@ -14,6 +14,7 @@ from formation.core.codec import encode
 from formation.core.errors import (
     ConflictError,
     DecodeError,
+    HostError,
     QuorumError,
     UnavailableError,
     UsageError,
@@ -25,6 +26,7 @@ from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_
 from formation.node.http.route import ROWS, ApiRoute, Download, RouteRequest, RouteResponse, check_admin
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, names_of
+from formation.node.queries.storage import full_disk
 from formation.state.change_feed import Level
 from formation.state.checkpoint import BUCKET_COUNT, SnapshotAssembly, SnapshotHead
 from formation.state.consensus.finality_proof import parse_final_chain
@@ -178,6 +180,9 @@ class StateApi:
                 await trio.sleep(CHECKPOINT_POLL_S)
         shown = self._queries.state()["checkpoint"]
         if shown is None or shown["height"] < height:
+            if self._reads.vmm.conditions.is_full(self._reads.node_id):
+                disk = full_disk(self._reads, self._reads.node_id)
+                raise HostError(f"the checkpoint waits, because {disk.text}", hint=disk.hint)
             raise QuorumError(
                 "the voters did not agree on the checkpoint in time",
                 hint="the checkpoint completes when a quorum is online: formation state status",

@@ -11,12 +11,13 @@ from formation.net.ingress.certificates import validity_of
 from formation.node.owner.problem import Problem
 from formation.node.queries.node import UNKNOWN_AFTER_S, NodeQueries
 from formation.node.queries.problems import START_DELAY_S, certificate_problem, vm_problems
+from formation.node.queries.storage import storage_problems
 from formation.state.service import Level
 
 
 def add_sources(reads: NodeQueries) -> None:
     """Register the sources, with causes before their effects."""
-    for source in (_own, _nodes, _vms, _ingress):
+    for source in (storage_problems, _own, _nodes, _vms, _ingress):
         reads.problems.add_source(partial(source, reads))
     reads.problems.add_source(reads.owners.problems)
     reads.problems.add_source(reads.notifier.problems)

@@ -1,7 +1,7 @@
 """Decides how well a VM's data is copied. `ps`, `vm show`, `top`, the dashboard, `doctor` and the metrics all use this. Pure.
 
-A *good copy* is a point at a reachable node other than the one that has the VM's disks. The runner reports only when it falls
-behind, so an old point is current for as long as it is the newest, and the runner is reachable and reports nothing.
+A *good copy* is a point at a reachable node other than the one that has the VM's disks. It is current only with recent
+evidence: either it was taken within two intervals, or the runner keeps confirming that the disks have not changed since.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from formation.core.spec import VmRecord
 
 # A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
 LATE_INTERVAL_COUNT = 2
+# Between the runner's clock and this node's.
+CLOCK_SKEW_MS_MAX = 2_000
 
 
 def summarise_copies(
@@ -24,12 +26,15 @@ def summarise_copies(
     is_live: Callable[[str], bool],
     name_of: Callable[[str], str],
     now_ms: int,
+    is_confirmed: bool,
+    has_quorum: bool,
 ) -> CopySummary:
     """Summarise a VM's copies.
 
     Args:
       runner: the id of the node that has the VM's disks; empty if there is none.
       is_live: whether a node is a reachable member.
+      is_confirmed: the runner has just reported that the disks equalled a copy within two intervals.
     """
     status, points = vm.status.copy, () if backups is None else backups.points
     # Points after the head belong to disks that the owner has given up.
@@ -67,7 +72,8 @@ def summarise_copies(
         else:
             state, cause = CopyState.MISSING, cause or "no other node has a complete copy"
     else:
-        is_old = now_ms - good.taken_ms > LATE_INTERVAL_COUNT * policy.every_s * 1000
+        # A time in the future comes from a wrong clock, and proves nothing.
+        is_old = not -CLOCK_SKEW_MS_MAX <= now_ms - good.taken_ms <= LATE_INTERVAL_COUNT * policy.every_s * 1000
         if is_old and (good.number != head or is_runner_away):
             state, behind_since_ms = CopyState.LATE, good.taken_ms
             cause = cause or "no other node has the newest point"
@@ -76,6 +82,13 @@ def summarise_copies(
             if not cause:
                 cause = "copying does not keep up with the VM's writes"
                 fix = f"raise the nodes' bandwidth limit, or formation vm update {name} --copy-every DURATION"
+        elif is_old and not is_confirmed:
+            state, behind_since_ms = CopyState.LATE, min(good.taken_ms, now_ms)
+            if not has_quorum:
+                cause, fix = "the cluster has no quorum", "formation status shows which voters are missing"
+            elif not cause:
+                cause = f"its node {name_of(runner)} has not compared it with the disks recently"
+                fix = f"if this lasts, run formation doctor on {name_of(runner)}"
         elif len(holders) < policy.count or status.problem:
             state, cause = CopyState.DEGRADED, cause or f"{len(holders)} of {policy.count} copies are complete"
         else:

@@ -16,6 +16,7 @@ import trio
 from formation import __version__
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
+from formation.core.event.base import release_of
 from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.manifest import Manifest
 from formation.core.model.copies import CopySummary
@@ -49,6 +50,7 @@ from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.hypervisor.process.jail import sandbox_warning
 from formation.vmm.service import VmmService
+from formation.vmm.service.conditions import CONDITIONS_SINCE
 
 # A holder that is unreachable for less than this may just be restarting, while its VMs keep running.
 UNKNOWN_AFTER_S = 4.0
@@ -158,7 +160,7 @@ class NodeQueries:
             self.manifest, self.state.lineage.foreign, has_quorum=state.has_quorum, name_of=self.node_name
         )
         silent = [voter.name for voter in state.voters if not voter.is_online]
-        if not state.has_quorum:
+        if not state.has_quorum and not self.blocking_node():
             warnings.append(
                 {
                     "kind": "quorum",
@@ -210,13 +212,6 @@ class NodeQueries:
                     "hint": "synchronise the clocks with NTP; formation state status shows which lanes are delayed",
                 }
             )
-        if state.is_disk_full:
-            warnings.append(
-                {
-                    "text": "the disk is full: this node cannot write or replicate",
-                    "hint": "free some space; the node resumes automatically",
-                }
-            )
         if (lack := self.mesh.lack) is not None:
             warnings.append({"text": f"{NO_MESH_TEXT}: {lack.message}", "hint": lack.hint})
         if hidden := hidden_networks(self.state.view, self.settings):
@@ -227,6 +222,14 @@ class NodeQueries:
         elif host["hypervisor"] and (warning := sandbox_warning()):
             warnings.append(warning)
         return warnings
+
+    def blocking_node(self) -> str:
+        """Return a node whose full disk is all that keeps this node from a quorum; empty if there is none."""
+        state = self.state.status()
+        online = [voter.node_id for voter in state.voters if voter.is_online]
+        if state.has_quorum or len(online) < state.quorum_size:
+            return ""
+        return self.node_id if state.is_disk_full else next(filter(self.vmm.conditions.is_blocked, online), "")
 
     def has_departed(self, node_id: str) -> bool:
         """Whether a node was a member, and has left or was dismissed."""
@@ -312,6 +315,8 @@ class NodeQueries:
                 reason = f"its node {self.node_name(holder)} has been unreachable for {format_duration(silent_s)}"
                 if next_ := self.vmm.why.failover_reason(record.vm_id):
                     reason = f"{reason}; {next_}"
+            elif holder != self.node_id and self.vmm.conditions.is_blocked(holder):
+                phase, reason = VmPhase.UNKNOWN, f"its node {self.node_name(holder)} cannot report, because its disk is full"
             elif expiry := self._expiry_reason(record):
                 phase, reason = VmPhase.PLACING, expiry
         return phase, reason
@@ -349,13 +354,21 @@ class NodeQueries:
 
     def copies(self, record: VmRecord) -> CopySummary:
         """Return the state of a VM's copies."""
-        view = self.state.view
+        view, has_quorum = self.state.view, record.spec.copies is None or self.state.status().has_quorum
+        runner = view.node(record.placement.node_id) if record.placement else None
+        if runner is None or release_of(runner.version) < release_of(CONDITIONS_SINCE):
+            # The disks of an unplaced VM do not change. An older runner only reports falling behind, which needs a quorum.
+            is_confirmed = has_quorum
+        else:
+            is_confirmed = record.vm_id in self.vmm.conditions.of(runner.node_id).copied
         return summarise_copies(
             record,
             view.backup_set(record.vm_id),
             runner=record.placement.node_id if record.placement else parked_at(view, record),
             has_other_node=self._has_other_member(),
             is_live=self._is_reachable_member,
+            is_confirmed=is_confirmed,
+            has_quorum=has_quorum,
             name_of=self.node_name,
             now_ms=self.clock.now_ns() // NS_PER_MS,
         )

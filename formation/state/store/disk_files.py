@@ -8,17 +8,23 @@ from pathlib import Path
 
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import sync_directory
+from formation.core.files.space import describe_disk
 from formation.state.store.interface import DiskFullError
 
 HINT_DISK_ERROR = "check the disk for errors (dmesg), then restart the node; if it fails again: formation state repair"
 _FILE_MODE = 0o600
 
 
+def disk_full(path: Path) -> DiskFullError:
+    """Return the error for a store that lacks space."""
+    return DiskFullError(f"state store {path} cannot grow: the disk is full", hint=f"free some space on {describe_disk(path)}")
+
+
 def host_error(path: Path, exc: OSError) -> HostError:
     """Convert an OSError to a user-facing error."""
     match exc.errno:
         case errno.ENOSPC | errno.EDQUOT:
-            return DiskFullError(f"state store {path} cannot grow: the disk is full", hint="free some space on that disk")
+            return disk_full(path)
         case errno.EACCES | errno.EPERM | errno.EROFS:
             what, hint = (
                 "cannot be written",

@@ -15,6 +15,7 @@ unknown step comes from a newer version and is rejected, as is schema 1, which o
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -26,8 +27,8 @@ from zlib import crc32
 
 from formation.core.errors import HostError, UsageError
 from formation.state.store.correction import corrections
-from formation.state.store.disk_files import HINT_DISK_ERROR
-from formation.state.store.interface import DamagedStoreError, DiskFullError, NewerStoreError
+from formation.state.store.disk_files import HINT_DISK_ERROR, disk_full
+from formation.state.store.interface import DamagedStoreError, NewerStoreError
 from formation.state.store.spare import Checkpoint
 
 # The WAL is truncated to this size after a large checkpoint.
@@ -117,12 +118,20 @@ class SqliteView:
             db = self._connection = sqlite3.connect(
                 self.path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
             )
+            if shutil.disk_usage(self.path.parent).free < WAL_SIZE_MAX_BYTES:
+                # In this mode the WAL's index is in memory, so that the database opens on a full disk.
+                db.execute("PRAGMA locking_mode=EXCLUSIVE")
             db.execute("PRAGMA journal_mode=WAL")
             db.execute("PRAGMA synchronous=FULL")
             db.execute(f"PRAGMA journal_size_limit={WAL_SIZE_MAX_BYTES}")
             # A killed process may have left a transaction only in the page cache. A WAL checkpoint syncs it, so that what we
             # read below is durable before we act on it.
-            db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            try:
+                db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            except sqlite3.Error as exc:
+                # The WAL is synced before the database grows, and stays valid.
+                if _code_of(exc) != sqlite3.SQLITE_FULL:
+                    raise
             notes = self._migrate(db)
             self._read_head(db)
         except _FAILURES as exc:
@@ -426,9 +435,7 @@ class SqliteView:
         """Convert an SQLite error to a user-facing error."""
         match _code_of(exc):
             case sqlite3.SQLITE_FULL:
-                return DiskFullError(
-                    f"state store {self.path} cannot grow: the disk is full", hint="free some space on that disk"
-                )
+                return disk_full(self.path)
             case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
                 what, hint = "is locked by another program", "close the program that has it open, such as a database browser"
             case sqlite3.SQLITE_READONLY | sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM:

@@ -22,7 +22,7 @@ from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
-from formation.core.spec import Cordon, NodeRecord, Resources, VmRecord, VmSpec
+from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -41,6 +41,7 @@ from formation.vmm.dependencies import State, node_name
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.vm_directory import write_durably
+from formation.vmm.machine.states import Asleep, Booting, Running
 from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.runtime_state import RuntimeState
 
@@ -48,6 +49,8 @@ from formation.vmm.runtime_state import RuntimeState
 LAPSE_MARGIN_MS = 1_000
 # Interval between reachability samples of lease holders; a failover is late by at most twice this.
 ABSENCE_SAMPLE_S = 1.0
+# A full disk is intact, so a VM rather waits for space than starts from a copy that is late by more than this.
+STRANDED_LAG_S_MAX = 3600
 OTHER_HYPERVISOR_LABEL = "other-hypervisor"
 """The node label that advertises `Capabilities.other`."""
 _CORDON_FILE = "cordon"
@@ -69,6 +72,7 @@ class Placer:
       runtimes: the in-memory state by VM id.
       arrivals: returns the `MigrationTarget`; a callable, because the two depend on each other.
       is_live: whether another node is reachable from this one.
+      is_full: whether a node's disk is full.
       is_needed: False for a replica that its service does not need.
     """
 
@@ -83,6 +87,7 @@ class Placer:
         reservations: Reservations,
         arrivals: Callable[[], MigrationTarget],
         is_live: Callable[[NodeId], bool],
+        is_full: Callable[[str], bool],
         is_needed: Callable[[VmRecord], bool],
         clock: Clock,
     ) -> None:
@@ -93,10 +98,13 @@ class Placer:
         self._reservations = reservations
         self._arrivals = arrivals
         self._is_live = is_live
+        self._is_full = is_full
         self._is_needed = is_needed
         self._clock = clock
         self._cached: _Totals | None = None
         self._absence = Absence()
+        self._stalls = Absence()
+        """By the id of a local VM that the full disk keeps down."""
         self._cordon_path = data_dir / _CORDON_FILE
         self._cordon = _read_cordon(self._cordon_path)
 
@@ -131,12 +139,35 @@ class Placer:
         return failover_why(source=(holder and holder.name) or previous.node_id, why=decision.why)
 
     async def watch_holders(self) -> None:
-        """Measure how long lease holders are unreachable, until cancelled."""
+        """Measure how long lease holders are unreachable or full, and local VMs are stalled, until cancelled."""
         while True:
-            unreachable = [node_id for node_id in self._totals().holders if not self.is_up(node_id)]
+            unreachable = [node_id for node_id in self._totals().holders if not self._can_host(node_id)]
             has_quorum = bool(unreachable) and self._state.status().has_quorum
             self._absence.sample(unreachable, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
+            stalled = [vm.vm_id for vm in self._totals().placed if self._is_stalled(vm)] if self._node_id in unreachable else []
+            self._stalls.sample(stalled, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
             await trio.sleep(ABSENCE_SAMPLE_S)
+
+    def _is_stalled(self, record: VmRecord) -> bool:
+        """Whether a local VM is paused for lack of space, or does not get a process."""
+        runtime = self._runtimes.get(record.vm_id)
+        if runtime is None or record.placement is None or record.placement.node_id != self._node_id or runtime.must_adopt:
+            return False
+        if isinstance(guest := runtime.guest, Asleep):
+            return guest.must_wake
+        if isinstance(guest, Booting | Running):
+            return bool(guest.vm.stall_reason)
+        return record.spec.desired is Desired.RUNNING
+
+    def is_stranded(self, record: VmRecord) -> bool:
+        """Whether this node should release a VM that its full disk keeps down, so that it fails over."""
+        if not (self.may_fail_over(record) and self._stalls.absent_s(record.vm_id) >= record.spec.failover_s):
+            return False
+        stalled_ms = self._clock.now_ns() // NS_PER_MS - self._stalls.absent_s(record.vm_id) * 1000
+        every_s = 0 if record.spec.copies is None else record.spec.copies.every_s
+        if 0 < record.status.copy.behind_since_ms < stalled_ms - (2 * every_s + STRANDED_LAG_S_MAX) * 1000:
+            return False
+        return self._state.status().has_quorum and self.decide(record).node_id not in (None, self._node_id)
 
     def failover_in_s(self, record: VmRecord) -> float:
         """Return the seconds with a quorum until a placed VM may fail over, if its node stays unreachable."""
@@ -223,7 +254,7 @@ class Placer:
             )
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
         points = start_points_of(self._state.view, record.vm_id)
-        if (holder and self.is_up(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
+        if (holder and self._can_host(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
             return ""
         if holder and is_lost_with(self._state.view.backup_set(record.vm_id), holder):
             return ""
@@ -268,6 +299,9 @@ class Placer:
         if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING and may_begin_elsewhere(record):
             # The holder is healthy, and released the lease.
             return True
+        if self._is_full(placement.node_id):
+            # The holder keeps the lease of a VM that still works.
+            return self.failover_in_s(record) <= 0
         return not self._is_live(NodeId(placement.node_id)) and self.failover_in_s(record) <= 0
 
     def live_nodes(self) -> list[NodeRecord]:
@@ -278,6 +312,9 @@ class Placer:
     def is_up(self, node_id: str) -> bool:
         """Whether a node is reachable."""
         return node_id == self._node_id or self._is_live(NodeId(node_id))
+
+    def _can_host(self, node_id: str) -> bool:
+        return self.is_up(node_id) and not self._is_full(node_id)
 
     def _totals(self) -> _Totals:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""
@@ -340,7 +377,8 @@ class Placer:
             shares=spec.shares,
             copy_ranks=copy_ranks(start_points_of(self._state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
-            | volume_rejections(self._state.view, owner, spec, nodes),
+            | volume_rejections(self._state.view, owner, spec, nodes)
+            | {node.node_id: "its disk is full" for node in nodes if self._is_full(node.node_id)},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:

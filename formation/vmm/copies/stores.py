@@ -6,11 +6,13 @@ new pin waits for it, so a writer never counts on an object that is being delete
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
+import threading
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,8 +23,9 @@ from msgspec.structs import replace
 
 from formation.backup.store import ObjectStore
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import DecodeError, HostError, UsageError
+from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import DamagedFileError, encode_file, read_file
+from formation.core.files.space import describe_disk
 from formation.core.ids import is_vm_id
 from formation.core.model.copies import BackupSet
 from formation.core.model.sharing import UnusedDisk
@@ -45,13 +48,51 @@ COLLECT_DUTY = 0.02
 CHARGE_BIT_COUNT = 6
 # All stores are scanned at start and every hour. That must not take the threads with which the node writes its state.
 SCAN_COUNT_MAX = 4
+# Repaired damage is still a sign of a failing disk. It is shown until the next daily scrub has had its turn.
+DAMAGE_SHOWN_S = 86_400.0
+
+
+class WatchedStore(ObjectStore):
+    """Notes failed reads, so that the points are checked whichever reader has met the damage."""
+
+    has_failed_read = False
+    _traversal = threading.local()
+
+    def get(self, object_id: bytes) -> bytes:
+        """See `ObjectStore`."""
+        # A traversal expects absent pages, but not damaged ones.
+        is_expected = getattr(self._traversal, "is_active", False) and not self.has(object_id)
+        try:
+            return super().get(object_id)
+        except (NotFoundError, HostError):
+            if not is_expected:
+                self.has_failed_read = True
+            raise
+
+    def missing(self, root: bytes, *, complete: Iterable[bytes] = (), limit: int, index_only: bool = False) -> list[bytes]:
+        """See `ObjectStore`."""
+        with self._traversing():
+            return super().missing(root, complete=complete, limit=limit, index_only=index_only)
+
+    def collect(self, keep_roots: Iterable[bytes], *, index_only_roots: Iterable[bytes] = ()) -> int:
+        """See `ObjectStore`."""
+        with self._traversing():
+            return super().collect(keep_roots, index_only_roots=index_only_roots)
+
+    @contextmanager
+    def _traversing(self) -> Iterator[None]:
+        self._traversal.is_active = True
+        try:
+            yield
+        finally:
+            self._traversal.is_active = False
 
 
 @dataclass(slots=True, kw_only=True)
 class Holding:
     """One set's store, and what this process knows about it."""
 
-    store: ObjectStore
+    store: WatchedStore
     catalog: Catalog
     saved: Catalog | None
     """The catalog as it is on disk; None: the file was never written or read."""
@@ -68,6 +109,10 @@ class Holding:
     collect_at_s: float = 0.0
     repair_until_s: float = 0.0
     """Objects below a damaged index page look like garbage, so until then only a need for space starts a collection."""
+    damaged_s: float = -math.inf
+    """When a point that this node had signed for was last found incomplete."""
+    scrubbed_s: float = -math.inf
+    """When this process last finished a scrub."""
     pins: Counter[bytes | None] = field(default_factory=Counter)
     index_root: bytes | None = None
     lock: trio.Lock = field(default_factory=trio.Lock)
@@ -77,6 +122,11 @@ class Holding:
         """Forget which trees are whole, because an object was missing or damaged."""
         self.whole.clear()
         self.doubt_count += 1
+
+    def note_damage(self) -> None:
+        """Have the points checked, the other objects read, and the operator warned."""
+        self.doubt()
+        self.damaged_s = trio.current_time()
 
     @property
     def charged_bytes(self) -> int:
@@ -122,7 +172,10 @@ class Stores:
             log.warning("copy.store_vanished", set_id=set_id)
             holding.doubt()
             holding.saved, holding.collected, holding.size_bytes = None, None, 0
-            holding.store = ObjectStore(self._folder(set_id))
+            holding.store = WatchedStore(self._folder(set_id))
+        elif holding.store.has_failed_read:
+            holding.store.has_failed_read = False
+            holding.doubt()
         return holding
 
     @asynccontextmanager
@@ -216,7 +269,7 @@ class Stores:
             raise HostError(
                 f"no space: {format_size(growth_bytes)} more are needed, and {format_size(max(0, spare_bytes))} are free "
                 "above the reserve",
-                hint="free space on that node's disk",
+                hint=f"on that node, free space on {describe_disk(self._context.folder)}",
             )
 
     @property
@@ -243,6 +296,12 @@ class Stores:
             and state.view.backup_set(set_id) is None
             and not state.view.backup_set_is_removed(set_id, Level.FINAL)
         }
+
+    def damaged(self) -> list[str]:
+        """Return the names of the sets in which damage was found recently."""
+        since_s, view = trio.current_time() - DAMAGE_SHOWN_S, self._context.state.view
+        sets = (view.backup_set(set_id) for set_id, holding in self._holdings.items() if holding.damaged_s > since_s)
+        return [one.name for one in sets if one is not None]
 
     def runner_of(self, set_id: str) -> str:
         """Return the node that has the placement of a set's VM; empty if none has."""
@@ -305,7 +364,7 @@ class Stores:
             saved = None
         is_lost = os.path.exists(folder)
         catalog = saved or Catalog(created_ms=now_ms, scrubbed_ms=now_ms, was_recorded=is_lost, is_rebuilt=is_lost)
-        return Holding(store=ObjectStore(folder), catalog=catalog, saved=saved)
+        return Holding(store=WatchedStore(folder), catalog=catalog, saved=saved)
 
     def _folder(self, set_id: str) -> Path:
         if not is_vm_id(set_id):

@@ -156,6 +156,8 @@ class VmObserver:
         has_come, has_process = self._arrivals.has_come(vm_id), self.runtime(vm_id).vm is not None
         if may_run and self._migration.is_undecided(vm_id):
             return Goal.UNDECIDED
+        if not has_come and self._placer.is_stranded(record):
+            return Goal.STRANDED if holds else Goal.LEFT
         if record.spec.next_failover is not None and (may_run or not (has_process or has_come)):
             return Goal.NEW_POLICY
         if may_run and self._is_spare(record):

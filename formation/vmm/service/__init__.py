@@ -67,6 +67,7 @@ from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SECRETS_FOLDER, SecretStore
+from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
@@ -178,6 +179,9 @@ class VmmService:
             )
         )
         """The copies and backups of disks."""
+        self.conditions = Conditions(
+            node_id=node_id, state=state, streams=streams, data_dir=data_dir, is_live=is_live, copied=self.copies.copier.copied
+        )
         self._admission = Admission(
             node_id=node_id,
             reservations=self.reservations,
@@ -195,6 +199,7 @@ class VmmService:
             reservations=self.reservations,
             arrivals=lambda: self._arrivals,
             is_live=is_live,
+            is_full=self.conditions.is_full,
             is_needed=self._scaler.is_needed,
             clock=clock,
         )
@@ -329,6 +334,7 @@ class VmmService:
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt the running VMs, then reconcile all VMs until cancelled. Guests keep running afterwards."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.conditions.run)
             await nursery.start(self._hypervisor.run)
             await self._count_unused_disks()
             with self._workers.open(nursery):
@@ -371,6 +377,10 @@ class VmmService:
         """What this node offers to VMs, less the space that retained disks and stored copies take."""
         used_gib = self._retained_gib + self.copies.stores.charged_bytes // GIB
         return msgspec.structs.replace(self._capacity, disk_gib=max(0, self._capacity.disk_gib - used_gib))
+
+    def raise_disk_capacity(self, disk_gib: int) -> None:
+        """Offer this much disk space, if it is more than before."""
+        self._capacity = msgspec.structs.replace(self._capacity, disk_gib=max(disk_gib, self._capacity.disk_gib))
 
     @property
     def labels(self) -> dict[str, str]:

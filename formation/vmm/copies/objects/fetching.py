@@ -81,6 +81,8 @@ class Fetch:
         """
         try:
             await self._search()
+            if self._missing and self._is_signed_for():
+                self.holding.note_damage()
             if self._missing and self.hints:
                 hinted = await trio.to_thread.run_sync(lambda: [one for one in self.hints if not self.holding.store.has(one)])
                 self._missing = list(dict.fromkeys([*self._missing, *hinted]))
@@ -91,6 +93,11 @@ class Fetch:
         await trio.to_thread.run_sync(self.holding.store.sync)
         if not self.index_only and self._doubt_count == self.holding.doubt_count:
             self.holding.whole[self.root] = None
+
+    def _is_signed_for(self) -> bool:
+        backup_set = self.context.state.view.backup_set(self.request.set_id)
+        points = () if backup_set is None else backup_set.points
+        return any(point.root == self.root and self.context.node_id in point.holders for point in points)
 
     async def _pull_from_all(self, sources: list[NodeId]) -> None:
         failures: dict[NodeId, FormationError] = {}

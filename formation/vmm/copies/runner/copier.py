@@ -127,6 +127,14 @@ class Copier:
         entry = self._entries.get(vm_id)
         return None if entry is None else entry.job.base
 
+    def copied(self) -> Iterator[str]:
+        """Yield the VMs whose disks were found equal to a copy within the last two intervals."""
+        for vm_id, entry in self._entries.items():
+            record = self._context.state.view.vm(vm_id)
+            policy = None if record is None else record.spec.copies
+            if policy is not None and trio.current_time() <= entry.job.copied_s + 2 * policy.every_s:
+                yield vm_id
+
     def _sweep(self, vm_id: str) -> None:
         entry, record = self._entries.get(vm_id), self._context.state.view.vm(vm_id)
         if entry is None and (record is None or record.spec.copies is None):

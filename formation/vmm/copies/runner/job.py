@@ -120,6 +120,8 @@ class CopyJob:
         self.reading: Sending | None = None
         self.copied_ms = 0
         """The last time at which the disks are known to have equalled a copy; 0: not during this job."""
+        self.copied_s = -math.inf
+        """The same on trio's clock."""
         self.has_planned = False
         self._parts = parts
         self._context = parts.context
@@ -329,8 +331,9 @@ class CopyJob:
     def _targets(self, holders: tuple[str, ...]) -> list[str]:
         """Return the holders to which a point would be sent now."""
         own_id, head = self._context.node_id, self._head()
-        is_recent = head is not None and self._now_ms() < head.recorded_ms + OWN_INTERVAL_S * 1000
-        is_own_due = bool(self.requests) or not (is_recent or trio.current_time() < self._own_due_s)
+        is_recent = head is not None and abs(self._now_ms() - head.recorded_ms) < OWN_INTERVAL_S * 1000
+        is_lost = head is not None and not head.holders
+        is_own_due = bool(self.requests) or is_lost or not (is_recent or trio.current_time() < self._own_due_s)
         return [one for one in holders if self.candidates.is_live(one) and (one != own_id or is_own_due)]
 
     # --- staging ---
@@ -381,7 +384,9 @@ class CopyJob:
                 vm = None if runtime is None or runtime.is_asleep else runtime.vm
                 if vm is not None and not (vm.has_ended or vm.is_paused):
                     await stager.sync_guest(vm, nursery)
-                stage = partial(stager.stage, progress=progress, on_captured=self._note_capture)
+                # Blocks that another node is about to take need space only briefly.
+                is_brief = self._pending is None and (head := self._head()) is not None and bool(head.copy_holders)
+                stage = partial(stager.stage, progress=progress, on_captured=self._note_capture, may_borrow=is_brief)
                 try:
                     staged = await stage(self._current(), stores.open(self.vm_id), keyring, base)
                 except (ConflictError, DecodeError, NotFoundError) as exc:
@@ -495,7 +500,7 @@ class CopyJob:
         if head is None or head.root != staged.root:
             raise ConflictError("the point was removed as soon as it was recorded", hint="try again")
         if is_copy:
-            self.copied_ms = staged.taken_ms
+            self.copied_ms, self.copied_s = staged.taken_ms, staged.taken_s
         else:
             self._own_due_s = trio.current_time() + OWN_INTERVAL_S
         self._partial_holders = ()

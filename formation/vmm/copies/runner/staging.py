@@ -23,8 +23,10 @@ from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.backup.store import ObjectStore
 from formation.backup.writer import WrittenPoint, write_point
 from formation.core.errors import FormationError, HostError
+from formation.core.files.space import headroom_bytes
 from formation.core.model.secret import encode_secrets
 from formation.core.spec import Desired, VmRecord, VmSpec, without_history
+from formation.core.units import MIB
 from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.hypervisor.capture import Capture
@@ -44,6 +46,8 @@ SYNC_WAIT_S = 1.0
 SYNC_TIMEOUT_S = 600.0
 # The free space is checked after this many blocks, or 4 MiB.
 SPACE_CHECK_BLOCK_COUNT = 16
+# A pass uses half of this, which is enough for the changes of a usual interval.
+BORROW_MAX_BYTES = 256 * MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +70,8 @@ class Staged:
     size_bytes: int
     new_bytes: int
     taken_ms: int
+    taken_s: float
+    """On trio's clock."""
     pause_ms: int
     image: str
     disks: tuple[str, ...]
@@ -119,8 +125,11 @@ class Stager:
         *,
         progress: Callable[[int, int], None],
         on_captured: Callable[[Capture], None],
+        may_borrow: bool = False,
     ) -> Staged:
         """Capture the disks and write a point. `progress` is called in a thread.
+
+        With `may_borrow`, it uses some of the space that copies leave free, so that a filling disk's VMs stay copied.
 
         Raises:
           CaptureInterruptedError: another operation on the VM took precedence.
@@ -131,7 +140,11 @@ class Stager:
         secrets = await self._context.secrets.find(record)
         attachment = Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
         since, root, is_lost = ("", None, False) if base is None else (base.token, base.root, base.is_lost)
-        budget = _Budget(self._spare_bytes)
+        loan_bytes = 0
+        if may_borrow:
+            wanted_bytes = int(min(BORROW_MAX_BYTES, headroom_bytes(self._context.ledger.folder)))
+            loan_bytes = max(0, wanted_bytes - self._spare_bytes())
+        budget = _Budget(lambda: self._spare_bytes() + loan_bytes)
         loop_thread = threading.get_ident()
         turn_ends_s = 0.0
 
@@ -164,6 +177,7 @@ class Stager:
             await self._capturing.acquire()
             async with self._context.hypervisor.capture(record.vm_id, since=since) as capture:
                 self._capturing.release()
+                taken_s = trio.current_time()
                 on_captured(capture)
                 async with self._threads:
                     await self._reading.acquire()
@@ -182,6 +196,7 @@ class Stager:
             size_bytes=written.size_bytes,
             new_bytes=written.new_bytes,
             taken_ms=capture.taken_ms,
+            taken_s=taken_s,
             pause_ms=capture.pause_ms,
             image=record.spec.image,
             disks=tuple(disk.name for disk in capture.disks),

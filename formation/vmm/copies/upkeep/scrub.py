@@ -25,6 +25,8 @@ SCRUB_EVERY_MS = 86_400_000
 RATE_BYTES_PER_S = 8 * MIB
 BATCH_COUNT = 16
 POLL_S = 60.0
+# Damage rarely comes alone, so it starts a scrub, unless one ended within this time before.
+RESCRUB_S = 3600.0
 # A restart repeats at most this much of a scrub.
 SAVE_EVERY_S = 300.0
 
@@ -64,6 +66,7 @@ class Scrubber:
             if not self._stores.has(set_id):
                 return
             if not cursor:
+                holding.scrubbed_s = trio.current_time()
                 await self._stores.change(set_id, partial(replace, scrub_cursor=b"", scrubbed_ms=self._now_ms()))
                 return
             if trio.current_time() >= saved_s + SAVE_EVERY_S:
@@ -74,8 +77,11 @@ class Scrubber:
     def _is_due(self, set_id: str) -> bool:
         if not self._stores.has(set_id):
             return False
+        holding = self._stores.holding(set_id)
+        if holding.damaged_s > holding.scrubbed_s + RESCRUB_S:
+            return True
         # A clock that was set back must not postpone the scrub.
-        return abs(self._now_ms() - self._stores.holding(set_id).catalog.scrubbed_ms) >= SCRUB_EVERY_MS
+        return abs(self._now_ms() - holding.catalog.scrubbed_ms) >= SCRUB_EVERY_MS
 
     def _now_ms(self) -> int:
         return self._context.clock.now_ns() // NS_PER_MS

@@ -14,7 +14,6 @@ hold such a write as QEMU does, so the node pauses the guest shortly before the 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -28,8 +27,9 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError, UnavailableError
+from formation.core.files.space import FULL_END_FACTOR, headroom_bytes
 from formation.core.files.starvation import StarvedError
-from formation.core.units import GIB, MIB
+from formation.core.units import GIB
 from formation.net.linux.namespace import open_tap
 from formation.net.mesh import MeshNic
 from formation.vmm.guest.console import CHUNK_PAUSE_S
@@ -83,13 +83,13 @@ UNPLUG_POLL_S = 0.05
 MEMORY_DEADLINE_S = 3600.0
 # The guest is paused and the call cannot be cancelled: 60 GB at 200 MB/s.
 SNAPSHOT_DEADLINE_S = 300.0
-# The guest is paused below this much free space, or this share of a small disk. It resumes at twice as much.
-FREE_BYTES_MIN = 256 * MIB
-FREE_SHARE_MIN = 0.02
 # The free space is read again before writes at this rate can have used it up.
 WRITE_BYTES_PER_S_MAX = 2 * GIB
-SPACE_POLL_S_MAX = 10.0
+# Another program can allocate any amount at once.
+SPACE_POLL_S_MAX = 1.0
 SPACE_POLL_S_MIN = 0.125
+# Below this share of the usual minimum, a guest stays paused and is killed. Its journal survives that, but not failed writes.
+STOP_SPACE_FACTOR = 0.25
 
 VCPU_THREAD = "vcpu"
 """Prefix of vCPU thread names, followed by the index (vmm/src/cpu.rs)."""
@@ -168,13 +168,9 @@ class CloudHypervisorVm(MutableVm):
         await self._set_disk_full(is_full=is_full)
 
     def _spare_bytes(self) -> float:
-        """The free space beyond what the guest needs in order to run. It may use the rest to shut down."""
-        try:
-            disk = shutil.disk_usage(self._folder.path)
-        except OSError:
-            return math.inf
-        reserve_bytes = 0 if self._stop_count else min(FREE_BYTES_MIN, disk.total * FREE_SHARE_MIN)
-        return disk.free - reserve_bytes * (2 if self.stall_reason else 1)
+        """The free space beyond what the guest needs in order to run. It may use most of the rest to shut down."""
+        factor = STOP_SPACE_FACTOR if self._stop_count else FULL_END_FACTOR if self.stall_reason else 1
+        return headroom_bytes(self._folder.path, factor=factor)
 
     async def _watch_space(self) -> None:
         while True:
@@ -182,6 +178,10 @@ class CloudHypervisorVm(MutableVm):
             # A guest that is still starting or arriving is not this task's to start.
             if self._has_run and (self._spare_bytes() < 0) != bool(self.stall_reason):
                 with contextlib.suppress(HostError, ConflictError):
+                    if not self.stall_reason:
+                        # A snapshot or a hot-plug may hold the lock for longer than the space lasts.
+                        await self._pause_vcpus()
+                        await self._set_disk_full(is_full=True)
                     async with self._changing():
                         # The capture's scratch files may be what filled the disk.
                         await self._try_end_capture()

@@ -14,6 +14,7 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError
+from formation.core.files.space import accepts_writes
 from formation.core.spec import PortMap
 from formation.core.units import MIB
 from formation.net.held_traffic import HeldTraffic
@@ -54,6 +55,9 @@ from formation.vmm.hypervisor.sleeping import InUseError, SavedGuest
 
 log = structlog.get_logger(__name__)
 
+# After one failed flush, as on NFS or a thin volume, QEMU fails all later ones. If this many retries in a row fail although
+# there is space, only a new process helps. The guest has not been told that the lost writes are durable.
+FUTILE_RETRY_COUNT_MAX = 10
 # A guest that is paused by a full host disk is resumed at this interval, and pauses again if there is still no space.
 DISK_RETRY_S = 5.0
 
@@ -376,7 +380,13 @@ class QemuVm(MutableVm):
                 # The capture's scratch files may be what filled the disk.
                 async with self._changing():
                     await self._try_end_capture()
+            futile_count = 0
             while self._disk_full.is_set():
+                futile_count = futile_count + 1 if await trio.to_thread.run_sync(accepts_writes, self._folder.path) else 0
+                if futile_count > FUTILE_RETRY_COUNT_MAX:
+                    self._kill_reason = "its disk could not be flushed while its node's disk was full"
+                    self._process.kill_nowait()
+                    return
                 self._disk_full = trio.Event()
                 await trio.sleep(DISK_RETRY_S)
                 try:

@@ -24,6 +24,8 @@ def summary(
     head: int | None = None,
     is_alone: bool = False,
     has_disks: bool = True,
+    is_confirmed: bool = True,
+    has_quorum: bool = True,
     **more: Any,
 ) -> CopySummary:
     """Summarise a VM on n1. Each point is its age in seconds and its holders; `more` has fields of the spec or the report."""
@@ -44,12 +46,18 @@ def summary(
         is_live=lambda node_id: node_id not in away.split(),
         name_of=str,
         now_ms=NOW_MS,
+        is_confirmed=is_confirmed,
+        has_quorum=has_quorum,
     )
 
 
 CASES = {
     "fresh": (summary((FRESH, "n2")), "current", 1, ""),
     "idle": (summary((OLD, "n2")), "current", 1, ""),
+    "fresh, runner silent": (summary((FRESH, "n2"), is_confirmed=False), "current", 1, ""),
+    "old, runner silent": (summary((OLD, "n2"), is_confirmed=False), "late", 1, "has not compared"),
+    "from the future": (summary((-OLD, "n2"), is_confirmed=False), "late", 1, "has not compared"),
+    "no quorum": (summary((OLD, "n2"), is_confirmed=False, has_quorum=False), "late", 1, "no quorum"),
     "outdated report": (summary((FRESH, "n2"), behind_since_ms=1), "current", 1, ""),
     "runner behind": (summary((OLD, "n2"), behind_since_ms=1), "late", 1, "does not keep up"),
     "runner away": (summary((OLD, "n2"), away="n1"), "late", 1, "its node n1 cannot be reached"),

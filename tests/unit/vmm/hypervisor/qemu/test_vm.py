@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -108,3 +109,21 @@ def test_an_unreadable_record_is_an_error(tmp_path: Path, form: str) -> None:
         folder.read_state()
     folder.drop_runtime()
     assert list(folder.path.iterdir()) == []
+
+
+async def test_process_that_cannot_flush_although_there_is_space_is_ended(
+    tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = VmDirectory(tmp_path, VM)
+    folder.make()
+    vm, killed = make_vm(folder, FakeQmp()), trio.Event()
+    vm._process = cast("ProcessHandle", SimpleNamespace(kill_nowait=killed.set))
+    usage = SimpleNamespace(total=1 << 40, free=0)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(vm._wait_for_space)
+        for usage.free in (0, 1 << 39):
+            for _ in range(30):
+                vm._on_event(DISK_FULL)
+                await trio.sleep(DISK_RETRY_S)
+            assert killed.is_set() == bool(usage.free)

@@ -1,0 +1,34 @@
+"""Takes up disk space when it becomes free: first for the node's reserve, then as capacity for VMs."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import structlog
+import trio
+
+from formation.core.errors import HostError
+from formation.core.files.reserve import Reserve
+from formation.core.files.space import headroom_bytes
+from formation.node.settings import NodeSettings, offered_capacity
+from formation.state.store.wal import SEGMENT_SIZE_BYTES
+from formation.vmm.service import VmmService
+
+log = structlog.get_logger(__name__)
+
+POLL_S = 10.0
+
+
+async def claim_free_space(settings: NodeSettings, vmm: VmmService) -> None:
+    """Run until cancelled. The default capacity follows the free space at start, when the disk may have been full."""
+    fill = partial(Reserve(settings.data_dir).fill, segment_size_bytes=SEGMENT_SIZE_BYTES)
+    failure = ""
+    while True:
+        try:
+            if headroom_bytes(settings.data_dir) >= SEGMENT_SIZE_BYTES:
+                await trio.to_thread.run_sync(fill)
+            vmm.raise_disk_capacity(offered_capacity(settings).disk_gib)
+        except (OSError, HostError) as exc:
+            if failure != (failure := str(exc)):
+                log.warning("node.reserve_not_filled", error=failure)
+        await trio.sleep(POLL_S)
