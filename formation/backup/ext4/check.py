@@ -85,7 +85,8 @@ def needs_replay(fd: int) -> bool:
 
 def replay_journal(fd: int, poll: Poll = keep_running) -> bool:
     """Do what mounting and unmounting would, to an image that no guest has mounted. Returns False if damage prevents that."""
-    if needs_replay(fd):
+    # Without the dry run, e2fsck would delete a journal that it cannot find or read.
+    if needs_replay(fd) and not _reports_damage(*_e2fsck(fd, "-n", "-E", "journal_only", poll=poll)):
         _e2fsck(fd, "-p", "-E", "journal_only", poll=poll)
     return not needs_replay(fd)
 
@@ -101,8 +102,7 @@ def find_damage(fd: int, poll: Poll = keep_running) -> str:
     if superblock.needs_replay:
         return ""
     status, report = _e2fsck(fd, "-fn" if superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX else "-n", poll=poll)
-    is_damaged = status >= _ABORTED or (status and b"? no" in _HARMLESS.sub(b"", report)) or b"trying backup blocks" in report
-    return "e2fsck found errors" if is_damaged else ""
+    return "e2fsck found errors" if _reports_damage(status, report) else ""
 
 
 def repair(fd: int, poll: Poll = keep_running) -> bool:
@@ -112,6 +112,10 @@ def repair(fd: int, poll: Poll = keep_running) -> bool:
     if superblock is not None and not superblock.needs_replay:
         report = _NEW_JOURNAL.sub(b"", report)
     return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll)
+
+
+def _reports_damage(status: int, report: bytes) -> bool:
+    return status >= _ABORTED or (status > 0 and b"? no" in _HARMLESS.sub(b"", report)) or b"trying backup blocks" in report
 
 
 def _e2fsck(fd: int, mode: str, *options: str, poll: Poll) -> tuple[int, bytes]:

@@ -49,6 +49,11 @@ def backup(run, exported):
     )
 
 
+@pytest.mark.parametrize("arguments", [(), ("db",)])
+def test_ls_without_a_path_is_list(run, node, arguments):
+    assert run("backup", "ls", *arguments) == run("backup", "list", *arguments)
+
+
 def test_a_listing_joins_the_root_and_its_volumes(backup):
     rows = json.loads(backup("ls", ":/srv", "--json").out)
     assert [(row["path"], row["disk"]) for row in rows] == [("/srv/conf", "root"), ("/srv/data", "data")]

@@ -1,8 +1,11 @@
 """A VM whose disks are missing or damaged never boots or is copied without its data, on complete nodes in virtual time."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
+from formation.client.vms.recovery import find_point
 from formation.core.errors import HostError
 from formation.core.event import VmDeleted, VmReady, VmRecovered, VolumeAdded, VolumeRemoved
 from formation.core.event.volumes import VolumeRecovered
@@ -12,7 +15,7 @@ from formation.testing.hypervisor import UNREPAIRABLE
 from formation.vmm.lifecycle.reporter import status_fields
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import USER, eventually
-from tests.unit.node.vms.test_restore import DATA, desire, reason
+from tests.unit.node.vms.test_restore import DATA, backups, desire, reason
 from tests.unit.node.vms.test_volumes import first_user, released, request, volume
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
@@ -51,6 +54,18 @@ async def test_a_stopped_vm_is_not_copied_until_its_volume_is_back(tmp_path):
             await nodes.submit(event, vm_id)
             await trio.sleep(3)
         await desire(nodes, vm_id, Desired.RUNNING)
+
+
+async def test_a_plain_recovery_of_a_vm_without_a_head_uses_its_newest_point(tmp_path):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id, _ = await first_user(nodes, on=0, copies=NO_COPIES)
+        copier, node_id = nodes[0].vmm.copies.copier, nodes.keys[0].node_id
+        point = await copier.copy_now(vm_id)
+        await nodes.submit(VmRecovered(node_id=node_id, disk_id="disk-aaaaaaaaaa"), vm_id)
+        await eventually(lambda: backups(nodes, vm_id).head is None)
+        shown = (await nodes.client(0).get(f"/v1/backups/{vm_id}")).json()
+        api = SimpleNamespace(get=lambda _: shown, rows=lambda *_: [{"node_id": node_id, "live": True}])
+        assert find_point(api, {"vm_id": vm_id, "spec": {"name": "first"}})[1].number == point.number
 
 
 async def test_a_lost_named_volume_is_not_new_for_the_next_vm(tmp_path):

@@ -8,6 +8,7 @@ from formation.backup.ext4.tool import run_tool
 from formation.core.linux.syscalls import landlock_version
 from formation.vmm.hypervisor.process.disk_check import DiskChecker, replayed_copies
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+from tests.runner.tiers import sweep
 from tests.unit.backup.ext4_images import BLOCK_SIZE, debugfs, make_image, overwrite, write_to_journal
 
 pytestmark = pytest.mark.slow
@@ -40,20 +41,30 @@ def identity(path):
     return path.stat().st_ino, path.stat().st_mtime_ns
 
 
-@pytest.mark.parametrize("name", DAMAGE)
-async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouched(tmp_path, image, name):
+@pytest.mark.parametrize("is_unclean", [False, True])
+@pytest.mark.parametrize("name", sweep(DAMAGE, "faults", full=("superblock", "journal header", "inode", "half of the file")))
+async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouched(tmp_path, image, name, is_unclean):
     async def keep():
         return tmp_path
 
     (is_repairable, damage), checker = DAMAGE[name], DiskChecker(VmDirectory(tmp_path, VM))
+    if is_unclean:
+        write_to_journal(image, "rows", b"new")
+        is_repairable &= name != "journal header"
     damage(image)
     original = identity(image)
     assert await checker.find_damage("data", replays=True)
+    if is_unclean and name in ("error flag", "root directory", "inode"):
+        # The journal is intact, and has been replayed as any mount would.
+        original = identity(image)
     assert await checker.repair("data", keep) == is_repairable
     assert identity(tmp_path / image.name if is_repairable else image) == original
     assert list(image.parent.rglob("*.raw*")) == [image]
     if is_repairable:
-        assert (await checker.find_damage("data", replays=True), debugfs(image, "cat rows")) == ("", "old")
+        assert (await checker.find_damage("data", replays=True), debugfs(image, "cat rows")) == (
+            "",
+            "new" if is_unclean else "old",
+        )
 
 
 async def test_a_journal_is_replayed_for_a_boot_and_an_export_but_not_for_a_check(tmp_path, image):
