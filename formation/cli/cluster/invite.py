@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import re
 import time
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.cli.actions.ownership import claim_node
 from formation.cli.cluster.network import group
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
@@ -93,6 +95,9 @@ def invite(
     )
     if same_owner:
         token = _with_account_key(cli, token)
+        # The new machine shares notifications only with nodes that the current key has claimed. A remote node may refuse.
+        with contextlib.suppress(DeniedError):
+            claim_node(cli)
     shown = {"token": format_token(token), "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter}
     if not cli.out.is_for_people:
         cli.out.record(shown, (Column("TOKEN", lambda row: str(row["token"]), whole=True),), name="token")

@@ -103,6 +103,7 @@ async def _run(plan, mutation, directory, play):
 async def _play(world, user):
     faults = Faults(world)
     await world.found()
+    await world.inbox.subscribe()
     for episode in world.plan.episodes:
         async with trio.open_nursery() as nursery:
             for fault in episode.faults:
@@ -120,5 +121,6 @@ async def _play(world, user):
     await maybe_lose_first(world, user)
     world.checks.check_disks()
     await lose_volume(world, user)
+    await world.inbox.check_outage()
     world.trace("END")
     world.checks.ended.set()

@@ -18,6 +18,7 @@ from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from tests.sim.machines import Cluster
 from tests.sim.nodes.checks import Checks
 from tests.sim.nodes.hypervisor import KILLED, Host, Hypervisor
+from tests.sim.nodes.inbox import Inbox
 from tests.sim.nodes.liar import advertise_old_version
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.system import RUNNING_AS, Transport
@@ -46,6 +47,7 @@ class World(Cluster):
         self.records = {}
         """The VMs, as the most advanced node knows them."""
         self.checks = Checks(self)
+        self.inbox = Inbox(self)
         self._names, self._height = {}, 0
 
     async def found(self):
@@ -89,6 +91,7 @@ class World(Cluster):
 
     async def _serve(self, index):
         node = self.hypervisors[index].node = self.make(index)
+        node.reads.notifier.send = partial(self.inbox.receive, index)
         async with trio.open_nursery() as services:
             await start_services(services, node)
             self.running[index] = node
