@@ -19,12 +19,13 @@ REGRESSIONS = {
     "the first write to a copied directory comes during an update": 702,
     "a full disk pauses a guest that has a health check": 1881,
     "the disk is full at the first boot after a restore": 504,
+    "a full disk keeps a new status from being certified": 2546,
     "a service hangs during a live migration": 4785,
     "a hung service is idle for long enough to sleep": 1062,
     "a broken update follows a first release that timed out": 21212,
     "the clock is set back just after another machine has died": 23442,
 }
-KNOWN_FAULTS = {"stale-status-with-wrong-clock": 1133, "stale-status-with-full-disk": 2546}
+KNOWN_FAULTS = {"stale-status-with-wrong-clock": 1133}
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323
 SCHEDULE_COUNT_MAX = 8

@@ -1,4 +1,4 @@
-"""The five checks of tests/sim/README.md. They see only the hosts, the replicated state and the API's records."""
+"""The checks of tests/sim/README.md. They see only the hosts, the replicated state and the API's records."""
 
 import json
 import math
@@ -24,6 +24,7 @@ RESUME_S_MAX = 60.0
 # A point is transferred and recorded within this time.
 TRANSFER_S_MAX = 3.0
 DAMAGE = {REPAIRABLE, UNREPAIRABLE}
+REPAIR_S_MAX = 180.0
 CAPTURED_ROWS = ContextVar("captured_rows")
 """The rows in the current task's last capture."""
 
@@ -62,7 +63,6 @@ class Checks:
         self._worked, self._recovered, self._runs = set(), set(), set()
         self._calm_from_s = self._reports_due_s = 0.0
         self._skewed_until_s = defaultdict(float)
-        self._full_at_s = defaultdict(float)
         self._false_since_s = {}
 
     def fail(self, check, text):
@@ -140,7 +140,7 @@ class Checks:
     def _is_away(self, index):
         world = self._world
         is_skewed = world.ahead_s[index] or trio.current_time() < self._skewed_until_s[index]
-        return bool(index not in world.running or world.cut_off or world.disks[index].is_full or is_skewed)
+        return bool(index not in world.running or world.cut_off or index in world.filled or is_skewed)
 
     # --- at each tick ---
 
@@ -148,7 +148,6 @@ class Checks:
         world, seen = self._world, {}
         if self.fault_count:
             self._calm_from_s = max(trio.current_time(), 0, *self._skewed_until_s.values()) + RESUME_S_MAX
-        self._full_at_s |= {index: trio.current_time() for index, disk in enumerate(world.disks) if disk.is_full}
         for data in self._data.values():
             data.was_home_lost |= data.home is not None and self._is_away(data.home)
         for process in world.processes():
@@ -184,20 +183,20 @@ class Checks:
             data.copied = {row for row, at_s in data.rows.items() if at_s < before_s}
 
     def check_reports(self):
-        """Each node with a quorum must correct a false report in time."""
+        """Each node must correct a false report in time. Without a quorum, that applies only to copies."""
         now_s, false_since_s = trio.current_time(), {}
         # A false report is watched at each tick, so that two short ones are not taken for a long one.
         if not self._false_since_s and now_s < self._reports_due_s:
             return
         self._reports_due_s = now_s + REPORTS_EVERY_S
         for index, node in self._world.running.items():
-            for record in node.state.view.vms() if node.state.status().has_quorum else ():
+            for record in node.state.view.vms():
                 for claim in self._false_claims(node, record):
                     text = f"n{index} reports that {record.spec.name} {claim}"
                     false_since_s[text] = self._false_since_s.get(text, now_s)
                     if round(now_s - false_since_s[text]) < REPORT_DELAY_S_MAX:
                         continue
-                    if known := self._known_fault(index, record, false_since_s[text]):
+                    if known := self._known_fault(record, false_since_s[text]):
                         self._world.trace(f"KNOWN FAULT {known}: {text}")
                         self.known_faults.add(known)
                         false_since_s[text] = now_s
@@ -205,29 +204,27 @@ class Checks:
                         self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
         self._false_since_s = false_since_s
 
-    def _known_fault(self, reporter, record, since_s):
+    def _known_fault(self, record, since_s):
         """Name the expected failure that has kept the status of a VM on a running node from the reporter since then, if any."""
         world, index = self._world, self._world.node_ids.index(record.placement.node_id)
         if index not in world.running:
             return ""
         if any(world.ahead_s.values()) or max(self._skewed_until_s.values(), default=0) > since_s:
             return "stale-status-with-wrong-clock"
-        voters = range(world.plan.voter_count)
-        is_blocked = 2 * sum(self._full_at_s[each] > since_s or each not in world.running for each in voters) >= len(voters)
-        needed = (index, reporter, *(voters if is_blocked else ()))
-        return "stale-status-with-full-disk" if any(self._full_at_s[each] > since_s for each in needed) else ""
+        return ""
 
     def _false_claims(self, node, record):
         if record.placement is None:
             return
         host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
         process, shown = host.processes.get(record.vm_id), node.reads.vm(record)
-        if shown["phase"] == "running" and record.vm_id not in host.saved:
+        phase = shown["phase"] if node.state.status().has_quorum else ""
+        if phase == "running" and record.vm_id not in host.saved:
             if process is None or process.is_paused:
                 yield "is running"
             elif shown["serving"] and record.spec.health and not (process.is_active and process.model.is_healthy):
                 yield "is serving"
-        if shown["phase"] in ("stopped", "failed") and process is not None and process.is_active:
+        if phase in ("stopped", "failed") and process is not None and process.is_active:
             yield "has ended"
         if shown["copies"]["state"] == "current":
             point = node.state.view.backup_set(record.vm_id).point(shown["copies"]["point"])
@@ -263,6 +260,14 @@ class Checks:
             if vms and not (is_up and self.served_s.get(service, -math.inf) > since_s):
                 yield service
 
+    async def check_repair(self, set_id):
+        """After damage, the newest point must get a holder, and no node may stay listed for a point that it lacks."""
+        with trio.move_on_after(REPAIR_S_MAX):
+            while not all(_is_repaired(node, set_id) for node in self._world.running.values()):  # noqa: ASYNC110 - no event
+                await trio.sleep(1)
+            return
+        self.fail("repairs", f"the backups of {self._world.name_of(set_id)} are still damaged after {REPAIR_S_MAX:.0f} s")
+
     def check_disks(self):
         """Every row must be on some disk, also one that its service has lost, unless its machine was destroyed."""
         world = self._world
@@ -270,6 +275,12 @@ class Checks:
         stored.update(*(rows for host in world.worlds for rows in host.data.values()))
         if lost := set(self._displaced).union(*(data.rows for data in self._data.values())) - stored:
             self.fail("writes", f"the rows {sorted(lost)} are on no disk")
+
+
+def _is_repaired(node, set_id):
+    points = node.state.view.backup_set(set_id).points
+    held = (point.root for point in points if node.key.node_id in point.holders)
+    return points[-1].holders and not any(node.vmm.copies.stores.open(set_id).missing(root, limit=1) for root in held)
 
 
 def _window_s(record):

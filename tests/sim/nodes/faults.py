@@ -1,12 +1,16 @@
 """The faults. Each is a generator that begins its fault, yields while the fault lasts, and ends it."""
 
+from contextlib import suppress
+
 import trio
 
+from formation.core.errors import NotFoundError
 from tests.sim.nodes.hypervisor import KILLED
 from tests.sim.nodes.plan import SERVICE_FAULTS
 
 # A fault that waits for events begins after this time without them.
 EVENT_WAIT_S = 8.0
+DAMAGE_CHANCE = 0.2
 CLOCK_ERRORS_S = (-90, -20, -2, 2, 20, 90)
 
 
@@ -71,9 +75,34 @@ class Faults:
         world.partition()
 
     async def fill_disk(self, index):
-        self._world.disks[index].is_full = True
+        """The node's reserve lasts, or is used up."""
+        world = self._world
+        world.filled.add(index)
+        world.disks[index].is_full |= world.storage_rng.random() >= 0.5
         yield
-        self._world.disks[index].is_full = False
+        world.filled.discard(index)
+        world.disks[index].is_full = False
+
+    async def damage_copy(self):
+        """In some runs, damage an object of the newest point of a running VM, and let a reader meet it."""
+        world, rng = self._world, self._world.storage_rng
+        held = [
+            (node, one.set_id, one.points[-1].root)
+            for _, node in sorted(world.running.items())
+            for one in node.state.view.backup_sets()
+            if one.points and node.key.node_id in one.points[-1].holders
+            if any(process.vm_id == one.set_id for process in world.processes())
+        ]
+        if not held or rng.random() > DAMAGE_CHANCE:
+            return
+        node, set_id, root = rng.choice(held)
+        store = node.vmm.copies.stores.open(set_id)
+        object_id = rng.choice(list(store.walk(root)))
+        world.trace(f"FAULT damage_copy {node.settings.name} {world.name_of(set_id)}")
+        next(store.folder.rglob(object_id.hex())).write_bytes(b"rubbish")
+        with suppress(NotFoundError):
+            store.get(object_id)
+        await world.checks.check_repair(set_id)
 
     async def shift_clock(self, index):
         self._set_clock(index, self._world.rng.choice(CLOCK_ERRORS_S))

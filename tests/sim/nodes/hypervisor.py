@@ -170,7 +170,7 @@ class Hypervisor(FakeHypervisor):
 
     @property
     def is_disk_full(self):
-        return self.cluster.disks[self.index].is_full
+        return self.index in self.cluster.filled
 
     def kill(self):
         """Keep the clean-up handlers of the node, which a killed process would not run, away from the host."""

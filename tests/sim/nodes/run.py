@@ -120,6 +120,7 @@ async def _play(world, user):
     await world.checks.check_return()
     await maybe_lose_first(world, user)
     world.checks.check_disks()
+    await faults.damage_copy()
     await lose_volume(world, user)
     await world.inbox.check_outage()
     world.trace("END")

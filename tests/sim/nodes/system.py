@@ -62,7 +62,8 @@ def _is_disk_full():
 
 
 def _sync(fd):
-    if _is_disk_full() and stat.S_ISREG(os.fstat(fd).st_mode):
+    hypervisor = RUNNING_AS.get()
+    if hypervisor is not None and hypervisor.cluster.disks[hypervisor.index].is_full and stat.S_ISREG(os.fstat(fd).st_mode):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 

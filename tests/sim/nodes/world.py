@@ -41,6 +41,9 @@ class World(Cluster):
         self.node_ids = [key.node_id for key in self.keys]
         self.down = set(range(plan.node_count))
         self.destroyed = set()
+        self.filled = set()
+        """The machines with a full disk. Those whose `disks` are full too have used up their reserve."""
+        self.storage_rng = random.Random(f"storage {plan.seed}")
         self.slow, self.crashing, self.quiet = Counter(), Counter(), set(plan.quiet)
         """By service."""
         self.hypervisors = {}
@@ -177,7 +180,7 @@ class World(Cluster):
         if trio.current_time() >= process.runs_until_s:
             self.checks.note_stop(process)
             process.crash(f"its guard: {KILLED}")
-        if process.stall_reason and not self.disks[process.index].is_full and process.index in self.running:
+        if process.stall_reason and process.index not in self.filled and process.index in self.running:
             process.stall_reason = ""
         if process.is_active:
             for message in process.model.step(
@@ -207,7 +210,7 @@ class World(Cluster):
         if process is None or not (process.is_active and process.model.is_healthy):
             return
         process.model.request_count += 1
-        if self.disks[index].is_full:
+        if index in self.filled:
             process.stall_reason = DISK_FULL_REASON
             self.trace(f"{process} stalls")
             return
