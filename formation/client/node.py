@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 # The node responds from memory, so a slower response means that it is unhealthy.
 RESPONSE_TIMEOUT_S = 10.0
-# The node responds to an intent once it is certified, or times out well before this.
+# The node responds to an intent once it is final, or times out well before this.
 INTENT_TIMEOUT_S = 60.0
 # A node waits 25 s for a request that it forwards.
 FORWARDED_TIMEOUT_S = 30.0
@@ -123,7 +123,7 @@ class Client:
         return rows
 
     def post_intent(self, raw: bytes) -> dict[str, Any]:
-        """Submit a signed intent (COSE bytes) and wait until it is certified. Idempotent."""
+        """Submit a signed intent (COSE bytes) and wait until it is final. Idempotent."""
         result = self._post_signed(_INTENTS_PATH, raw)
         if not isinstance(result, dict) or not isinstance(result.get("object_id"), str):
             raise self._bad_response("the response to an intent has no object id")

@@ -13,6 +13,8 @@ Hlc = NewType("Hlc", int)
 COUNTER_BITS = 16
 NS_PER_MS = 1_000_000
 NS_PER_S = 1_000_000_000
+# A time that leads a clock by more than this shows that a clock is wrong or was set. A smaller lead is waited out.
+STEP_MS_MIN = 2_000
 
 
 class Clock(Protocol):

@@ -1,6 +1,6 @@
 """The write path: validates an intent, appends it to the log, and waits until it takes effect.
 
-Commutative intents take effect when certified, ordered ones when final. Only then is it known whether an ordered one was void.
+A commutative intent is visible once it is certified, but only the final order shows whether any intent was void.
 Every node validates every intent again; the checks here only give the user an immediate error. Before it refuses,
 the node catches up with the voters, because the intent may build on a write through another node.
 
@@ -47,7 +47,9 @@ from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
 from formation.p2p.service import P2pService
+from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp
+from formation.state.machine.time_steps import FUTURE_VOID
 from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
 from formation.vmm.lifecycle.transitions import Verb, check_verb
@@ -109,13 +111,15 @@ class IntentSubmitter:
         now_ms = self._reads.clock.now_ns() // NS_PER_MS
         check_intent(verify_ed25519, signed, network_id=self._reads.manifest.network_id, now_ms=now_ms)
 
-        def check() -> tuple[str, TraceId, Level, tuple[Topic, PlainOp] | None]:
+        await self._state.clocks.follow_step()
+
+        def check() -> tuple[str, TraceId, tuple[Topic, PlainOp] | None]:
             return *self._check_intent(signed), self._state.prepare_intent(signed) if self._state.status().may_write else None
 
-        object_id, trace_id, level, prepared = await self._state.checked(check, is_write=True)
+        object_id, trace_id, prepared = await self._state.checked(check, is_write=True)
         if prepared is None:
-            return await self._forward(raw, level)
-        token = await self._in_time(partial(self._state.append_op, *prepared, level), level)
+            return await self._forward(raw)
+        token = await self._in_time(partial(self._state.append_op, *prepared, Level.FINAL))
         return Accepted(object_id=object_id, trace_id=trace_id, lane=token.lane, seq=token.seq)
 
     async def write_event(self, event: Event, object_id: str) -> Token:
@@ -126,21 +130,26 @@ class IntentSubmitter:
           ConflictError: the event is void.
           FormationError: the state service rejected the event.
         """
-        level = level_of(event)
-        return await self._in_time(partial(self._state.append_event, event, object_id, level=level), level)
+        return await self._in_time(partial(self._state.append_event, event, object_id, level=level_of(event)))
 
-    async def _in_time(self, write: Callable[[], Awaitable[Token]], level: Level) -> Token:
+    async def _in_time(self, write: Callable[[], Awaitable[Token]]) -> Token:
         with trio.move_on_after(EFFECT_TIMEOUT_S) as scope:
-            token = await write()
+            try:
+                token = await write()
+            except ConflictError as exc:
+                if exc.message != FUTURE_VOID:
+                    raise
+                raise ConflictError(f"nothing was written: {exc.message}", hint=CLOCK_HINT) from exc
         if not scope.cancelled_caught:
             return token
         status = self._state.status()
         online = sum(voter.is_online for voter in status.voters)
         if online >= status.quorum_size:
-            # Voters delay a block that is dated in their future.
-            what = "ordered" if level is Level.FINAL else "acknowledged"
+            await self._state.clocks.compare()
+            if problem := self._state.clocks.problem():
+                raise QuorumError(f"the write is stored on this node, but is not final: {problem.text}", hint=problem.hint)
             raise QuorumError(
-                f"the write is stored on this node, but was not {what} by {status.quorum_size} voters within "
+                f"the write is stored on this node, but was not confirmed by {status.quorum_size} voters within "
                 f"{EFFECT_TIMEOUT_S:.0f} s, although {online} of {len(status.voters)} are online",
                 hint=("the write takes effect without a retry; check this host's clock and the voters' load: formation status"),
             )
@@ -150,8 +159,8 @@ class IntentSubmitter:
             hint="the write takes effect when the quorum is restored: formation status",
         )
 
-    def _check_intent(self, signed: SignedIntent) -> tuple[str, TraceId, Level]:
-        """Validate an intent early. Return its object id, its trace id, and the level at which it takes effect."""
+    def _check_intent(self, signed: SignedIntent) -> tuple[str, TraceId]:
+        """Validate an intent early. Return its object id and its trace id."""
         try:
             event = parse_event(signed.intent.verb, signed.intent.body)
         except DecodeError as exc:
@@ -188,7 +197,7 @@ class IntentSubmitter:
                     check_transfer(self._reads, vm, event.to)
             # Only an account registration may omit the object id, which is then the account itself.
             trace_id = TraceId(vm.trace_id) if vm else trace_id_of(signed.digest)
-            return signed.intent.object_id or signed.account_id, trace_id, level_of(event)
+            return signed.intent.object_id or signed.account_id, trace_id
         vm_id = vm_id_of(signed.digest)
         spec = check_vm_spec(event.spec)
         if spec.job is not None:
@@ -197,13 +206,12 @@ class IntentSubmitter:
         self._check_networks(spec.networks, signed.account_id)
         check_clone(self._reads, spec)
         if spec.from_point is not None and view.vm(vm_id) is None:
-            # The request takes effect when it is certified, so a later refusal would only make the VM disappear.
             backups = self._state.replica.state.backups
             if void := backups.void_source(spec.from_point, owner=signed.account_id, only_on=spec.only_on):
                 raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation backup list")
         if view.image(spec.image) is None:
             raise _no_image(spec.image)
-        return vm_id, trace_id_of(signed.digest), level_of(event)
+        return vm_id, trace_id_of(signed.digest)
 
     def _check_app(self, event: AppEvent, owner: str) -> None:
         """Reject an event that consensus would void, and a release that could not be applied, which consensus does not read."""
@@ -293,7 +301,7 @@ class IntentSubmitter:
             if name != DEFAULT_NETWORK and self._state.view.value(owner, network_key(name)) is None:
                 raise NotFoundError(f"network {name} does not exist", hint=f"formation net create {name}")
 
-    async def _forward(self, raw: bytes, level: Level) -> Accepted:
+    async def _forward(self, raw: bytes) -> Accepted:
         """Forward an intent to each voter in turn, online ones first. A voter's rejection is final."""
         voters = sorted(self._state.status().voters, key=lambda voter: not voter.is_online)
         for voter in voters:
@@ -306,18 +314,18 @@ class IntentSubmitter:
             except (UnavailableError, DecodeError, trio.TooSlowError) as exc:
                 log.info("door.voter_failed", voter=voter.name, reason=str(exc))
                 continue
-            await self._follow(Token(lane=accepted.lane, seq=accepted.seq), level)
+            await self._follow(Token(lane=accepted.lane, seq=accepted.seq))
             return accepted
         raise UnavailableError(
             "this node is not admitted to write, and cannot reach a voter to forward the intent to",
             hint="check the voters with formation status, then try again",
         )
 
-    async def _follow(self, token: Token, level: Level) -> None:
+    async def _follow(self, token: Token) -> None:
         """Wait briefly for the write to reach this node, so that the caller's next read sees it. A timeout is not an error."""
         try:
             with trio.move_on_after(FOLLOW_TIMEOUT_S):
-                await (self._state.wait_final(token) if level is Level.FINAL else self._state.wait_certified(token))
+                await self._state.wait_final(token)
         except UsageError as exc:
             log.warning("door.odd_token", reason=exc.message)
 

@@ -24,12 +24,17 @@ the order on every replica. A dot is settled when it and all older writes by its
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from operator import gt
 from typing import Any
 
 from formation.core.codec import ARRAY, UNSIGNED, bytes_head, encode, item_head
+from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
 
 Stamp = tuple[int, bytes]
 """(hlc, tie); sorts in write order."""
+
+Wins = Callable[[Stamp, Stamp], bool]
+"""(new, held) -> whether the new write replaces the held one."""
 
 Settled = Callable[[bytes, int], bool]
 """(dot, mark of its newest removal) -> whether it and its author's older writes can no longer arrive."""
@@ -50,6 +55,19 @@ def stamp_of(hlc: int, lane: bytes, seq: int, index: int) -> Stamp:
     return (hlc, lane + seq.to_bytes(_SEQ_SIZE_BYTES, "big") + index.to_bytes(INDEX_SIZE_BYTES, "big"))
 
 
+def follows(new: Stamp, held: Stamp) -> bool:
+    """Order two writes of one node by their positions in its lanes, which no clock affects, and all others by their stamps."""
+    if new[1][:PUBLIC_KEY_SIZE_BYTES] == held[1][:PUBLIC_KEY_SIZE_BYTES]:
+        return new[1] > held[1]
+    return new > held
+
+
+def _lower(writes: dict[Any, tuple[Stamp, Any]], hlc: int) -> None:
+    """Move the stamps above `hlc` down to just above it, in the same order."""
+    ranks = {late: rank for rank, late in enumerate(sorted({stamp[0] for stamp, _ in writes.values() if stamp[0] > hlc}), 1)}
+    writes.update({key: ((hlc + ranks[at], tie), value) for key, ((at, tie), value) in writes.items() if at in ranks})
+
+
 class Fields:
     """A map of last-writer-wins registers: each field keeps the write with the highest stamp."""
 
@@ -58,11 +76,15 @@ class Fields:
     def __init__(self) -> None:
         self._cells: dict[str, tuple[Stamp, Any]] = {}
 
-    def write(self, name: str, value: Any, stamp: Stamp) -> None:
+    def write(self, name: str, value: Any, stamp: Stamp, wins: Wins = gt) -> None:
         """Join one write."""
         cell = self._cells.get(name)
-        if cell is None or cell[0] < stamp:
+        if cell is None or wins(stamp, cell[0]):
             self._cells[name] = (stamp, value)
+
+    def lower_stamps(self, hlc: int) -> None:
+        """Let writes from the millisecond after `hlc` on replace all present ones."""
+        _lower(self._cells, hlc)
 
     def replace(self, name: str, value: Any, stamp: Stamp) -> None:
         """Write a field in final order, overriding its value regardless of stamps. The field's stamp never decreases."""
@@ -112,10 +134,10 @@ class Elements:
     def __init__(self) -> None:
         self._cells: dict[str, tuple[Stamp, bool]] = {}
 
-    def write(self, element: str, present: bool, stamp: Stamp) -> None:
+    def write(self, element: str, present: bool, stamp: Stamp, wins: Wins = gt) -> None:
         """Join one add or remove."""
         cell = self._cells.get(element)
-        if cell is None or cell[0] < stamp:
+        if cell is None or wins(stamp, cell[0]):
             self._cells[element] = (stamp, present)
 
     def merge(self, other: Elements) -> None:
@@ -196,6 +218,10 @@ class _Writes:
         for author in [author for author, (stamp, _) in self._newest.items() if stamp[1] in settled]:
             del self._newest[author]
 
+    def lower_stamps(self, hlc: int) -> None:
+        """As `Fields.lower_stamps`."""
+        _lower(self._newest, hlc)
+
     def dump(self) -> list[Any]:
         """Return [[[author, hlc, tie, value]…], [[dot, mark]…]], both sorted."""
         return [
@@ -271,11 +297,11 @@ class ORValue(_Writes):
 
     __slots__ = ()
 
-    def put(self, value: Any, stamp: Stamp, author: bytes) -> None:
+    def put(self, value: Any, stamp: Stamp, author: bytes, wins: Wins = gt) -> None:
         """Join one put; its dot is the stamp's tie."""
         # `_join`, inlined because this is the state machine's hottest path.
         held = self._newest.get(author)
-        if held is None or held[0] < stamp:
+        if held is None or wins(stamp, held[0]):
             self._newest[author] = (stamp, None if stamp[1] in self._removed else value)
 
     def sizes_beside(self, author: bytes) -> tuple[int, ...]:
@@ -375,6 +401,11 @@ class ORMap:
             if cell.is_empty:
                 del self._cells[key]
 
+    def lower_stamps(self, hlc: int) -> None:
+        """As `Fields.lower_stamps`."""
+        for cell in self._cells.values():
+            cell.lower_stamps(hlc)
+
     def merge(self, other: ORMap) -> None:
         """Merge another replica's state."""
         for key, cell in other._cells.items():
@@ -440,6 +471,10 @@ class ORSet:
     def forget(self, is_settled: Settled) -> None:
         """Drop settled tombstones."""
         self._map.forget(is_settled)
+
+    def lower_stamps(self, hlc: int) -> None:
+        """As `Fields.lower_stamps`."""
+        self._map.lower_stamps(hlc)
 
     def merge(self, other: ORSet) -> None:
         """Merge another replica's state."""

@@ -40,6 +40,7 @@ from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor, Feed, Gap, Level, Row
 from formation.state.driver.broadcast import Broadcaster
 from formation.state.driver.checks import WriteChecks
+from formation.state.driver.clocks import ClockWatch
 from formation.state.driver.report import status_of
 from formation.state.driver.store_writer import StoreWriter
 from formation.state.driver.waiting import FeedWaiters, LevelWaiters, Timers, lane_of
@@ -144,6 +145,14 @@ class StateService:
         """Whether a peer has reported that it cannot store anything."""
         self._checks = WriteChecks(key.node_id, clock, self._was_carried)
         self._timers = Timers(clock)
+        self.clocks = ClockWatch(
+            node_id=key.node_id,
+            p2p=p2p,
+            clock=clock,
+            replica=lambda: self.replica,
+            make_height=partial(self.append_event, CheckpointWanted(), "checkpoint", level=Level.FINAL),
+            tick=self._tick,
+        )
         self._waiters = LevelWaiters(lambda: self.replica)
         self._broadcaster = Broadcaster(key, p2p, lambda: self.replica, self._take_frame)
         self.sync_protocol = sync_wire.PROTOCOL + manifest.protocol_suffix
@@ -213,6 +222,7 @@ class StateService:
                 nursery.start_soon(self._timers.run, self._tick)
                 nursery.start_soon(self._syncer.run)
                 nursery.start_soon(self.lineage.run)
+                nursery.start_soon(self.clocks.run)
                 if (
                     self._manifest.predecessor is not None
                     and self.replica.voter is not None
@@ -496,6 +506,7 @@ class StateService:
             self._key,
             linked={peer.node_id for peer in self._p2p.peers() if peer.linked or peer.connected},
             now_ns=self._clock.now_ns(),
+            behind_ms=self.clocks.behind_ms(),
             is_level=self._syncer.is_level,
             position=self._feed.last_position,
             dropped_frame_count=self._limits.dropped_count,

@@ -58,6 +58,6 @@ class StateStatus:
     dropped_frame_count: int
     """Frames dropped because their peer exceeded its rate."""
     clock_ahead_ms: int
-    """Estimated lead of this machine's clock over the voters', from how long the newest block is held."""
+    """How far a voter's clock, or a held block, is ahead of this machine's clock."""
     is_disk_full: bool
     """The disk is full, and the node is blocked until space is freed."""

@@ -41,7 +41,7 @@ from formation.core.spec import (
     VmStatus,
 )
 from formation.state.change_feed import Level
-from formation.state.crdt import Fields
+from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
@@ -402,7 +402,8 @@ class View:
 def _is_sleep_current(reported: Fields) -> bool:
     """Whether the holder reported sleep after its last phase, and that phase is `running`. Any later phase ends a sleep."""
     phase_at, sleep_at = reported.stamp("phase"), reported.stamp("is_asleep")
-    return phase_at is not None and sleep_at is not None and phase_at < sleep_at and reported.read()["phase"] == VmPhase.RUNNING
+    is_later = phase_at is not None and sleep_at is not None and follows(sleep_at, phase_at)
+    return is_later and reported.read()["phase"] == VmPhase.RUNNING
 
 
 def _with_result(status: VmStatus, spec: VmSpec, cell: ObjectState) -> VmStatus:

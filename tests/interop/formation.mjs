@@ -120,7 +120,6 @@ export function verifyBlock (raw, networkId) {
   const [lane, seq, prev, hlc, ref, deps, kind, ops] = block
   checkHead([lane, seq, prev])
   check((seq === 1) === equal(prev, ZERO_HASH), 'block: prev')
-  check(BigInt(hlc) >= new DataView(lane.buffer, lane.byteOffset + 32).getBigUint64(0), 'block: older than its lane')
   check(Array.isArray(ref) && ref.length === 2 && isCount(ref[0], 0) && isBytes(ref[1], HASH_SIZE), 'block: spine_ref')
   check(ref[0] !== 0 || equal(ref[1], networkId), 'block: of another network')
   check(Array.isArray(deps), 'block: deps')

@@ -137,6 +137,12 @@ class FakeOracle:
     def is_certified(self, head: Head) -> bool:
         return self.certified.get(head.lane, 0) >= head.seq and head_of(head.lane, head.seq) == head
 
+    def may_step_back(self) -> bool:
+        return False
+
+    def may_stand_still(self) -> bool:
+        return False
+
     def is_banned(self, voter: int) -> bool:
         return voter in self.banned
 

@@ -69,7 +69,7 @@ def put(
 ) -> None:
     """Write a value.
 
-    Returns once the write is certified. Reads return the latest write.
+    Returns once the write is final. Reads return the latest write.
     """
     from formation.core.event import ValuePut
 

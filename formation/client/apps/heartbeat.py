@@ -57,7 +57,7 @@ def resume_command(api: Client, app: AppRecord) -> str:
     with suppress(NotFoundError):
         found = api.get("/v1/values", {"account": app.owner, "key": release_key(app.name)})
         activity = parse_activity((found["text"] or "").encode())
-    if now_ms() < activity.until_ms:
+    if activity.is_live(now_ms()):
         return ""
     if not newest.rollback_of:
         return activity.command or f"formation up -p {app.name}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -85,7 +86,9 @@ def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exa
     if not held:
         when = "" if until_ms is None else f" from {time_text(max(until_ms, 0))} or earlier"
         raise NotFoundError(f"{backups['name']} has no point{when} that a node holds", hint=hint)
-    return dict(max(held, key=lambda point: (point["taken_ms"], point["number"])))
+    # Dates from before a clock was set back would outrank all later points.
+    newest_ms = max(points, key=lambda point: point["number"]).get("recorded_ms", math.inf)
+    return dict(max(held, key=lambda point: (point["taken_ms"] <= newest_ms, point["taken_ms"], point["number"])))
 
 
 def check_point_name(name: str) -> str:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import msgspec
 
 KEY_PREFIX = "activity/"
+# Clients renew an entry far more often, so a later expiry comes from a wrong clock.
+LEFT_MS_MAX = 3_600_000
 ROLLOUT_SINCE = "0.3.0"
 """The first version whose nodes read `rollout_key`."""
 
@@ -19,6 +21,10 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     """When it expires, by its client's clock."""
     command: str = ""
     """The command that resumes it."""
+
+    def is_live(self, now_ms: int) -> bool:
+        """Whether its client may still be at work."""
+        return 0 < self.until_ms - now_ms <= LEFT_MS_MAX
 
 
 def release_key(app: str) -> str:

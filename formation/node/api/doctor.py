@@ -18,7 +18,7 @@ from formation.node.api.reachability import advice
 from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse
 from formation.node.observability.doctor import Finding, Mark, examine_host, finding_json, ok
 from formation.node.queries.ipv4 import ipv4_problems
-from formation.node.queries.node import CLOCK_AHEAD_WARNING_MS, NO_MESH_TEXT, NodeQueries
+from formation.node.queries.node import NO_MESH_TEXT, NodeQueries
 from formation.p2p.service import Reach
 from formation.vmm.disks.sets import DiskSets
 
@@ -49,6 +49,7 @@ class DoctorApi:
 
     async def get_doctor(self, _: RouteRequest) -> RouteResponse:
         """Run the node and host checks. Each finding has `name`, `mark` (ok, warn or fail), `text` and `fix`."""
+        await self._reads.state.clocks.compare()
         checks = node_checks(self._reads) | {"retained disks": await _retained(self._reads.vmm.disks)}
         found = [finding_json(name, finding) for name, finding in checks.items()]
         return found + await examine_host(self._reads.settings, self._reads.vmm.capabilities)
@@ -285,10 +286,6 @@ def _ipv4(reads: NodeQueries) -> Finding:
 
 
 def _clocks(reads: NodeQueries) -> Finding:
-    ahead_ms = reads.state.status().clock_ahead_ms
-    if ahead_ms <= CLOCK_AHEAD_WARNING_MS:
-        return ok("no peer's clock is ahead of this host's")
-    text = f"a block is dated {ahead_ms} ms in the future: this host's clock or its author's is wrong"
-    return Finding(
-        mark=Mark.FAIL, text=text, fix="synchronise the clocks with NTP; formation state status shows which lanes are delayed"
-    )
+    if problem := reads.state.clocks.problem():
+        return Finding(mark=Mark.FAIL, text=problem.text, fix=problem.hint)
+    return ok("no reachable voter's clock differs from this host's")

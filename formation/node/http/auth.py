@@ -184,6 +184,9 @@ class RemoteAuth:
         )
         # The account's key may have just been rotated through another node.
         await self._checked(lambda: check(key=self._key_of(account_id)))
+        if now_s < self._started_s:
+            # The clock was set back. The request that shows this was signed a moment ago.
+            self._started_s = min(now_s, request.created_s)
         if request.created_s < self._started_s:
             raise DeniedError(
                 "the request was signed before this node started",

@@ -74,8 +74,9 @@ def _is_for(path: Path, key: KeyPair, names: frozenset[str]) -> bool:
         is_ours = node_of_extension(extension.value, spki) == key.node_id
     except (OSError, ValueError, x509.ExtensionNotFound, DeniedError):
         return False
-    ends_soon = certificate.not_valid_after_utc - datetime.timedelta(days=30) < datetime.datetime.now(datetime.UTC)
-    return is_ours and not ends_soon and set(found) == set(map(_general_name, names))
+    renewal = certificate.not_valid_after_utc - datetime.timedelta(days=30)
+    is_valid = certificate.not_valid_before_utc <= datetime.datetime.now(datetime.UTC) <= renewal
+    return is_ours and is_valid and set(found) == set(map(_general_name, names))
 
 
 def _make(key: KeyPair, names: frozenset[str]) -> bytes:

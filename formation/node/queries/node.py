@@ -54,8 +54,6 @@ from formation.vmm.service.conditions import CONDITIONS_SINCE
 
 # A holder that is unreachable for less than this may just be restarting, while its VMs keep running.
 UNKNOWN_AFTER_S = 4.0
-# Far above NTP's error. Beyond it, writes are delayed and leases are effectively shorter.
-CLOCK_AHEAD_WARNING_MS = 500
 NO_MESH_TEXT = "this node's VMs reach VMs on other nodes only through published ports"
 _ENDED = (VmPhase.STOPPED, VmPhase.GONE, VmPhase.FAILED)
 
@@ -203,15 +201,8 @@ class NodeQueries:
         reached = self.p2p.reachability()
         if reached.verdict is Reach.PRIVATE and not reached.relays:
             warnings.append({"text": "peers cannot connect to this node, and it found no relay", "hint": "formation net check"})
-        if state.clock_ahead_ms > CLOCK_AHEAD_WARNING_MS:
-            warnings.append(
-                {
-                    "text": (
-                        f"a block is dated {state.clock_ahead_ms} ms in the future: this host's clock or its author's is wrong"
-                    ),
-                    "hint": "synchronise the clocks with NTP; formation state status shows which lanes are delayed",
-                }
-            )
+        if problem := self.state.clocks.problem():
+            warnings.append({"kind": "clock", "text": problem.text, "hint": problem.hint})
         if (lack := self.mesh.lack) is not None:
             warnings.append({"text": f"{NO_MESH_TEXT}: {lack.message}", "hint": lack.hint})
         if hidden := hidden_networks(self.state.view, self.settings):

@@ -6,7 +6,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any, Literal
 
 import structlog
@@ -37,7 +37,7 @@ from formation.p2p.peers.address_book import is_dialable
 INTERFACES_TTL_S = 60.0
 # Disables the library's limits, which reject the latest arrival. `Admission` enforces limits instead.
 _UNLIMITED = 1 << 20
-_CERTIFICATE_AGE, _CERTIFICATE_VALIDITY = timedelta(days=1), timedelta(days=36_500)
+_VALID_FROM, _VALID_UNTIL = datetime(1975, 1, 1, tzinfo=UTC), datetime(4096, 1, 1, tzinfo=UTC)
 
 Security = Literal["noise", "tls", "both"]
 """The security protocol. "both" prefers Noise and falls back to TLS."""
@@ -119,10 +119,9 @@ class _Tls(TLSTransport):  # type: ignore[misc] # the library is untyped here
 def _certificate() -> x509.CertificateBuilder:
     """Return the template of a self-signed certificate (libp2p TLS specification). Its names and dates carry no meaning."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "libp2p")])
-    # Backdated to allow for clock skew, and valid for longer than any process runs.
-    begins = datetime.now(UTC) - _CERTIFICATE_AGE
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).serial_number(x509.random_serial_number())
-    return builder.not_valid_before(begins).not_valid_after(begins + _CERTIFICATE_VALIDITY)
+    # The dates are fixed, because the clock may be wrong when the process starts.
+    return builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)
 
 
 class _Announced:

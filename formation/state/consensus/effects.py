@@ -60,6 +60,14 @@ class Oracle(Protocol):
         """Check a proposal's extras, including whether required ones are missing."""
         ...
 
+    def may_step_back(self) -> bool:
+        """Whether a proposal's time may precede its parent's, by more than STEP_MS_MIN."""
+        ...
+
+    def may_stand_still(self) -> bool:
+        """Whether a proposal may repeat the final time, however far that is ahead of this node's clock."""
+        ...
+
     def is_banned(self, voter: int) -> bool:
         """Whether this voter is banned in the final state. Its proposals are neither awaited nor notarised."""
         ...

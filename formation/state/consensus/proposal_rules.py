@@ -36,12 +36,13 @@ def make_proposal(oracle: Oracle, parent: bytes, overlay: Overlay, *, epoch: int
     room = PROPOSAL_SIZE_MAX_BYTES - _PROPOSAL_REST_SIZE_BYTES - len(extras.handover or b"")
     room -= sum(len(each) + 3 for each in extras.equivocations)
     room_count = min(CUT_LANE_COUNT_MAX, room // HEAD_SIZE_MAX_BYTES - len(closes))
+    now_ms = now_ns // NS_PER_MS
     return Proposal(
         epoch=epoch,
         view=view,
         height=height,
         parent=parent,
-        time_ms=max(overlay.time_ms, now_ns // NS_PER_MS),
+        time_ms=now_ms if overlay.is_step_back(now_ms) and oracle.may_step_back() else max(overlay.time_ms, now_ms),
         cut=tuple(head for head in cut if head.lane not in closed and overlay.may_advance(head))[:room_count],
         closes=closes,
         checkpoint=extras.checkpoint,
@@ -50,7 +51,7 @@ def make_proposal(oracle: Oracle, parent: bytes, overlay: Overlay, *, epoch: int
     )
 
 
-def check_parent(book: VoteStore, proposal: Proposal) -> tuple[Verdict, int | None]:
+def check_parent(book: VoteStore, proposal: Proposal, *, may_step_back: bool) -> tuple[Verdict, int | None]:
     """Check that a proposal validly extends its parent. With WAIT, also return the first view of which data is missing."""
     if proposal.parent == book.final.hash:
         parent_view = book.final.view
@@ -70,4 +71,4 @@ def check_parent(book: VoteStore, proposal: Proposal) -> tuple[Verdict, int | No
     chain = book.chain(proposal.parent)
     if chain is None:
         return Verdict.WAIT, book.final.view + 1
-    return Verdict.ACCEPT if Overlay(book, chain).may_carry(proposal) else Verdict.REFUSE, None
+    return Verdict.ACCEPT if Overlay(book, chain).may_carry(proposal, may_step_back=may_step_back) else Verdict.REFUSE, None

@@ -572,7 +572,7 @@ class Spine:
             known.is_refused = True
             return Verdict.REFUSE
         due_ns = (proposal.time_ms - AHEAD_MS_MAX) * NS_PER_MS
-        if now_ns < due_ns:
+        if now_ns < due_ns and not (proposal.time_ms == self.final.time_ms and self._oracle.may_stand_still()):
             self._due_at(due_ns)
             return Verdict.WAIT
         heads = (*proposal.cut, *proposal.closes)
@@ -586,7 +586,7 @@ class Spine:
         return verdict
 
     def _validate_parent(self, known: PendingProposal) -> Verdict:
-        verdict, missing_view = check_parent(self._book, known.entry.proposal)
+        verdict, missing_view = check_parent(self._book, known.entry.proposal, may_step_back=self._oracle.may_step_back())
         if missing_view is not None:
             self._missing_view = missing_view
         return verdict

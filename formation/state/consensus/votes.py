@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from formation.core.clock import STEP_MS_MIN
 from formation.core.codec import Hash
 from formation.state.consensus.messages import CONTEXT_OF, Kind, Proposal, ProposalEntry, VoteEntry, encode_votes, make_final
 from formation.state.log.block import Head
@@ -287,11 +288,15 @@ class Overlay:
         """Whether the next proposal may close the lane at this head."""
         return head.seq >= self.seq(head.lane) and not self._is_closed(head.lane)
 
-    def may_carry(self, proposal: Proposal) -> bool:
+    def is_step_back(self, time_ms: int) -> bool:
+        """Whether a time precedes the chain's by more than correct clocks can differ."""
+        return 0 < time_ms < self.time_ms - STEP_MS_MIN
+
+    def may_carry(self, proposal: Proposal, *, may_step_back: bool = False) -> bool:
         """Whether the proposal validly extends the chain, ignoring lane contents."""
         return (
             proposal.height == self.height + 1
-            and proposal.time_ms >= self.time_ms
+            and (proposal.time_ms >= self.time_ms or (may_step_back and self.is_step_back(proposal.time_ms)))
             and all(map(self.may_advance, proposal.cut))
             and all(map(self.may_close, proposal.closes))
             and (is_empty(proposal) or not self.is_ending)

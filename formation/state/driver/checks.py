@@ -6,21 +6,24 @@ from collections.abc import Callable
 
 import msgspec
 
-from formation.core.clock import NS_PER_MS, Clock
+from formation.core.clock import NS_PER_MS, STEP_MS_MIN, Clock, hlc_ms
 from formation.core.codec import verify_ed25519
 from formation.core.errors import (
     ConflictError,
     DecodeError,
     DeniedError,
     NotFoundError,
+    QuorumError,
     UsageError,
 )
-from formation.core.event import Event, Topic, VmDeleted, VmRequested, event_fields, parse_event
+from formation.core.event import Event, Topic, ValuePut, VmDeleted, VmDesired, VmRequested, event_fields, parse_event
 from formation.core.event.copies import BackupEvent
 from formation.core.ids import NodeId
-from formation.core.intent import SignedIntent, check_intent, parse_intent
+from formation.core.intent import SignedIntent, check_intent, is_timely, parse_intent
 from formation.core.spec import VmSpec, check_vm_spec
+from formation.core.units import format_duration
 from formation.state.change_feed import Level
+from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp, delegated_op, event_op, intent_op
 from formation.state.log.validate import account_of, check_event, object_id_of, validate_intent
 from formation.state.machine.accounts import Actor
@@ -48,7 +51,23 @@ class WriteChecks:
                 f"invalid intent: {exc.message}", hint="check that the client and the node run the same version"
             ) from exc
         self._check_target(replica, signed, event, object_id)
+        self._check_time(replica, signed, event, object_id, now_ms)
         return event, object_id
+
+    def _check_time(self, replica: Replica, signed: SignedIntent, event: Event, object_id: str, now_ms: int) -> None:
+        """Reject an intent that would be void, or lose to an earlier write, because this node's clock is behind."""
+        ahead_ms = hlc_ms(replica.lanes.next_hlc(now_ms * NS_PER_MS))
+        if is_timely(signed.intent, at_ms=ahead_ms):
+            cell = replica.state.final_cell(event.record, object_id) if isinstance(event, ValuePut | VmDesired) else None
+            own = None if cell is None else cell.fields.get("")
+            held = own.stamp("generation") if own is not None else cell.value.stamp() if cell and cell.value else None
+            if held is None or held <= signed.stamp or (ahead_ms := hlc_ms(held[0])) <= now_ms + STEP_MS_MIN:
+                return
+        raise QuorumError(
+            f"nothing was written: an earlier write is dated {format_duration((ahead_ms - now_ms) / 1000)} ahead of this "
+            "node's clock",
+            hint=f"{CLOCK_HINT}; formation doctor compares the clocks",
+        )
 
     def _check_target(self, replica: Replica, signed: SignedIntent, event: Event, object_id: str) -> None:
         state, account = replica.state, signed.account_id

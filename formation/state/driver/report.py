@@ -17,6 +17,7 @@ def status_of(
     *,
     linked: set[NodeId],
     now_ns: int,
+    behind_ms: int,
     is_level: bool,
     position: int,
     dropped_frame_count: int,
@@ -60,6 +61,6 @@ def status_of(
         silent_voters=tuple(committee.committee.node_ids[voter] for voter in silent),
         checkpoint_height=0 if head is None else head.height,
         dropped_frame_count=dropped_frame_count,
-        clock_ahead_ms=replica.lanes.gate.clock_ahead_ms(now_ns),
+        clock_ahead_ms=max(behind_ms, replica.lanes.gate.clock_ahead_ms(now_ns)),
         is_disk_full=is_disk_full,
     )

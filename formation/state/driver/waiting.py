@@ -18,7 +18,7 @@ from formation.state.log.block import LANE_ID_SIZE_BYTES, LaneId
 from formation.state.replica.pending_writes import Token
 from formation.state.replica.replica import Replica
 
-# The longest sleep. Deadlines use the wall clock, which may be set forward during a sleep.
+# The longest sleep. Deadlines use the wall clock, which may be set during a sleep.
 CLOCK_POLL_S = 1.0
 
 
@@ -27,6 +27,7 @@ class Timers:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self._read_ns = 0
         self._wakes: list[int] = []
         self._commit_ns: int | None = None
         self._sleep: trio.CancelScope | None = None
@@ -43,18 +44,26 @@ class Timers:
             self._commit_ns = at_ns
             self._reschedule()
 
+    def _now_ns(self) -> int:
+        """Read the clock. If it was set back, replace all deadlines with a tick, at which the replica requests new ones."""
+        before_ns, self._read_ns = self._read_ns, self._clock.now_ns()
+        if self._read_ns < before_ns:
+            self._wakes, self._commit_ns = [self._read_ns], None
+        return self._read_ns
+
     def _next_ns(self) -> int | None:
         if not self._wakes:
             return self._commit_ns
         return self._wakes[0] if self._commit_ns is None else min(self._wakes[0], self._commit_ns)
 
     def _reschedule(self) -> None:
+        now_ns = self._now_ns()
         if self._sleep is None:
             return
         if (at_ns := self._next_ns()) is None:
             self._sleep.deadline = math.inf
         else:
-            left_s = max(0.0, (at_ns - self._clock.now_ns()) / NS_PER_S)
+            left_s = max(0.0, (at_ns - now_ns) / NS_PER_S)
             self._sleep.deadline = trio.current_time() + min(left_s, CLOCK_POLL_S)
 
     async def run(self, on_due: Callable[[], None]) -> None:
@@ -65,7 +74,7 @@ class Timers:
                 self._reschedule()
                 await trio.sleep(math.inf)
             self._sleep = None
-            now_ns, at_ns = self._clock.now_ns(), self._next_ns()
+            now_ns, at_ns = self._now_ns(), self._next_ns()
             if at_ns is None or at_ns > now_ns:
                 continue
             while self._wakes and self._wakes[0] <= now_ns:

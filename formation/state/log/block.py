@@ -174,8 +174,6 @@ def parse_block(raw: bytes, *, network_id: NetworkId) -> Entry:
     check_head(block.lane, block.seq, block.prev)
     if not 0 <= block.hlc < 1 << 64:
         raise DecodeError("block: hlc out of range")
-    if block.hlc < int.from_bytes(lane_incarnation(block.lane)[:8], "big"):
-        raise DecodeError("block: older than its lane")
     ref = block.spine_ref
     if ref.height not in range(SEQ_MAX + 1) or len(ref.hash) != HASH_SIZE_BYTES:
         raise DecodeError("block: spine_ref out of bounds")

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
+from operator import gt
 from typing import Any
 
 from formation.core.codec import HASH_SIZE_BYTES, Verify, decode, encode, verify_ed25519
@@ -68,7 +69,7 @@ from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.consensus.membership import CommitteeState
-from formation.state.crdt import ORValue
+from formation.state.crdt import ORValue, Wins, follows
 from formation.state.log.block import (
     INCARNATION_SIZE_BYTES,
     LANE_ID_SIZE_BYTES,
@@ -101,6 +102,7 @@ from formation.state.machine.overlay import Overlay
 from formation.state.machine.placement_rules import void_clone
 from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
+from formation.state.machine.time_steps import GAP_MS_MAX, redated, rewind
 from formation.state.machine.vms import VmRules
 from formation.state.machine.volumes import VolumeRules, Volumes
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, BANNED_VOID, Writers
@@ -243,6 +245,15 @@ class State:
 
     # ── reading ─────────────────────────────────────────────────────────────────────────────────────────────────
 
+    @property
+    def follows_clocks(self) -> bool:
+        """Whether the rules of `time_steps` apply. They came with the first recorded feature level."""
+        return bool(self.features.recorded)
+
+    @property
+    def _wins(self) -> Wins:
+        return follows if self.follows_clocks else gt
+
     def final_cell(self, record: RecordKind, object_id: str) -> ObjectState | None:
         """Return an object's final state."""
         return self.objects.find(record.value, object_id)
@@ -288,7 +299,7 @@ class State:
 
     def _preview(self, cell: ObjectState, op: ValidatedOp) -> None:
         if not self.void_reason(op, owner=cell.owner) and not _void_image(cell, op.event):
-            cell.join(op, mark=self.time_ms)
+            cell.join(op, mark=self.time_ms, wins=self._wins)
 
     # ── applying operations ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -319,15 +330,20 @@ class State:
             return ""
         return void
 
-    def apply_block(self, block_hash: bytes, ops: Sequence[ValidatedOp], *, index: int) -> list[str]:
+    def apply_block(
+        self, block_hash: bytes, ops: Sequence[ValidatedOp], *, index: int, is_time_current: bool = False
+    ) -> list[str]:
         """Apply a block and remove it from the overlay; return each operation's void reason, or "".
 
         Args:
           index: the position of the block's first operation within the height.
+          is_time_current: whether the height got its time after the block was written. A recovery keeps an older one.
         """
         for key in self._overlay.remove(block_hash, ops):
             # The preview may have been merged in another order or despite a revocation, so rebuild it on demand.
             self.objects.previews.pop(key, None)
+        if is_time_current and self.follows_clocks:
+            ops = redated(ops, self.time_ms)
         verdicts: list[str] = []
         for is_put, run in groupby(ops, _is_delegated_put):
             if is_put:
@@ -341,6 +357,7 @@ class State:
         """Fast path of `apply` for consecutive value writes of one block, with each account's delegation looked up once."""
         cells, dirty, shown = self.objects.cells[VALUE], self.objects.dirty[VALUE], self.objects.previews
         delegations: dict[str, tuple[str, str, bytes]] = {}
+        wins = self._wins
         for op in ops:
             self.op_count += 1
             object_id, event, account = op.object_id, op.event, op.account
@@ -370,7 +387,7 @@ class State:
             value = cell.value
             if value is None:
                 value = cell.value = ORValue()
-            value.put(content, op.stamp, author)
+            value.put(content, op.stamp, author, wins)
             self.objects.version += 1
             cell.version = self.objects.version
             dirty.add(object_id)
@@ -434,7 +451,7 @@ class State:
             if void:
                 return void
         owner = cell.owner
-        cell.join(op, mark=self.time_ms)
+        cell.join(op, mark=self.time_ms, wins=self._wins)
         if owner:
             # Only a transfer changes the owner.
             cell.owner = owner
@@ -643,8 +660,10 @@ class State:
     def begin_height(self, *, height: int, hash_: bytes, time_ms: int, view: int, epoch: int) -> None:
         """Start applying the next final proposal. Its time is the time of every operation that it covers."""
         assert height == self.height + 1
-        assert time_ms >= self.time_ms
-        self._intent_ms = self.time_ms
+        assert time_ms >= self.time_ms or self.follows_clocks
+        if self.follows_clocks and not 0 <= time_ms - self.time_ms <= GAP_MS_MAX:
+            self._follow_step(time_ms)
+        self._intent_ms = min(self.time_ms, time_ms)
         self.is_checkpoint_wanted = False
         if height == 1:
             # The spine has no earlier time, so the first checkpoint interval starts here.
@@ -653,6 +672,15 @@ class State:
         self.claims.expire(time_ms, EXPIRE_COUNT_MAX)
         self.intents.forget(self._intent_ms, EXPIRE_COUNT_MAX)
         self._dirty.add((_SPINE, ""))
+
+    def _follow_step(self, time_ms: int) -> None:
+        step_ms = time_ms - self.time_ms
+        self.backups.follow_step(time_ms, step_ms=step_ms)
+        if step_ms < 0:
+            self.checkpoint_time_ms = min(self.checkpoint_time_ms, time_ms)
+            self.claims.rewind(time_ms, step_ms=step_ms)
+            self.approvals.rewind(time_ms)
+            rewind(self.objects, self.volumes, time_ms)
 
     def end_lane(self, lane: LaneId, *, seq: int, hash_: bytes, hlc: int) -> None:
         """Record the lane's last final block."""
@@ -746,6 +774,7 @@ class State:
                     self._intent_ms,
                     self.view,
                     self.epoch,
+                    *filter(None, [self.backups.stepped_ms]),
                 ]
             case "lane":
                 ended = self.lanes.get(LaneId(bytes.fromhex(identity)))
@@ -788,7 +817,8 @@ class State:
         match section:
             case "spine":
                 self.height, self.hash, self.time_ms, self.op_count = value[:4]
-                self.checkpoint_op_count, self.checkpoint_time_ms, self._intent_ms, self.view, self.epoch = value[4:]
+                self.checkpoint_op_count, self.checkpoint_time_ms, self._intent_ms, self.view, self.epoch = value[4:9]
+                self.backups.stepped_ms = value[9] if value[9:] else 0
             case "lane":
                 self.lanes[LaneId(bytes.fromhex(identity))] = FinalBlock(*value)
             case "key":

@@ -241,6 +241,13 @@ class Claims:
             self._drop(*_split(identity))
         return tuple(ended)
 
+    def rewind(self, now_ms: int, *, step_ms: int) -> None:
+        """Move all expiries by the negative step that spine time has made, so that each lease keeps its remaining time."""
+        self._forget_known(now_ms)
+        for identity, lease in list(self._leases.items()):
+            if lease.expires_ms:
+                self._put(*_split(identity), replace(lease, expires_ms=max(1, lease.expires_ms + step_ms)))
+
     def holder(self, space: str, key: str, now_ms: int) -> Lease | None:
         """Return the key's live lease at this spine time, if any."""
         lease = self._leases.get(claim_id(space, key))

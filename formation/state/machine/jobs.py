@@ -6,7 +6,8 @@ or request, and no overlap:
 1. Only the holder of the live lease opens a run, and only under its own fence.
 2. No run opens while another is open. A run stays open until the lease holder closes it. A node that takes the lease over does
    that for a lost one, whose guest has been stopped by then.
-3. A tick is later than every earlier tick of the job, and not in the future.
+3. A tick is later than every earlier tick of the job, and not in the future. After spine time has stepped far back, the
+   schedule continues from there, without the ticks that the history shows.
 4. A job without a schedule has one run per spec generation.
 
 Whether a tick matches the schedule is not checked: that needs time zone data, which differs between nodes and versions.
@@ -101,7 +102,8 @@ def _void_occasion(spec: VmSpec, job: JobStatus, event: JobStarted, *, now_ms: i
     if event.tick_ms > now_ms + SPINE_BEHIND_MS_MAX:
         # Otherwise a node with a wrong clock would use up the ticks until then.
         return "the tick is in the future"
-    return "" if event.tick_ms > job.last_tick_ms else "this tick or a later one has already had a run"
+    is_new = event.tick_ms > job.last_tick_ms and all(run.tick_ms != event.tick_ms for run in job.runs)
+    return "" if is_new else "this tick or a later one has already had a run"
 
 
 def _ended(job: JobStatus, event: JobEnded, *, node_id: str, now_ms: int) -> JobStatus | str:

@@ -8,6 +8,7 @@ VM's status is stored per writing node, and readers use the lease holder's.
 from __future__ import annotations
 
 from functools import lru_cache
+from operator import gt
 from typing import Any
 
 from formation.core.codec import ARRAY, UNSIGNED, encode, item_head
@@ -22,7 +23,7 @@ from formation.core.event import (
     VmLabelled,
 )
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
-from formation.state.crdt import Elements, Fields, MultiValue, ORSet, ORValue, PNCounter, Settled, Stamp
+from formation.state.crdt import Elements, Fields, MultiValue, ORSet, ORValue, PNCounter, Settled, Stamp, Wins
 from formation.state.log.block import ValidatedOp
 from formation.state.log.validate import written_fields
 
@@ -70,7 +71,7 @@ class ObjectState:
         self.version = 0
         """Changes on every write, for cache invalidation."""
 
-    def join(self, op: ValidatedOp, *, mark: int) -> None:
+    def join(self, op: ValidatedOp, *, mark: int, wins: Wins = gt) -> None:
         """Join one class-C operation.
 
         Args:
@@ -80,7 +81,7 @@ class ObjectState:
         assert event is not None
         match event.effect:
             case Effect.KEEP:
-                self._keep(op, mark)
+                self._keep(op, mark, wins)
             case Effect.PUT | Effect.SET:
                 if event.effect is Effect.PUT and event.record is RecordKind.VM and (self.made is None or op.stamp < self.made):
                     self.made, self.owner = op.stamp, op.account
@@ -89,11 +90,11 @@ class ObjectState:
                 if fields is None:
                     fields = self.fields[writer] = Fields()
                 for name, value in values.items():
-                    fields.write(name, value, op.stamp)
+                    fields.write(name, value, op.stamp, wins)
             case Effect.ADD | Effect.REMOVE:
                 if self.holders is None:
                     self.holders = Elements()
-                self.holders.write(op.node_id, isinstance(event, ImageHeld), op.stamp)
+                self.holders.write(op.node_id, isinstance(event, ImageHeld), op.stamp, wins)
             case Effect.LABEL:
                 assert isinstance(event, VmLabelled)
                 if self.labels is None:
@@ -109,7 +110,7 @@ class ObjectState:
             case _:
                 raise AssertionError(f"{event.verb} is not joined into cells")
 
-    def _keep(self, op: ValidatedOp, mark: int) -> None:
+    def _keep(self, op: ValidatedOp, mark: int, wins: Wins) -> None:
         event = op.event
         if isinstance(event, ValueCounted):
             if self.count is None:
@@ -119,7 +120,7 @@ class ObjectState:
         if self.value is None:
             self.value = ORValue()
         if isinstance(event, ValuePut):
-            self.value.put(event.value, op.stamp, author_of(op))
+            self.value.put(event.value, op.stamp, author_of(op), wins)
         else:
             assert isinstance(event, ValueRemoved)
             self.value.remove(event.seen, mark)
@@ -138,6 +139,14 @@ class ObjectState:
             return False
         self.value = None
         return self.count is None
+
+    def lower_stamps(self, hlc: int) -> None:
+        """Let writes from the millisecond after `hlc` on replace all present ones."""
+        for part in (*self.fields.values(), self.labels, self.words, self.value):
+            if part is not None:
+                part.lower_stamps(hlc)
+        if self.placed is not None:
+            self.placed = (*self.placed[:2], min(self.placed[2], hlc), *self.placed[3:])
 
     def copy(self) -> ObjectState:
         """Return an independent copy."""

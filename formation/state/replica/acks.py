@@ -94,7 +94,7 @@ class Acks:
         because those beyond the quorum arrive after the certificate.
         """
         heard_ns = self.last_ack_ns.get(ack.voter)
-        if heard_ns is None or now_ns - heard_ns >= HEARD_MS_MAX * NS_PER_MS:
+        if heard_ns is None or not 0 <= now_ns - heard_ns < HEARD_MS_MAX * NS_PER_MS:
             return False
         for head in ack.heads:
             lane = self._lanes.get(LaneId(head.lane))

@@ -79,6 +79,22 @@ class FinalOrder:
         """Whether the key was banned or dismissed."""
         return self._state.writers.has_written(public_key)
 
+    def follows_clocks(self) -> bool:
+        """Whether the final order copes with any date of a block."""
+        return self._state.follows_clocks
+
+    def height(self) -> int:
+        """Return the last applied height."""
+        return self._state.height
+
+    def time_ms(self) -> int:
+        """Return spine time."""
+        return self._state.time_ms
+
+    def closed_incarnation(self, public_key: bytes) -> bytes:
+        """Return the key's newest closed incarnation; empty if there is none."""
+        return self._state.closed.get(public_key, b"")
+
     def is_lane_closed(self, lane: LaneId) -> bool:
         """Whether the spine has closed the lane."""
         return self._state.is_closed(lane)
@@ -152,7 +168,7 @@ class Applier:
         index = 0
         for block in covered.blocks:
             judged = self._levels.judged(block)
-            verdicts = self._state.apply_block(block.hash, judged, index=index)
+            verdicts = self._state.apply_block(block.hash, judged, index=index, is_time_current=True)
             index += len(judged)
             if block.block.kind in ORDERED_KINDS or any(verdicts):
                 verdict_pairs = zip(judged, verdicts, strict=True)

@@ -13,6 +13,7 @@ from formation.state.log.block import (
     Entry,
     Head,
     LaneId,
+    lane_incarnation,
     parse_block,
 )
 from formation.state.log.chain import Lane
@@ -21,7 +22,7 @@ from formation.state.replica.lane_table import LaneTable
 from formation.state.replica.rate_limits import AuthorRates, work_bytes
 from formation.state.replica.sync_wire import Range
 
-# A block dated further ahead is held until it is within this limit, and never rejected.
+# Below feature level 0.3.0, a block dated further ahead is held until it is within this limit, and never rejected.
 AHEAD_MS_MAX = 500
 
 
@@ -41,11 +42,22 @@ class BlockGate:
         self.trusted: dict[bytes, None] = {}
         self.expected: dict[LaneId, int] = {}
         """Lane → the sequence number up to which a final cut covers it."""
+        self.are_members_upgraded = False
+        """Whether all members are known to run 0.3.0, although the final state may not say so yet."""
+
+    @property
+    def admits_future(self) -> bool:
+        """Whether blocks from the future join at once. A node before 0.3.0 would adopt their time for good."""
+        return self.are_members_upgraded or self._order.follows_clocks()
 
     def admits(self, lane: Lane, entry: Entry, now_ns: int) -> bool:
         """Whether a block that follows the lane's head may join now. Otherwise it is held, or dropped if it is invalid."""
         block = entry.block
-        if block.hlc <= lane.head_hlc:
+        if not self._order.follows_clocks() and is_backdated(lane, block.hlc):
+            if block.spine_ref.height > self._order.height():
+                # The author may know a higher feature level.
+                self.waiting_for_spine.add(lane.id)
+                return False
             # Misconduct by the author: no correct replica accepts this block or its successors.
             del lane.waiting[block.seq]
             self._out.append(Fault(lane.node_id, "block: timestamp does not increase"))
@@ -59,7 +71,7 @@ class BlockGate:
         if lane.tally.is_claimed(block.seq):
             return True
         due_ns = (hlc_ms(block.hlc) - AHEAD_MS_MAX) * NS_PER_MS
-        if due_ns > now_ns:
+        if due_ns > now_ns and not self.admits_future:
             self.held[lane.id] = due_ns
             self._out.append(WakeAt(due_ns))
             return False
@@ -133,3 +145,8 @@ class BlockGate:
         """Stop holding the blocks of a closed lane."""
         self.held.pop(lane, None)
         self.waiting_for_spine.discard(lane)
+
+
+def is_backdated(lane: Lane, hlc: int) -> bool:
+    """Whether a next block with this timestamp needs feature level 0.3.0."""
+    return hlc <= lane.head_hlc or hlc < int.from_bytes(lane_incarnation(lane.id)[:8], "big")

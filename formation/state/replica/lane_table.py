@@ -40,6 +40,22 @@ class Order(Protocol):
         """Whether the key was banned or dismissed."""
         ...
 
+    def follows_clocks(self) -> bool:
+        """Whether the final order copes with any date of a block, as it does from feature level 0.3.0 on."""
+        ...
+
+    def height(self) -> int:
+        """Return the last applied height."""
+        ...
+
+    def time_ms(self) -> int:
+        """Return spine time."""
+        ...
+
+    def closed_incarnation(self, public_key: bytes) -> bytes:
+        """Return the key's newest closed incarnation; empty if there is none."""
+        ...
+
     def is_lane_closed(self, lane: LaneId) -> bool:
         """Whether the spine has closed the lane or a newer lane of its key."""
         ...

@@ -6,7 +6,7 @@ Rules (see docs/protocol.md):
    author's rate is *held*, never rejected. A block at a sequence number that a quorum acknowledged skips the clock, deps, rate
    and window checks; otherwise a slow clock or a long absence would lock this node out. (If the lane forked there,
    `Lane.adopt_nowait` switches branches.) A block that a final cut covers needs no check, not even of its signature, because
-   a quorum finalised its hash.
+   a quorum finalised its hash. From feature level 0.3.0 on, a block's time is not checked at all (see `machine.time_steps`).
 2. A voter acknowledges a lane only if it has no evidence against it, the key is not banned, and it has not voted to close the
    lane at a lower block. It acknowledges a superseded lane, or a former writer's, only as far as another voter has, so all
    voters stop at the same block. It never acknowledges two hashes for one (lane, seq): the chain up to `acked_seq` changes only
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from formation.core.clock import hlc_tick
+from formation.core.clock import NS_PER_MS, STEP_MS_MIN, hlc_ms, hlc_tick
 from formation.core.codec import Sign, Verify
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
@@ -54,7 +54,7 @@ from formation.state.log.committee import Committee
 from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK
 from formation.state.log.op import PlainOp
 from formation.state.replica.acks import Acks
-from formation.state.replica.block_gate import BlockGate
+from formation.state.replica.block_gate import BlockGate, is_backdated
 from formation.state.replica.effects import Effect, Send, SyncWanted, WakeAt
 from formation.state.replica.forks import Forks
 from formation.state.replica.lane_table import LaneTable, Order
@@ -63,7 +63,7 @@ from formation.state.replica.sync_wire import FrontierRow, Range
 # Open incarnations per key, at 2 KiB each; more is a flood. The spine closes abandoned lanes within seconds of its next height,
 # and makes a height for that purpose once there are CLOSE_WANTED_COUNT of them.
 LANES_PER_KEY_MAX = 256
-# Minimum gap between the timestamps of a key's incarnations, so that a flood of lanes would be dated in the future.
+# Minimum gap between the timestamps of a key's incarnations.
 LANE_OPEN_INTERVAL_MS = 100
 
 
@@ -176,8 +176,8 @@ class Lanes:
 
     def make_own_incarnation(self, now_ns: int, random_bits: int) -> bytes:
         """Return an incarnation that is newer than all known ones of this node, even if the clock went back."""
-        newest = self.table.newest.get(self._public_key)
-        last_hlc = 0 if newest is None else int.from_bytes(newest[:8], "big")
+        newest = max(self.table.newest.get(self._public_key, b""), self._order.closed_incarnation(self._public_key))
+        last_hlc = int.from_bytes(newest[:8], "big")
         self.hlc = hlc_tick(max(self.hlc, last_hlc + (LANE_OPEN_INTERVAL_MS << 16)), now_ns)
         return make_incarnation(self.hlc, random_bits)
 
@@ -188,12 +188,23 @@ class Lanes:
         self.own = self._make_lane(own)
         return own
 
+    def next_hlc(self, now_ns: int) -> int:
+        """Return the timestamp of this node's next block. It leaves out earlier timestamps that a wrong clock has made."""
+        if not self._order.follows_clocks():
+            return hlc_tick(self.hlc, now_ns)
+        now_ms = max(now_ns // NS_PER_MS, self._order.time_ms())
+        seen = (0, self.hlc, 0 if self.own is None else self.own.head_hlc)
+        return hlc_tick(max(hlc for hlc in seen if hlc_ms(hlc) <= now_ms + STEP_MS_MIN), now_ms * NS_PER_MS)
+
     def submit(self, kind: str, ops: tuple[PlainOp, ...], final: SpineRef, now_ns: int) -> Entry:
         """Sign, send and append this node's next block."""
         lane = self.own
         assert lane is not None
         assert self.has_room
-        self.hlc = hlc_tick(self.hlc, now_ns)
+        self.hlc = self.next_hlc(now_ns)
+        if is_backdated(lane, self.hlc) and (self.hlc <= lane.head_hlc or not lane.head_seq):
+            # The reference tells peers which height they need to accept the block.
+            self._own_ref = final
         block = Block(
             lane=lane.id,
             seq=lane.head_seq + 1,
@@ -521,8 +532,8 @@ class Lanes:
     # ── lanes ───────────────────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_ns: int) -> None:
-        """Retry the held blocks that are due."""
-        due = [lane for lane, at_ns in self.gate.held.items() if at_ns <= now_ns]
+        """Retry the held blocks that are due. Those that only a rate holds are all retried, as the clock may have been set."""
+        due = [lane for lane, at_ns in self.gate.held.items() if at_ns <= now_ns or self.gate.admits_future]
         for lane_id_ in due:
             del self.gate.held[lane_id_]
             self._drain(self._lanes[lane_id_], now_ns)

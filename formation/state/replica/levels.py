@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from formation.core.codec import ARRAY, UNSIGNED, bytes_head, item_head
 from formation.core.event import Effect as EventEffect
@@ -18,6 +19,8 @@ from formation.state.replica.lanes import Lanes
 from formation.state.replica.proposals import CutOracle
 from formation.state.store.interface import Record
 from formation.state.view import View
+
+_DIGEST = attrgetter("digest")
 
 
 class Levels:
@@ -63,6 +66,8 @@ class Levels:
         judged = self.judged(entry)
         self._state.certify(entry.hash, judged)
         ordered_count = sum(op.is_ordered for op in judged) if entry.block.kind in ORDERED_KINDS else 0
+        # The sender of an intent waits until it is final.
+        ordered_count = ordered_count or any(map(_DIGEST, judged))
         self._oracle.note_certified(entry.hash, op_count=len(judged), ordered_count=ordered_count, now_ns=now_ns)
 
     def judged(self, entry: Entry) -> tuple[ValidatedOp, ...]:

@@ -54,7 +54,7 @@ class CutOracle:
     def __init__(self, replica: ReplicaParts) -> None:
         self._replica = replica
         self._ordered: dict[Hash, int] = {}
-        """Certified blocks above the final cut that hold ordered operations."""
+        """Certified blocks above the final cut that hold ordered operations or intents."""
         self._uncovered_since_ns: int | None = None
         self._uncovered_op_count = 0
         """Operations that are certified but not final."""
@@ -171,7 +171,7 @@ class CutOracle:
                 open_keys.add(lane.public_key)
                 continue
             since_ns = self._quiet_since_ns.setdefault(lane.id, self._replica.now_ns)
-            if self._replica.now_ns - since_ns < CLOSE_QUIET_MS * NS_PER_MS:
+            if abs(self._replica.now_ns - since_ns) < CLOSE_QUIET_MS * NS_PER_MS:
                 open_keys.add(lane.public_key)
             elif lane.public_key not in open_keys:
                 # Closing a lane also closes its key's older lanes, so those must be ready too.
@@ -206,6 +206,14 @@ class CutOracle:
         if proposal.parent != self._replica.state.hash:
             return Verdict.WAIT
         return self._replica.handing.check(proposal.handover)
+
+    def may_step_back(self) -> bool:
+        """Whether a proposal's time may precede its parent's."""
+        return self._replica.state.follows_clocks
+
+    def may_stand_still(self) -> bool:
+        """Whether a proposal may repeat a final time that is in the future, so that the feature level can rise."""
+        return self._replica.lanes.gate.are_members_upgraded and not self.may_step_back()
 
     def is_banned(self, voter: int) -> bool:
         """Whether the final order has banned this voter."""

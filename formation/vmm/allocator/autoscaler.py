@@ -127,7 +127,7 @@ class Scaler:
     def _count(self, vms: list[VmRecord], now_ms: int) -> ScalingDecision:
         policy = policy_of(vms)
         rollout = self._state.view.value(vms[0].owner, rollout_key(policy.service))
-        if rollout is not None and now_ms < parse_activity(rollout.value).until_ms and policy.replicas_max > 1:
+        if rollout is not None and parse_activity(rollout.value).is_live(now_ms) and policy.replicas_max > 1:
             policy = msgspec.structs.replace(policy, replicas_min=max(2, policy.replicas_min))
         return count_replicas(policy, map(self._read, vms), now_ms=now_ms)
 

@@ -29,6 +29,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from formation.core.clock import hlc_ms
+from formation.core.intent import FUTURE_MS_MAX
 from formation.core.scaling import Scaling
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration
@@ -110,7 +111,8 @@ def count_replicas(policy: Scaling, replicas: Iterable[Replica], *, now_ms: int)
     able = [replica for replica in every if replica.is_able]
     held = [replica for replica in able if replica.node_id]
     used = _average((r.node_id, r.cpu_percent) for r in held)
-    age_s = (now_ms - max((replica.changed_ms for replica in every), default=0)) / 1000
+    # A change that a wrong clock has dated far ahead must not prolong the cooldown.
+    age_s = (now_ms - max((one.changed_ms for one in every if one.changed_ms <= now_ms + FUTURE_MS_MAX), default=0)) / 1000
     count, why, wait_s = _count(policy, held, used, age_s)
     free = [replica for replica in able if not replica.node_id]
     # Prefer running replicas, because replacing one costs a new disk and a boot.

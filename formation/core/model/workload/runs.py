@@ -124,7 +124,10 @@ def due_tick(job: JobSpec, status: JobStatus, *, generation: int, now_ms: int) -
     """
     if not job.schedule:
         return 0 if status.run_of(generation) is None else None
-    tick_ms = latest_tick(job.schedule, job.time_zone, after_ms=_covered_until_ms(status), until_ms=now_ms)
+    tick_ms = latest_tick(job.schedule, job.time_zone, after_ms=_covered_until_ms(status, now_ms), until_ms=now_ms)
+    if any(run.tick_ms == tick_ms for run in status.runs):
+        # The clock has passed this tick before.
+        tick_ms = None
     return 0 if tick_ms is None and status.requested_generation == generation else tick_ms
 
 
@@ -133,12 +136,13 @@ def upcoming_tick(job: JobSpec, status: JobStatus, *, now_ms: int) -> int | None
     if not job.schedule:
         return None
     # Ticks are whole minutes, and rounding lets calls within a minute share a cached result.
-    return next_tick(job.schedule, job.time_zone, after_ms=max(_covered_until_ms(status), now_ms - now_ms % 60_000))
+    return next_tick(job.schedule, job.time_zone, after_ms=max(_covered_until_ms(status, now_ms), now_ms - now_ms % 60_000))
 
 
-def _covered_until_ms(status: JobStatus) -> int:
+def _covered_until_ms(status: JobStatus, now_ms: int) -> int:
     """Return the time up to which ticks have had a run, or are skipped because a run was in progress."""
     last = status.runs[-1] if status.runs else None
     # An interruption is recorded only after the outage, whose ticks were missed and not covered.
     busy_until_ms = 0 if last is None else last.started_ms if last.outcome is RunOutcome.INTERRUPTED else last.ended_ms
-    return max(status.since_ms, status.last_tick_ms, busy_until_ms)
+    # A run that ended in the future was dated by a clock that has been set back since.
+    return max(status.since_ms, status.last_tick_ms, busy_until_ms if busy_until_ms <= now_ms + 60_000 else 0)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from formation.core.codec import NATIVE
 from formation.core.model.copies import BackupSet, PointRef, SealedKeys
 from formation.core.model.restriction import NODE_ID_LENGTH, is_within
-from formation.state.machine.copies.retention import retained
+from formation.state.machine.copies.retention import DAY_MS, retained
 from formation.state.machine.quota import Quotas
 
 # Upper bounds of the encoded sizes, without node lists and boxes.
@@ -20,6 +20,9 @@ _POINT_CHARGE_BYTES = 384
 _BOX_CHARGE_BYTES = 96
 # Deleted sets that are remembered, for holders that were offline. One that returns even later keeps the objects.
 REMOVED_COUNT_MAX = 8192
+# A wrong clock opens periods that would displace the oldest ones. For a week after a step, each set keeps this many more.
+SPARE_PERIOD_COUNT = 2
+DOUBT_MS = 7 * DAY_MS
 
 
 class BackupSets:
@@ -32,6 +35,8 @@ class BackupSets:
         """Ids changed since the caller last cleared this set."""
         self.pins: list[Callable[[str], Iterable[int]]] = []
         """Other sections that refer to points. Each returns the numbers that it needs of the set with the given id."""
+        self.stepped_ms = 0
+        """Spine time after its last step; 0 if there was none. It is stored in the spine's item."""
         self._quotas = quotas
         self._sets: dict[str, BackupSet] = {}
         self._borrowers: dict[str, set[str]] = {}
@@ -74,7 +79,23 @@ class BackupSets:
         pinned = self.borrowed(backups)
         if backups.head is not None and backups.head.set_id == backups.set_id:
             pinned.add(backups.head.number)
-        return replace(backups, points=retained(backups.points, backups.policy, pinned=pinned, now_ms=now_ms))
+        policy = backups.policy
+        if self.doubts(now_ms):
+            hourly, daily = (count and count + SPARE_PERIOD_COUNT for count in (policy.hourly, policy.daily))
+            policy, now_ms = replace(policy, hourly=hourly, daily=daily), 0
+        return replace(backups, points=retained(backups.points, policy, pinned=pinned, now_ms=now_ms))
+
+    def doubts(self, now_ms: int) -> bool:
+        """Whether spine time has stepped so recently that it may be wrong."""
+        return bool(self.stepped_ms) and now_ms < self.stepped_ms + DOUBT_MS
+
+    def follow_step(self, now_ms: int, *, step_ms: int) -> None:
+        """Keep a step of spine time from counting as time that has passed."""
+        if any(backups.points for backups in self.all()):
+            self.stepped_ms = now_ms
+        for backups in self.all():
+            if backups.deleted_ms:
+                self._store(backups.set_id, replace(backups, deleted_ms=max(1, backups.deleted_ms + step_ms)))
 
     def put(self, backups: BackupSet) -> str:
         """Store a set if its owner's quota allows that; return the void reason, or ""."""

@@ -173,6 +173,11 @@ class Approvals:
         for node_id in [each for each, at in self.changed.items() if at.time_ms + LIFETIME_MS + FUTURE_MS_MAX < now_ms]:
             self._note_change(node_id, None)
 
+    def rewind(self, now_ms: int) -> None:
+        """Keep changes of seats from outdating new approvals after spine time has stepped back."""
+        for node_id, change in list(self.changed.items()):
+            self._note_change(node_id, change._replace(time_ms=min(change.time_ms, now_ms)))
+
     def _put(self, key: tuple[str, str], held: Approval | None) -> None:
         if held is None:
             del self.held[key]

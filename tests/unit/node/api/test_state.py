@@ -129,6 +129,7 @@ async def test_the_diff_of_synchronised_peers_is_empty(tmp_path: Path, autojump_
     """A diff with the node itself, an unknown peer or an offline peer is an error."""
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/color")
+        await eventually(lambda: not nodes[0].state.status().uncovered_count)
         height = nodes[0].state.replica.state.height
         await eventually(lambda: nodes[1].state.replica.state.height == height and nodes[1].state.status().is_level)
         same = await get(nodes, "/v1/state/diff", "peer=n1")
@@ -167,6 +168,7 @@ async def test_status_warns_of_a_clock_that_is_ahead(tmp_path: Path, autojump_cl
             warnings = (await get(nodes, "/v1/status"))["warnings"]
             assert any("clock or its author's is wrong" in warning["text"] for warning in warnings)
             assert (await get(nodes, "/v1/state"))["clock_ahead_ms"] > 500
+            nodes[1].clock.ahead_s = 0.0
             await trio.sleep(31)
             await eventually(lambda: nodes[0].state.status().clock_ahead_ms == 0)
             warnings = (await get(nodes, "/v1/status"))["warnings"]

@@ -71,7 +71,6 @@ def test_signed_block_round_trips() -> None:
         {"seq": True},
         {"prev": bytes(31)},
         {"hlc": -1},
-        {"hlc": (5 << 16) - 1},
         {"spine_ref": [0, b"x" * 32]},
         {"spine_ref": [-1, NETWORK_ID]},
         {"spine_ref": [1, bytes(31)]},
@@ -95,7 +94,7 @@ def test_field_out_of_bounds_is_rejected(changed: dict[str, Any]) -> None:
     "changed",
     [
         {"seq": SEQ_MAX},
-        {"hlc": 5 << 16},
+        {"hlc": 0},
         {"hlc": (1 << 64) - 1},
         {"spine_ref": [7, b"x" * 32]},
         {"deps": [[OTHER_LANE, SEQ_MAX, bytes(32)]] * DEPS_COUNT_MAX},

@@ -1,0 +1,156 @@
+"""Whole nodes whose clocks are wrong by hours or years, and are then corrected."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from formation import __version__
+from formation.core.clock import NS_PER_MS
+from formation.core.errors import ConflictError, QuorumError
+from formation.core.event import NodeAdmitted, ValuePut
+from formation.node.api.doctor import node_checks
+from formation.state.change_feed import Level
+from formation.state.driver.clocks import ClockWatch
+from formation.state.machine.quota import Quotas
+from tests.sim.machines import cluster
+from tests.sim.test_jobs import EACH_MINUTE, job_cluster, rest, runs
+from tests.unit.node.nodes import USER, advertised, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
+
+HOUR_S = 3600
+YEAR_S = 365 * 24 * HOUR_S
+DEEP = pytest.mark.deep("seeds")
+ERRORS_S = [YEAR_S, *(pytest.param(each, marks=DEEP) for each in (-YEAR_S, 3 * HOUR_S, -3 * HOUR_S, 90, -50 * YEAR_S))]
+# (voters, other members, the nodes with the wrong clock)
+SHAPES = [
+    (1, 1, (0,)),
+    (2, 0, (1,)),
+    *(pytest.param(*each, marks=DEEP) for each in ((1, 0, (0,)), (1, 1, (1,)), (3, 0, (0,)), (3, 0, (0, 1)))),
+]
+
+
+@asynccontextmanager
+async def members(folder, voters, others=0, version=__version__):
+    async with cluster(folder, voters=voters, observers=others, old=range(voters) if version != __version__ else ()) as nodes:
+        for index in range(voters, voters + others):
+            await nodes[0].state.append_event(NodeAdmitted(), nodes.keys[index].node_id, level=Level.FINAL)
+        await trio.sleep(3)
+        await advertise(nodes, version)
+        yield nodes
+
+
+async def advertise(nodes, version=__version__, **fields):
+    for index, node in nodes.running.items():
+        nodes.versions[index] = version
+        await node.state.append_event(advertised(node, version=version, **fields), node.key.node_id)
+    await trio.sleep(3)
+
+
+async def set_clocks(nodes, indices, ahead_s, *, restarts=False):
+    await nodes.kill(*indices * restarts)
+    for index in indices:
+        nodes.ahead_s[index] = ahead_s
+        if not restarts:
+            nodes[index].clock.ahead_s = ahead_s
+    await nodes.boot_machines(*indices)
+    await trio.sleep(1)
+
+
+async def put(nodes, index, value):
+    """Write as a client on that machine would, and check that a write that is reported as done has had its effect."""
+    node = nodes[index]
+    await trio.sleep(0.01)
+    intent = nodes.sign(ValuePut(value=value), f"{USER.account_id}/note", created_ms=node.clock.now_ns() // NS_PER_MS)
+    await node.submitter.submit(intent.signed.raw)
+    assert node.state.view.value(USER.account_id, "note", Level.FINAL).value == value
+
+
+async def try_puts(nodes):
+    for index in list(nodes.running):
+        try:
+            await put(nodes, index, b"during %d" % index)
+        except (ConflictError, QuorumError) as exc:
+            assert "clock" in exc.message  # noqa: PT017 - the write may also succeed
+
+
+async def check_recovered(nodes):
+    await trio.sleep(20)
+    await advertise(nodes, public_address="192.0.2.9")
+    for index, node in nodes.running.items():
+        await put(nodes, index, b"after %d" % index)
+        assert abs(node.state.status().spine_time_ms - node.clock.now_ns() // NS_PER_MS) < 2000
+        assert {each.public_address for each in node.state.view.nodes(Level.FINAL)} == {"192.0.2.9"}
+        assert node.state.is_settled
+        assert node.state.clocks.problem() is None
+
+
+@pytest.mark.parametrize("restarts", [True, pytest.param(False, marks=DEEP)])
+@pytest.mark.parametrize(("voters", "others", "wrong"), SHAPES)
+@pytest.mark.parametrize("error_s", ERRORS_S)
+async def test_writes_and_leases_work_again_once_the_clock_is_right(tmp_path, voters, others, wrong, error_s, restarts):
+    async with members(tmp_path, voters, others) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0)
+        nodes.protect(vm_id)
+        await put(nodes, 0, b"before")
+        await set_clocks(nodes, wrong, error_s, restarts=restarts)
+        await advertise(nodes, public_address="192.0.2.1")
+        assert {each.public_address for each in nodes[0].state.view.nodes()} == {"192.0.2.1"}
+        await try_puts(nodes)
+        await set_clocks(nodes, wrong, 0, restarts=restarts)
+        await check_recovered(nodes)
+        await eventually(
+            lambda: 0 < nodes.record(vm_id).placement.expires_ms - nodes[0].clock.now_ns() // NS_PER_MS <= 300_000, 90
+        )
+
+
+@pytest.mark.parametrize(("voters", "others", "wrong"), SHAPES)
+async def test_an_upgrade_repairs_a_cluster_that_an_earlier_version_left_in_the_future(
+    tmp_path, monkeypatch, voters, others, wrong
+):
+    async def compare_nothing(_):
+        pass
+
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(ClockWatch, "compare", compare_nothing)
+        async with members(tmp_path, voters, others, version="0.2.0") as nodes:
+            for error_s in (YEAR_S, 0):
+                await set_clocks(nodes, wrong, error_s, restarts=True)
+                await advertise(nodes, "0.2.0")
+            with pytest.raises(QuorumError, match="nothing was written"):
+                await put(nodes, wrong[0], b"lost")
+            earlier_version.undo()
+            await set_clocks(nodes, tuple(nodes.running), 0, restarts=True)
+            await advertise(nodes)
+            await trio.sleep(20)
+            await check_recovered(nodes)
+
+
+async def test_doctor_and_status_name_the_voter_whose_clock_differs(tmp_path):
+    async with members(tmp_path, 2) as nodes:
+        await set_clocks(nodes, (1,), 3 * HOUR_S + 30)
+        text = "this host's clock is 3h00m behind that of n1"
+        with pytest.raises(QuorumError, match=text):
+            await put(nodes, 0, b"late")
+        assert text in [finding.text for finding in node_checks(nodes[0].reads).values() if finding.mark == "fail"]
+        assert text in [warning["text"] for warning in nodes[0].reads.status()["warnings"]]
+
+
+async def test_a_commutative_write_that_the_final_order_voids_is_an_error(tmp_path, monkeypatch):
+    async with cluster(tmp_path, voters=1) as nodes:
+        monkeypatch.setattr(Quotas, "charge", lambda *_, **__: "over quota")
+        with pytest.raises(ConflictError, match="over quota"):
+            await put(nodes, 0, b"too much")
+
+
+@pytest.mark.parametrize("error_s", [YEAR_S, pytest.param(-3 * HOUR_S, marks=DEEP)])
+async def test_a_schedule_follows_the_clock_and_repeats_no_tick(tmp_path, error_s):
+    async with job_cluster(tmp_path, EACH_MINUTE) as (nodes, boots, vm_id):
+        for ahead_s in (0, error_s, 0):
+            nodes[0].clock.ahead_s = ahead_s
+            with trio.fail_after(130):
+                (await boots.next()).report_exit(0)
+            await rest(nodes, vm_id)
+            assert 0 <= nodes[0].clock.now_ns() // NS_PER_MS - runs(nodes, vm_id)[-1].tick_ms < 70_000
+        assert len({run.tick_ms for run in runs(nodes, vm_id)}) == 3
