@@ -24,8 +24,8 @@ REGRESSIONS = {
     "a hung service is idle for long enough to sleep": 1062,
     "a broken update follows a first release that timed out": 21212,
     "the clock is set back just after another machine has died": 23442,
+    "a status changes while a clock is wrong": 1133,
 }
-KNOWN_FAULTS = {"stale-status-with-wrong-clock": 1133}
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323
 SCHEDULE_COUNT_MAX = 8
@@ -60,13 +60,6 @@ def test_a_check_notices_the_mutation(name):
     assert mutation.check in (run(plan, mutation.apply).check for plan in plans), (
         f"find another seed with --mutation {name} --seeds 500"
     )
-
-
-@pytest.mark.deep("seeds")
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="nodes show the last status while no new one can be certified")
-@pytest.mark.parametrize("name", KNOWN_FAULTS)
-def test_reports_are_true_without_exception(name):
-    assert not any(name in run(plan).known_faults for plan in variants(KNOWN_FAULTS[name]))
 
 
 @pytest.mark.deep("seeds")

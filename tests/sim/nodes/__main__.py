@@ -29,8 +29,6 @@ def main():
             failure = traceback.format_exc()
         else:
             failure = result.check and f"{result.check}: {result.message}"
-            for name in sorted(result.known_faults):
-                print(f"seed {seed}: known fault {name}", flush=True)
             if options.seed is not None or (failure and not options.keep_going):
                 print(result.describe(has_logs=options.logs))
         if failure:

@@ -48,7 +48,6 @@ class Data:
 class Checks:
     def __init__(self, world):
         self.failure = None
-        self.known_faults = set()
         self.ended = trio.Event()
         self.fault_count = 0
         """The faults of machines that are in force."""
@@ -62,7 +61,6 @@ class Checks:
         """Row -> its machine, for the rows that a service has lost with good reason."""
         self._worked, self._recovered, self._runs = set(), set(), set()
         self._calm_from_s = self._reports_due_s = 0.0
-        self._skewed_until_s = defaultdict(float)
         self._false_since_s = {}
 
     def fail(self, check, text):
@@ -90,14 +88,6 @@ class Checks:
     def allow_recovery(self, service, vm_id, *, is_empty):
         self._recovered.add(vm_id)
         self._data[service].may_be_empty |= is_empty
-
-    def note_clock_step(self, index, step_s):
-        """A node whose clock was set back gets nothing certified until the clock has caught up (docs/state.md)."""
-        self._skewed_until_s[index] = max(self._skewed_until_s[index], trio.current_time() + max(0, -step_s))
-
-    def note_destroyed_rows(self, service, *, kept):
-        data = self._data[service]
-        data.rows, data.copied = {row: at_s for row, at_s in data.rows.items() if row in kept}, data.copied | kept
 
     def note_write(self, process, row):
         if not process.plugged:
@@ -139,15 +129,14 @@ class Checks:
 
     def _is_away(self, index):
         world = self._world
-        is_skewed = world.ahead_s[index] or trio.current_time() < self._skewed_until_s[index]
-        return bool(index not in world.running or world.cut_off or index in world.filled or is_skewed)
+        return bool(index not in world.running or world.cut_off or index in world.filled or world.ahead_s[index])
 
     # --- at each tick ---
 
     def check_guests(self):
         world, seen = self._world, {}
         if self.fault_count:
-            self._calm_from_s = max(trio.current_time(), 0, *self._skewed_until_s.values()) + RESUME_S_MAX
+            self._calm_from_s = trio.current_time() + RESUME_S_MAX
         for data in self._data.values():
             data.was_home_lost |= data.home is not None and self._is_away(data.home)
         for process in world.processes():
@@ -194,24 +183,9 @@ class Checks:
                 for claim in self._false_claims(node, record):
                     text = f"n{index} reports that {record.spec.name} {claim}"
                     false_since_s[text] = self._false_since_s.get(text, now_s)
-                    if round(now_s - false_since_s[text]) < REPORT_DELAY_S_MAX:
-                        continue
-                    if known := self._known_fault(record, false_since_s[text]):
-                        self._world.trace(f"KNOWN FAULT {known}: {text}")
-                        self.known_faults.add(known)
-                        false_since_s[text] = now_s
-                    else:
+                    if round(now_s - false_since_s[text]) >= REPORT_DELAY_S_MAX:
                         self.fail("reports", f"{text}, which has been false for {REPORT_DELAY_S_MAX:.0f} s")
         self._false_since_s = false_since_s
-
-    def _known_fault(self, record, since_s):
-        """Name the expected failure that has kept the status of a VM on a running node from the reporter since then, if any."""
-        world, index = self._world, self._world.node_ids.index(record.placement.node_id)
-        if index not in world.running:
-            return ""
-        if any(world.ahead_s.values()) or max(self._skewed_until_s.values(), default=0) > since_s:
-            return "stale-status-with-wrong-clock"
-        return ""
 
     def _false_claims(self, node, record):
         if record.placement is None:

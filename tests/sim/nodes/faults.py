@@ -12,6 +12,7 @@ from tests.sim.nodes.plan import SERVICE_FAULTS
 EVENT_WAIT_S = 8.0
 DAMAGE_CHANCE = 0.2
 CLOCK_ERRORS_S = (-90, -20, -2, 2, 20, 90)
+CLOCK_JUMPS_S = tuple(sign * hours * 3600 for sign in (-1, 1) for hours in (3, 30 * 24, 365 * 24, 20 * 365 * 24))
 
 
 class Faults:
@@ -109,10 +110,24 @@ class Faults:
         yield
         self._set_clock(index, 0)
 
+    async def jump_clock(self, index):
+        """The clock is wrong by hours or years. Each of the two steps may come with a restart or a power cut."""
+        await self._step_clock(index, self._world.rng.choice(CLOCK_JUMPS_S))
+        yield
+        await self._step_clock(index, 0)
+
+    async def _step_clock(self, index, ahead_s):
+        world = self._world
+        end = world.rng.choice((None, None, world.kill, world.cut_power)) if index in world.running else None
+        if end:
+            await end(index)
+        self._set_clock(index, ahead_s)
+        if end:
+            await world.boot_machines(index)
+
     def _set_clock(self, index, ahead_s):
         world = self._world
         world.trace(f"the clock of n{index} is {ahead_s} s ahead")
-        world.checks.note_clock_step(index, ahead_s - world.ahead_s[index])
         world.ahead_s[index] = world.hypervisors[index].clock.ahead_s = ahead_s
 
     async def slow_start(self, service):

@@ -68,6 +68,9 @@ def draw_plan(seed):
         episodes.append(_draw_episode(rng, action, kinds))
     if seed % 5 == 4:
         episodes[1:] = (_draw_race(rng, node_count) for _ in range(RACE_COUNT))
+    if seed % 10 == 8:
+        clock_rng = random.Random(f"clock {seed}")
+        episodes.insert(-1, _draw_episode(clock_rng, clock_rng.choice(ACTIONS), ["jump_clock"]))
     return Plan(
         seed=seed,
         node_count=node_count,

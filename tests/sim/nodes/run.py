@@ -44,7 +44,6 @@ class Trace:
 class Result:
     plan: Plan
     lines: list
-    known_faults: frozenset
     check: str = ""
     """The check that failed, if any."""
     message: str = ""
@@ -92,7 +91,7 @@ async def _run(plan, mutation, directory, play):
                 await world.checks.ended.wait()
             if limit.cancelled_caught:
                 world.checks.fail("crash", "a command or a node hangs")
-            result = Result(plan, list(trace.lines), frozenset(world.checks.known_faults), *world.checks.failure or ())
+            result = Result(plan, list(trace.lines), *world.checks.failure or ())
             for index, hypervisor in world.hypervisors.items():
                 hypervisor.kill()
                 world.disks[index].is_full = False
