@@ -9,6 +9,7 @@ from formation.core.clock import NS_PER_S
 from formation.core.failover import EMPTY_DISKS, is_disposable, reports_empty_disks
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.model.copies import CopyState, CopySummary, is_automatic
+from formation.core.model.workload.reasons import reports_unusable_disk
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
@@ -115,6 +116,9 @@ def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
 
 
 def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
+    if names := [vm.spec.name for vm in vms if any(map(reports_unusable_disk, (vm.status.reason, vm.status.copy.problem)))]:
+        fix = f"formation vm show {names[0]} names the disk; formation vm recover {names[0]} restores the newest backup"
+        return Finding(mark=Mark.WARN, text=f"a disk is missing or damaged: {_some(names)}", fix=fix)
     names = [vm.spec.name for vm in vms if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
     if not names:
         return ok("no VM has lost its disks")

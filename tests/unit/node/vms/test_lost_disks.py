@@ -33,6 +33,7 @@ async def test_a_vm_without_its_directory_or_a_point_waits_for_its_owner(tmp_pat
         await eventually(lambda: "formation vm recover db --to n0 --empty" in reason(nodes, vm_id))
         await trio.sleep(10)
         assert not nodes.runs_on(vm_id)
+        assert "a disk is missing or damaged: db" in str((await nodes.client(0).get("/v1/doctor")).json())
         await nodes.submit(VmRecovered(node_id=nodes.keys[0].node_id), vm_id)
         await nodes.settle(vm_id)
 
