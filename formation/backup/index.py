@@ -10,7 +10,7 @@ import msgspec
 
 from formation.backup.cipher import DIGEST_SIZE_BYTES, KEY_ID_SIZE_BYTES, Cipher
 from formation.backup.objects import DISK_COUNT_MAX, LEAF_LEVEL, ROOT, ROOT_PAYLOAD_SIZE_MAX_BYTES, Position
-from formation.backup.store import ObjectStore
+from formation.backup.tree import Pages
 from formation.core import codec
 from formation.core.errors import DecodeError, UsageError
 from formation.core.spec import DISK_GIB_MAX
@@ -108,7 +108,7 @@ def encrypt_page(cipher: Cipher, position: Position, entries: Mapping[int, Entry
     return cipher.encrypt(position, {slot: entry.object_id for slot, entry in entries.items()}, payload)
 
 
-def read_page(store: ObjectStore, cipher: Cipher, position: Position, page: Entry | None) -> dict[int, Entry]:
+def read_page(store: Pages, cipher: Cipher, position: Position, page: Entry | None) -> dict[int, Entry]:
     """Return a page's entries by slot, in ascending order; none for an absent page. Raises `NotFoundError` or `DecodeError`."""
     if page is None:
         return {}

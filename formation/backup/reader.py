@@ -13,7 +13,8 @@ from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, Position, decode_header
 from formation.backup.parallel import map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES
-from formation.backup.store import ObjectStore, start_writeback, storage_errors, write_at
+from formation.backup.store import start_writeback, storage_errors, write_at
+from formation.backup.tree import ObjectSource
 from formation.backup.writer import Progress
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.files.atomic_write import sync_directory
@@ -58,7 +59,7 @@ def verify_object(data: bytes, cipher: Cipher) -> None:
 
 
 def restore_disk(
-    store: ObjectStore, keyring: Keyring, root: bytes, name: str, target: Path, progress: Progress | None = None
+    store: ObjectSource, keyring: Keyring, root: bytes, name: str, target: Path, progress: Progress | None = None
 ) -> None:
     """Write one disk of a point as a sparse file. `target` is replaced only when the file is complete and durable.
 
@@ -85,7 +86,7 @@ def restore_disk(
 
 
 def verify_point(
-    store: ObjectStore, keyring: Keyring, root: bytes, *, base: bytes | None = None, progress: Progress | None = None
+    store: ObjectSource, keyring: Keyring, root: bytes, *, base: bytes | None = None, progress: Progress | None = None
 ) -> None:
     """Check that a point can be restored, by decrypting everything that it does not share with the verified point `base`.
 
@@ -110,7 +111,7 @@ def verify_point(
 
 
 class _DiskReader:
-    def __init__(self, store: ObjectStore, cipher: Cipher, disk: Disk) -> None:
+    def __init__(self, store: ObjectSource, cipher: Cipher, disk: Disk) -> None:
         self._store, self._cipher, self._disk = store, cipher, disk
 
     def leaves(self, position: Position, entry: Entry | None, base: Entry | None) -> Iterator[_Leaf]:

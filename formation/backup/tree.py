@@ -15,15 +15,39 @@ from formation.core.errors import DecodeError, NotFoundError
 _RECENT_COUNT_MAX = 16_384
 
 
-class Objects(Protocol):
-    """The part of `ObjectStore` that traversals use."""
+class Pages(Protocol):
+    """The part of `ObjectStore` that reads an index."""
+
+    def get(self, object_id: bytes) -> bytes:
+        """Return the object, or raise `NotFoundError`."""
+        ...
+
+
+class Objects(Pages, Protocol):
+    """The part that traversals use."""
 
     def has(self, object_id: bytes) -> bool:
         """Whether the object is stored."""
         ...
 
-    def get(self, object_id: bytes) -> bytes:
-        """Return the object, or raise `NotFoundError`."""
+
+class ObjectSource(Pages, Protocol):
+    """The part that a restore uses."""
+
+    def get_unverified(self, object_id: bytes) -> bytes:
+        """Return what is stored, or nothing."""
+        ...
+
+
+class ObjectSink(Objects, Protocol):
+    """The part that writing a point uses."""
+
+    def put(self, data: bytes) -> bytes:
+        """Store an object, and return its id."""
+        ...
+
+    def sync(self) -> None:
+        """Complete a tree."""
         ...
 
 

@@ -17,7 +17,7 @@ from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, TOP_LEVEL, Position
 from formation.backup.parallel import map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
-from formation.backup.store import ObjectStore
+from formation.backup.tree import ObjectSink
 from formation.core.errors import ConflictError, HostError
 
 Progress = Callable[[int, int], None]
@@ -40,7 +40,7 @@ class _Leaf(NamedTuple):
 
 
 def write_point(
-    store: ObjectStore,
+    store: ObjectSink,
     keyring: Keyring,
     disks: Sequence[DiskSource],
     *,
@@ -91,7 +91,7 @@ def write_point(
 class _BaseIndex:
     """Looks up pages of the base in ascending order, keeping one page per level."""
 
-    def __init__(self, store: ObjectStore, cipher: Cipher, top: Entry | None) -> None:
+    def __init__(self, store: ObjectSink, cipher: Cipher, top: Entry | None) -> None:
         self._store, self._cipher, self._top = store, cipher, top
         self._path: dict[int, tuple[int, dict[int, Entry]]] = {}
 
@@ -109,7 +109,7 @@ class _BaseIndex:
 
 
 class _DiskWriter:
-    def __init__(self, store: ObjectStore, cipher: Cipher, source: DiskSource, base: Disk | None, *, repair: bool) -> None:
+    def __init__(self, store: ObjectSink, cipher: Cipher, source: DiskSource, base: Disk | None, *, repair: bool) -> None:
         if source.is_incremental and (base is None or base.size_bytes > source.size_bytes):
             raise ConflictError(f"cannot copy only the changes of disk {source.name}: the base point does not have that disk")
         self._store, self._cipher, self._source, self._repair = store, cipher, source, repair

@@ -40,6 +40,7 @@ RECOMMENDS = (
     "debian-archive-keyring",
     "mmdebstrap",
     "musl-tools",
+    "rclone",
     "slirp4netns",
     "uidmap",
     "wireguard-go",

@@ -14,8 +14,12 @@ from formation.backup.ext4.check import parse_superblock
 from formation.backup.index import Entry, read_page
 from formation.backup.key_bundle import open_bundle
 from formation.backup.keyring import Keyring
-from formation.backup.objects import BLOCK, ROOT, Position, children_of
+from formation.backup.objects import BLOCK, ROOT, Position, children_of, object_id
 from formation.backup.reader import read_manifest, verify_object
+from formation.backup.target.history import parse_backup_name
+from formation.backup.target.location import parse_location
+from formation.backup.target.pack import decode_pack, encode_pack, parse_pack_name
+from formation.backup.target.record import Envelope, encode_record
 from formation.core import codec
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.sealed_box import seal
@@ -23,12 +27,14 @@ from formation.core.spec import VmSpec, VolumeSpec
 from formation.vmm.copies.keys import KeyRequest
 from tests.fuzz.documents import Take
 from tests.unit.backup.points import KEYRING
+from tests.unit.backup.test_targets import EMPTY, KEY
 
 _CIPHER = Cipher(KEYRING)
 _NODE = KeyPair(bytes(32))
 _LEAF = Position(1, 0)
 _CHILDREN = {0: bytes(32)}
 _OBJECTS = (_CIPHER.encrypt(BLOCK, {}, b"block"), _CIPHER.encrypt(Position(2, 5), {3: bytes(32), 63: bytes(32)}, b"page"))
+_PACK, _PACK_PIECES = encode_pack({object_id(data): data for data in _OBJECTS}, bytes(12))
 _VOLUME = VolumeSpec(name="data", size_gib=1, path="/data")
 _SPEC = VmSpec(name="a", image="b", image_name="c", vcpus=1, memory_mib=128, disk_gib=1, volumes=(_VOLUME,))
 # Longer inputs add nothing, and the writer's side asserts its limits.
@@ -62,6 +68,16 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         lambda text: files.parse_status(files.Entry(name=b"a", inode=12, mode=0o120777, size_bytes=1), text),
         (b' mtime: 0x6b34469c:00000001\nFast link dest: "b"\n',),
     ),
+    "backup location": (
+        lambda data: parse_location(data.decode(errors="replace")),
+        (b"s3:https://[::1]:9000/bucket/a?region=b", b"sftp://me@nas:22/~/a%20b"),
+    ),
+    "backup file name": (
+        lambda data: parse_pack_name(text := data.decode(errors="replace")) or parse_backup_name(text),
+        (_PACK.name.encode(), b"shop.0123456789abcdef.1.2.3"),
+    ),
+    "backup pack": (lambda data: list(decode_pack(_PACK, data, len(data))), (b"".join(_PACK_PIECES),)),
+    "backup record": (lambda data: Envelope.parse(data).open(KEY.keyring), (encode_record(EMPTY, KEY, [_NODE.public_key]),)),
     "backup attachment": (decode_attachment, (encode_attachment(Attachment(_SPEC, b"secrets")),)),
 }
 """Name → (decoder, valid inputs)."""

@@ -37,6 +37,7 @@ _PACKAGES = {
     "nft": _Packages("nftables", "nftables", "nftables"),
     "podman": _Packages("podman", "podman", "podman"),
     "qemu-system-x86_64": _Packages("qemu-system-x86", "qemu-system-x86", "qemu-system-x86"),
+    "rclone": _Packages("rclone", "rclone", "rclone"),
     "resolvectl": _Packages("systemd-resolved", "systemd-resolved", "systemd"),
     "slirp4netns": _Packages("slirp4netns", "slirp4netns", "slirp4netns"),
     "ssh": _Packages("openssh-client", "openssh-clients", "openssh"),

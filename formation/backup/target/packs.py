@@ -1,0 +1,205 @@
+"""The objects that one node has stored for one app at a target.
+
+Only that node writes or deletes these packs, so a target needs no locks. Its listing is the truth, and the local index follows
+it. An interruption at any moment therefore costs only the packs in flight.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+from formation.backup import objects, tree
+from formation.backup.parallel import map_in_threads
+from formation.backup.target.pack import OBJECT_COUNT_MAX, PACK_SIZE_BYTES, Pack, decode_pack, encode_pack, parse_pack_name
+from formation.backup.target.pack_index import PackIndex, Place
+from formation.backup.target.storage import PARTIAL_SUFFIX, Storage
+from formation.core.errors import NotFoundError
+from formation.core.units import MIB
+
+UPLOAD_COUNT_MAX = 2
+# Reading this much in vain takes about as long as another request.
+GAP_MAX_BYTES = MIB
+# A pack is rewritten once most of it is garbage, so packs take at most twice the size of their data.
+LIVE_SHARE_MIN = 0.5
+
+
+class Packs:
+    """Implements `tree.ObjectSink`. Call `refresh` first and `close` last, and discard it after an error.
+
+    Args:
+      check: called between requests, in any thread. It may raise to cancel.
+    """
+
+    def __init__(self, storage: Storage, folder: str, cache: Path, check: Callable[[], None]) -> None:
+        self.index = PackIndex(cache)
+        self.sent_bytes = 0
+        self._storage, self._folder, self._check = storage, folder, check
+        self._lock = threading.Lock()
+        self._pending: dict[bytes, bytes] = {}
+        self._pending_bytes = 0
+        self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
+        self._uploads: deque[Future[None]] = deque()
+        self._partial: list[str] = []
+
+    def close(self) -> None:
+        """Wait for the uploads in progress."""
+        self._pool.shutdown(cancel_futures=True)
+        self.index.close()
+
+    def refresh(self, *, reads_data: bool = False) -> None:
+        """Update the index from the target. With `reads_data`, read everything, and forget the damaged objects."""
+        listed, known = self._storage.list(self._folder), self.index.packs()
+        self._partial = [name for name in listed if name.endswith(PARTIAL_SUFFIX) and parse_pack_name(Path(name).stem)]
+        for name in known.keys() - listed.keys():
+            self.index.drop_pack(name)
+
+        def read(pack: Pack) -> None:
+            self._check()
+            size_bytes = min(listed[pack.name], pack.size_bytes if reads_data else pack.head_bytes)
+            data = self._storage.read(self._path(pack.name), 0, size_bytes) if size_bytes > 0 else b""
+            # A server may have written the parts of an interrupted upload out of order.
+            if 0 < size_bytes < listed[pack.name] < pack.size_bytes:
+                data = self._storage.read(self._path(pack.name), 0, listed[pack.name])
+            self.index.put_pack(pack.name, listed[pack.name], list(decode_pack(pack, data, listed[pack.name])))
+
+        names = [name for name in sorted(listed) if reads_data or known.get(name) != listed[name]]
+        with map_in_threads(read, filter(None, map(parse_pack_name, names))) as results:
+            deque(results, maxlen=0)
+
+    def has(self, object_id: bytes) -> bool:
+        """Whether the object is stored, or will be after `flush`."""
+        return object_id in self._pending or self.index.has(object_id)
+
+    def get(self, object_id: bytes) -> bytes:
+        """Return an index page, or raise `NotFoundError`."""
+        return self._pending.get(object_id) or self.index.get(object_id)
+
+    def is_whole(self, root: bytes, *, complete: Collection[bytes] = ()) -> bool:
+        """Whether all objects of a tree are present. `complete` has trees that are known to be."""
+        return not tree.MissingCursor(self, root, complete, index_only=False).next(1)
+
+    def put(self, data: bytes) -> bytes:
+        """Store an object unless it is present, and return its id."""
+        if not self.has(object_id := objects.object_id(data)):
+            self.add(object_id, data)
+        return object_id
+
+    def add(self, object_id: bytes, data: bytes) -> None:
+        """Store an object that the caller has verified."""
+        self._check()
+        with self._lock:
+            self._pending[object_id] = data
+            self._pending_bytes += len(data)
+            self.sent_bytes += len(data)
+            if self._pending_bytes >= PACK_SIZE_BYTES or len(self._pending) >= OBJECT_COUNT_MAX:
+                self._start_upload()
+
+    def sync(self) -> None:
+        """Do nothing, so that small trees share a pack. Only `flush` makes objects durable."""
+
+    def flush(self) -> None:
+        """Wait until the target has all objects."""
+        with self._lock:
+            if self._pending:
+                self._start_upload()
+            while self._uploads:
+                self._uploads.popleft().result()
+
+    def _start_upload(self) -> None:
+        if len(self._uploads) >= UPLOAD_COUNT_MAX:
+            self._uploads.popleft().result()
+        pack, pieces = encode_pack(self._pending, os.urandom(12))
+        self.index.put_pack(pack.name, pack.size_bytes, decode_pack(pack, pieces[0], pack.size_bytes))
+        self._pending, self._pending_bytes = {}, 0
+        self._uploads.append(self._pool.submit(self._storage.write, self._path(pack.name), pieces))
+
+    def read(self, ids: Iterable[bytes], *, without: Collection[str] = ()) -> dict[bytes, bytes]:
+        """Return those of the objects that have an intact copy outside the packs `without`."""
+        places = {key: [place for place in self.index.places(key) if place.pack not in without] for key in ids}
+        found: dict[bytes, bytes] = {}
+        while untried := [rest.pop() for key, rest in places.items() if rest and key not in found]:
+            found |= {key: data for key, view in self.read_places(untried) if objects.object_id(data := bytes(view)) == key}
+        return found
+
+    def read_places(self, places: Iterable[Place]) -> Iterator[tuple[bytes, memoryview]]:
+        """Yield unverified objects, with one request for those that lie close together."""
+        runs: list[list[Place]] = []
+        for place in sorted(places):
+            last = runs[-1][-1] if runs else None
+            if last is None or last.pack != place.pack or place.offset > last.offset + last.size_bytes + GAP_MAX_BYTES:
+                runs.append([])
+            runs[-1].append(place)
+        for run in runs:
+            self._check()
+            start, end = run[0].offset, max(place.offset + place.size_bytes for place in run)
+            data = memoryview(self._storage.read(self._path(run[0].pack), start, end - start))
+            yield from ((place.object_id, data[place.offset - start :][: place.size_bytes]) for place in run)
+
+    def collect(self, roots: Iterable[bytes]) -> None:
+        """Delete what these whole trees do not need. A pack goes only when the target has its live objects elsewhere."""
+        self.index.clear_marks()
+        tree.mark(self, roots, self.index.mark, index_only=False)
+        live = {name: (sum(self.index.marked_in(name).values()), size) for name, size in self.index.packs().items()}
+        self._delete([*self._partial, *(name for name, (live_bytes, _) in live.items() if not live_bytes)])
+        self._partial = []
+        sparse = {name for name, (live_bytes, size_bytes) in live.items() if 0 < live_bytes < size_bytes * LIVE_SHARE_MIN}
+        emptied = []
+        for name in sorted(sparse):
+            ids = self.index.marked_in(name).keys()
+            # An interrupted collection has already moved some.
+            needed = ids - self.read(ids, without=sparse).keys()
+            moved = self.read(needed)
+            for key, data in moved.items():
+                self.add(key, data)
+            emptied += [name] if moved.keys() == needed else []
+            if self._uploads or self._pending_bytes >= PACK_SIZE_BYTES * LIVE_SHARE_MIN:
+                self._delete(emptied)
+                emptied = []
+        self._delete(emptied)
+
+    def _delete(self, names: Sequence[str]) -> None:
+        self.flush()
+        for name in names:
+            self._check()
+            self._storage.delete(self._path(name))
+            self.index.drop_pack(name)
+
+    def _path(self, name: str) -> str:
+        # FAT limits the entries of a directory.
+        return f"{self._folder}/{name[0]}/{name}"
+
+
+class PackReader(threading.local):
+    """Implements `tree.ObjectSource`. A thread that reads a leaf page gets that page's blocks in few requests."""
+
+    def __init__(self, packs: Packs) -> None:
+        self._packs = packs
+        self._blocks: dict[bytes, memoryview] = {}
+
+    def get(self, object_id: bytes) -> bytes:
+        """Return a verified object, or raise `NotFoundError`."""
+        try:
+            page = self._packs.get(object_id)
+        except NotFoundError:
+            if (data := self._packs.read([object_id]).get(object_id)) is None:
+                raise incomplete() from None
+            return data
+        if (header := objects.decode_header(page)).position.level == objects.LEAF_LEVEL:
+            places = [place for key in set(header.children.values()) for place in self._packs.index.places(key)[:1]]
+            self._blocks.clear()
+            self._blocks.update(self._packs.read_places(places))
+        return page
+
+    def get_unverified(self, object_id: bytes) -> bytes:
+        """Return a block of the last leaf page, or nothing."""
+        return bytes(self._blocks.get(object_id, b""))
+
+
+def incomplete() -> NotFoundError:
+    """Return the error for a backup that cannot be read whole."""
+    return NotFoundError("a part of the backup is missing or damaged", hint="choose another one with --list and --at TIME")

@@ -1,0 +1,202 @@
+"""Reaches S3 and SFTP through rclone.
+
+One `rclone serve restic` process lasts for a whole backup, so that connections are reused. Despite its name, it serves any
+files: on loopback, with a random password. Credentials reach it in its environment and in memory files. It reports most errors
+only in its log. Source: restic, "REST Backend".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import threading
+from base64 import b64encode
+from collections.abc import Mapping, MutableSequence, Sequence
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException
+
+import msgspec
+
+from formation.backup.target.location import Access, Location, parse_location
+from formation.backup.target.storage import Directory, Storage
+from formation.core.errors import HostError, UnavailableError
+from formation.core.linux.packages import find_program, install_hint
+from formation.core.units import MIB
+
+START_TIMEOUT_S = 90.0
+# rclone gives up a silent connection well before this.
+SILENCE_S_MAX = 600.0
+ATTEMPT_COUNT = 3
+RETRY_PAUSE_S = 0.5
+# The names of the packs of 10 TiB.
+LISTING_SIZE_MAX_BYTES = 64 * MIB
+_LOG_LINE_SIZE_MAX_BYTES = 4096
+_CAUSE_LENGTH_MAX = 300
+_INHERITED = ("PATH", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+_OPTIONS = (
+    "--config=",
+    "--use-json-log",
+    "--contimeout=15s",
+    "--timeout=2m",
+    "--low-level-retries=2",
+    "--buffer-size=0",
+    "--use-server-modtime",
+)
+_SERVING = re.compile(r"Serving restic REST API on \W?http://127\.0\.0\.1:([0-9]+)")
+
+
+class _File(msgspec.Struct):
+    name: str
+    size: int
+
+
+class _LogLine(msgspec.Struct):
+    msg: str
+
+
+def open_storage(access: Access) -> Storage:
+    """Return the storage at a location, which the caller must close. Nothing is contacted yet."""
+    location = parse_location(access.location)
+    return Directory(location.path) if location.kind == "directory" else Rclone(access, location)
+
+
+class Rclone:
+    """Implements `Storage`."""
+
+    def __init__(self, access: Access, location: Location) -> None:
+        if (program := find_program("rclone")) is None:
+            raise HostError(f"{access.location} needs rclone on the node", hint=install_hint("rclone"))
+        self.location, self._access, self._program = access.location, access, program
+        self._password, self._port, self._cause = os.urandom(16).hex(), 0, ""
+        self._process: subprocess.Popen[bytes] | None = None
+        self._started, self._closed = threading.Event(), threading.Event()
+        threading.Thread(target=self._serve, args=(location,), name="rclone", daemon=True).start()
+
+    def list(self, folder: str) -> dict[str, int]:
+        """See `Storage`."""
+        data = self._request("GET", f"{folder}/", {"Accept": "application/vnd.x.restic.rest.v2"}, LISTING_SIZE_MAX_BYTES)
+        try:
+            return {file.name: file.size for file in msgspec.json.decode(data, type=tuple[_File, ...])}
+        except msgspec.DecodeError as exc:
+            raise self._failure(f"the listing is invalid or too long: {exc}") from exc
+
+    def read(self, path: str, offset: int, size_bytes: int) -> bytes:
+        """See `Storage`."""
+        return self._request("GET", path, {"Range": f"bytes={offset}-{offset + size_bytes - 1}"}, size_bytes)
+
+    def write(self, path: str, pieces: Sequence[bytes]) -> None:
+        """See `Storage`."""
+        self._request("POST", path, {"Content-Length": str(sum(map(len, pieces)))}, 0, pieces)
+
+    def delete(self, path: str) -> None:
+        """See `Storage`."""
+        self._request("DELETE", path, {}, 0)
+
+    def close(self) -> None:
+        """See `Storage`."""
+        self._closed.set()
+        if self._process is not None:
+            self._process.kill()
+
+    def _request(
+        self, method: str, path: str, headers: Mapping[str, str], size_max_bytes: int, body: Sequence[bytes] | None = None
+    ) -> bytes:
+        if not self._started.wait(START_TIMEOUT_S) or not self._port:
+            raise self._failure(self._cause or "it does not respond")
+        headers = {**headers, "Authorization": "Basic " + b64encode(f"formation:{self._password}".encode()).decode()}
+        for _ in range(ATTEMPT_COUNT):
+            try:
+                with closing(HTTPConnection("127.0.0.1", self._port, timeout=SILENCE_S_MAX)) as connection:
+                    connection.request(method, f"/{path}", body, headers)
+                    with connection.getresponse() as response:
+                        data = response.read(size_max_bytes)
+                        if response.status in (200, 206) and not response.length:
+                            return data
+                        cause = f"{path}: {response.reason if response.status >= 300 else 'the transfer was cut short'}"
+            except (OSError, HTTPException) as exc:
+                cause = str(exc)
+            if self._closed.wait(RETRY_PAUSE_S):
+                break
+        raise self._failure(self._cause or cause)
+
+    def _failure(self, cause: str) -> UnavailableError:
+        for secret in filter(None, (self._access.secret, self._access.key_id)):
+            cause = cause.replace(secret, "…")
+        hint = "check the network, the location and the credentials"
+        if "knownhosts" in cause:
+            hint = "if you trust the server, put all keys from ssh-keyscan into ~/.ssh/known_hosts, and add the target again"
+        return UnavailableError(f"cannot use {self.location}: {' '.join(cause.split())[-_CAUSE_LENGTH_MAX:]}", hint=hint)
+
+    def _serve(self, location: Location) -> None:
+        """Run rclone and read its log. The kernel kills it when this thread ends, and so also with the node."""
+        files: list[int] = []
+        try:
+            settings = {f"RCLONE_CONFIG_TARGET_{key}": value for key, value in self._settings(location, files).items() if value}
+            env = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
+            env |= {**settings, "RCLONE_USER": "formation", "RCLONE_PASS": self._password}
+            command = (self._program, "serve", "restic", "--addr=127.0.0.1:0", *_OPTIONS, f"target:{location.path}")
+            with subprocess.Popen(
+                ("setpriv", "--pdeathsig=KILL", *command),
+                env=env,
+                pass_fds=files,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+            ) as process:
+                self._process = process
+                if self._closed.is_set():
+                    process.kill()
+                assert process.stderr is not None
+                while line := process.stderr.readline(_LOG_LINE_SIZE_MAX_BYTES):
+                    self._note(line.decode(errors="replace"))
+        except (OSError, subprocess.SubprocessError) as exc:
+            self._cause = f"cannot run rclone: {exc}"
+        finally:
+            self._closed.set()
+            self._started.set()
+            for fd in files:
+                os.close(fd)
+
+    def _note(self, line: str) -> None:
+        if not self._port and (serving := _SERVING.search(line)):
+            self._port, self._cause = int(serving[1]), ""
+            self._started.set()
+            return
+        try:
+            self._cause = msgspec.json.decode(line, type=_LogLine).msg
+        except msgspec.DecodeError:
+            self._cause = line.partition('": ')[2] or line
+
+    def _settings(self, location: Location, files: MutableSequence[int]) -> dict[str, str]:
+        access = self._access
+        if location.kind == "s3":
+            return {
+                "TYPE": "s3",
+                "PROVIDER": "Other" if location.host else "AWS",
+                "ENDPOINT": location.host,
+                "REGION": location.region,
+                "ACCESS_KEY_ID": access.key_id,
+                "SECRET_ACCESS_KEY": access.secret,
+            }
+
+        def memory_file(text: str) -> str:
+            files.append(os.memfd_create("credential"))
+            os.write(files[-1], text.encode())
+            return f"/proc/self/fd/{files[-1]}"
+
+        obscure = (self._program, "--config=", "obscure", "-")
+        return {
+            "TYPE": "sftp",
+            "HOST": f"[{location.host}]" if ":" in location.host else location.host,
+            "PORT": str(location.port),
+            "USER": location.user,
+            "PASS": access.secret
+            and subprocess.check_output(obscure, input=access.secret, text=True, timeout=START_TIMEOUT_S).strip(),
+            "KEY_FILE": access.ssh_key and memory_file(access.ssh_key),
+            "KNOWN_HOSTS_FILE": memory_file(access.known_hosts),
+            # Many servers allow no commands.
+            "SHELL_TYPE": "none",
+            "DISABLE_HASHCHECK": "true",
+            "SET_MODTIME": "false",
+        }

@@ -1,0 +1,139 @@
+"""The record of one backup: an app's release and secrets, and the trees that have its volumes and images.
+
+It is encrypted with its writer's key, which is sealed to the owner. Anyone can seal a key, so the owner also signs this one.
+Fields are stored by name, and one that a later release adds takes its default.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from formation.backup.keyring import Keyring, seal_keyring
+from formation.core.app import AppRelease
+from formation.core.codec import decode, encode, verify_ed25519
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DecodeError
+from formation.core.model.copies import BackupSet, ObjectId, Point, SealedKeys
+from formation.core.units import MIB
+
+# A typical one takes 20 KiB. The rest is for secrets, which may have 2 MiB for each service.
+RECORD_SIZE_MAX_BYTES = 32 * MIB
+
+_Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+_Signature = Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
+ImageFiles = dict[Annotated[str, msgspec.Meta(pattern=r"\A(oci-layout|index\.json|blobs/sha256/[0-9a-f]{64})\Z")], ObjectId]
+"""The root of each file of an image's OCI layout."""
+
+
+class WriterKey(msgspec.Struct, frozen=True, kw_only=True):
+    """The key with which one node encrypts one account's records and images. It opens neither volumes nor secrets."""
+
+    secret: _Key
+    signer: _Key
+    signature: _Signature
+
+    @classmethod
+    def derive(cls, key: KeyPair, node_id: str) -> WriterKey:
+        """Return the same key each time, so that a target that is added again continues its backups."""
+        secret = hmac.digest(key.seed, encode(["formation backup target 1", node_id]), "sha256")
+        return cls(secret=secret, signer=key.public_key, signature=key.sign(_statement(secret)))
+
+    @property
+    def writer(self) -> str:
+        """The part of file names that tells writers apart."""
+        return _derive(self.secret, "name")[:8].hex()
+
+    @property
+    def keyring(self) -> Keyring:
+        """The key of the images' objects."""
+        return Keyring(((1, self.secret),))
+
+    def __repr__(self) -> str:
+        return f"WriterKey({self.writer})"
+
+
+class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A named volume, and the point that has it."""
+
+    name: str
+    size_gib: int
+    set_id: str
+    root: ObjectId
+    taken_ms: int
+    size_bytes: int
+    image: str
+    sealed_keys: tuple[SealedKeys, ...]
+
+    @classmethod
+    def of(cls, name: str, size_gib: int, backups: BackupSet, point: Point) -> SavedVolume:
+        """Describe a volume in a point of the cluster."""
+        fields = {each: getattr(point, each) for each in ("root", "taken_ms", "size_bytes", "image")}
+        return cls(name=name, size_gib=size_gib, set_id=backups.set_id, sealed_keys=backups.sealed_keys, **fields)
+
+
+class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """All that brings an app back."""
+
+    app: str
+    taken_ms: int
+    release: AppRelease
+    volumes: tuple[SavedVolume, ...]
+    images: dict[str, ImageFiles] = {}
+    secrets: dict[str, tuple[bytes, ...]] = {}
+    """By digest, a sealed box for each of the owner's keys."""
+
+    @property
+    def roots(self) -> set[bytes]:
+        """The trees that it needs."""
+        return {*(volume.root for volume in self.volumes), *(root for files in self.images.values() for root in files.values())}
+
+
+class Envelope(msgspec.Struct, frozen=True, kw_only=True):
+    """A record as it is stored."""
+
+    sealed_keys: Annotated[tuple[SealedKeys, ...], msgspec.Meta(max_length=8)]
+    signer: _Key
+    signature: _Signature
+    nonce: Annotated[bytes, msgspec.Meta(min_length=12, max_length=12)]
+    content: bytes
+
+    @classmethod
+    def parse(cls, data: bytes) -> Envelope:
+        """Raise `DecodeError` for anything else."""
+        return decode(data, cls, what="backup record")
+
+    def open(self, keyring: Keyring) -> AppBackup:
+        """Decrypt the record and verify its signature, or raise `DecodeError`. The caller decides whether to trust `signer`."""
+        secret = keyring.keys[0][1]
+        try:
+            if not verify_ed25519(self.signer, _statement(secret), self.signature):
+                raise InvalidTag
+            return msgspec.json.decode(
+                AESGCM(_derive(secret, "record")).decrypt(self.nonce, self.content, None), type=AppBackup
+            )
+        except InvalidTag as exc:
+            raise DecodeError("backup record: authentication failed") from exc
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+            raise DecodeError(f"backup record: {exc}", hint="if a newer version wrote it, upgrade Formation") from exc
+
+
+def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes]) -> bytes:
+    """Encrypt a record for the owner's public keys."""
+    nonce, sealed_keys = os.urandom(12), tuple(seal_keyring(key.keyring, recipient) for recipient in recipients)
+    content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, msgspec.json.encode(backup), None)
+    return encode(Envelope(sealed_keys=sealed_keys, signer=key.signer, signature=key.signature, nonce=nonce, content=content))
+
+
+def _derive(secret: bytes, purpose: str) -> bytes:
+    return hmac.digest(secret, purpose.encode(), "sha256")
+
+
+def _statement(secret: bytes) -> bytes:
+    return b"formation backup writer 1" + _derive(secret, "id")

@@ -1,0 +1,130 @@
+"""The files of a target, and their storage in a directory."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+from formation.backup.store import start_writeback, storage_errors
+from formation.core.errors import HostError, UnavailableError, UsageError
+from formation.core.files.atomic_write import sync_directory
+
+FORMAT = 1
+MARKER_FOLDER = "formation-target"
+PARTIAL_SUFFIX = ".partial"
+
+_MARKER = re.compile(r"([0-9]{1,4})-[0-9a-f]{32}")
+_MARKER_TEXT = b"These are encrypted backups. To restore one: formation app restore APP --from LOCATION\n"
+
+
+class Storage(Protocol):
+    """Files that are written once. Threads may share it. Its methods raise `HostError` or `UnavailableError`."""
+
+    location: str
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the sizes of all files below a folder, by their base names; none if the folder does not exist."""
+        ...
+
+    def read(self, path: str, offset: int, size_bytes: int) -> bytes:
+        """Return a range of a file."""
+        ...
+
+    def write(self, path: str, pieces: Sequence[bytes]) -> None:
+        """Store a file. An interruption may leave a shorter one, or one with `PARTIAL_SUFFIX`."""
+        ...
+
+    def delete(self, path: str) -> None:
+        """Delete a file."""
+        ...
+
+    def close(self) -> None:
+        """End the transfers in progress. It does not block."""
+        ...
+
+
+def read_marker(storage: Storage, *, may_create: bool = False) -> str:
+    """Return the name that identifies a target. Its absence is what tells an unmounted disk from an empty target."""
+    markers = sorted(name for name in storage.list(MARKER_FOLDER) if _MARKER.fullmatch(name))
+    if not markers and may_create:
+        storage.write(f"{MARKER_FOLDER}/{FORMAT}-{os.urandom(16).hex()}", [_MARKER_TEXT])
+        return read_marker(storage)
+    if not markers:
+        raise _not_a_target(storage.location)
+    if any(not name.startswith(f"{FORMAT}-") for name in markers):
+        raise UsageError(f"the backups at {storage.location} have a newer format", hint="upgrade Formation")
+    return markers[0]
+
+
+def check_writable(storage: Storage) -> None:
+    """Write, read and delete a file."""
+    path = f"{MARKER_FOLDER}/test-{os.urandom(8).hex()}"
+    storage.write(path, [_MARKER_TEXT])
+    found = storage.read(path, 0, len(_MARKER_TEXT))
+    storage.delete(path)
+    if found != _MARKER_TEXT:
+        raise HostError(f"{storage.location} did not return what was written to it", hint="use another location")
+
+
+class Directory:
+    """Implements `Storage` without links or permissions, which the file systems of USB disks lack."""
+
+    def __init__(self, location: str) -> None:
+        self.location, self._path = location, Path(location)
+
+    def list(self, folder: str) -> dict[str, int]:
+        """See `Storage`."""
+        sizes: dict[str, int] = {}
+        with storage_errors("list", self._path / folder), suppress(FileNotFoundError):
+            for entry in tuple(os.scandir(self._path / folder)):
+                # Another node may be pruning its own files.
+                with suppress(FileNotFoundError):
+                    is_folder = entry.is_dir(follow_symlinks=False)
+                    sizes |= self.list(f"{folder}/{entry.name}") if is_folder else {entry.name: entry.stat().st_size}
+        return sizes
+
+    def read(self, path: str, offset: int, size_bytes: int) -> bytes:
+        """See `Storage`."""
+        with storage_errors("read", self._path / path), (self._path / path).open("rb") as file:
+            file.seek(offset)
+            return file.read(size_bytes)
+
+    def write(self, path: str, pieces: Sequence[bytes]) -> None:
+        """See `Storage`."""
+        target, partial = self._path / path, self._path / (path + PARTIAL_SUFFIX)
+        with storage_errors("write to", self._path):
+            # If the disk was unmounted meanwhile, the backup must not fill the file system below it.
+            if not (self._path.parent if path.startswith(MARKER_FOLDER) else self._path / MARKER_FOLDER).is_dir():
+                raise _not_a_target(self.location)
+            for folder in reversed([each for each in target.parents if not each.exists()]):
+                folder.mkdir(exist_ok=True)
+                sync_directory(folder.parent)
+            try:
+                with partial.open("wb") as file:
+                    file.writelines(pieces)
+                    file.flush()
+                    os.fsync(file.fileno())
+                    # This drops the cached pages, so that a check reads the disk.
+                    start_writeback(file.fileno(), 0, 0)
+                partial.replace(target)
+            finally:
+                partial.unlink(missing_ok=True)
+            sync_directory(target.parent)
+
+    def delete(self, path: str) -> None:
+        """See `Storage`."""
+        with storage_errors("delete", self._path / path):
+            (self._path / path).unlink(missing_ok=True)
+            sync_directory((self._path / path).parent)
+
+    def close(self) -> None:
+        """See `Storage`."""
+
+
+def _not_a_target(location: str) -> UnavailableError:
+    hint = "mount its disk, and check the path" if location.startswith("/") else "check the location"
+    return UnavailableError(f"there is no backup target at {location}", hint=hint)

@@ -1,0 +1,256 @@
+"""The format of targets: interruptions, damage, retention and locations."""
+
+import os
+import shutil
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from formation.backup.keyring import open_keyring
+from formation.backup.reader import restore_disk
+from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.target import history, packs
+from formation.backup.target.history import BackupName, Schedule, candidates, kept
+from formation.backup.target.location import Access, Location, parse_location
+from formation.backup.target.packs import PackReader, Packs
+from formation.backup.target.record import AppBackup, Envelope, WriterKey, encode_record
+from formation.backup.target.repository import FILE_DISK, Repository, packs_folder, read_record
+from formation.backup.target.storage import Directory, read_marker
+from formation.client.backups.credentials import find_access
+from formation.core.app import AppRelease
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import DecodeError, NotFoundError, UnavailableError, UsageError
+
+OWNER, OTHER = KeyPair(bytes(32)), KeyPair(bytes(31) + b"1")
+KEY = WriterKey.derive(OWNER, "n1")
+HOUR_MS = 3_600_000
+EMPTY = AppBackup(app="shop", taken_ms=0, release=AppRelease(number=1, created_ms=1, services=()), volumes=())
+
+
+class KilledError(Exception):
+    pass
+
+
+class Mortal(Directory):
+    """Ends after a number of changes. The last write leaves half a file, as SFTP does."""
+
+    def __init__(self, path):
+        super().__init__(str(path))
+        self.changes_left, self.requests = float("inf"), []
+
+    def _change(self, kind, last_act=lambda: None):
+        self.requests.append(kind)
+        self.changes_left -= 1
+        if self.changes_left == -1:
+            last_act()
+        if self.changes_left < 0:
+            raise KilledError
+
+    def write(self, path, pieces):
+        data = b"".join(pieces)
+        self._change("write", lambda: Directory.write(self, path, [data[: len(data) // 2]]))
+        super().write(path, pieces)
+
+    def delete(self, path):
+        self._change("delete")
+        super().delete(path)
+
+    def read(self, *arguments):
+        self.requests.append("read")
+        return super().read(*arguments)
+
+
+def content(version):
+    """Two blocks of each three change with each version, so that packs become sparse."""
+    seeds = (f"{block} {version if block % 3 else 0}" for block in range(6))
+    return b"".join(Random(seed).randbytes(4096).ljust(BLOCK_SIZE_BYTES, b"\0") for seed in seeds)
+
+
+class Site:
+    def __init__(self, folder, storage=None):
+        self.folder, self.storage, self._numbers = folder, storage or Mortal(folder / "target"), count()
+        read_marker(self.storage, may_create=True)
+
+    @contextmanager
+    def opened(self, cache="cache", key=KEY, **options):
+        with closing(Packs(self.storage, packs_folder("shop", key.writer), self.folder / cache, lambda: None)) as opened:
+            opened.refresh(**options)
+            yield Repository(self.storage, opened, "shop", key)
+
+    def back_up(self, version, **options):
+        """Return the bytes sent, and the times of the damaged backups."""
+        with self.opened(**options) as repository:
+            files = repository.find_image(f"v{version}") or repository.add_image(
+                f"v{version}", {"index.json": content(version)}
+            )
+            name = repository.commit(replace(EMPTY, taken_ms=version, images={"image": files}), [OWNER.public_key])
+            sent_bytes = repository.packs.sent_bytes
+            return sent_bytes, [each.taken_ms for each in repository.prune(name, Schedule(hourly=0, daily=0, monthly=0))]
+
+    def restorable(self, key=KEY):
+        """Restore every backup as a new machine would, and return their times."""
+        with self.opened(f"new{next(self._numbers)}", key) as repository:
+            for name in repository.backups():
+                envelope = Envelope.parse(read_record(self.storage, name))
+                (root,) = envelope.open(keyring := open_keyring(envelope.sealed_keys, OWNER)).roots
+                restore_disk(PackReader(repository.packs), keyring, root, FILE_DISK, self.folder / "restored")
+                assert (self.folder / "restored").read_bytes() == content(name.taken_ms)
+            return [name.taken_ms for name in repository.backups()]
+
+    def files(self, pattern="packs/*/*/*"):
+        return {path: path.stat().st_size for path in (self.folder / "target").glob(pattern)}
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setattr(packs, "PACK_SIZE_BYTES", 12_000)
+    monkeypatch.setattr(packs, "UPLOAD_COUNT_MAX", 1)
+    monkeypatch.setattr(history, "NEWEST_COUNT", 2)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    return Site(tmp_path)
+
+
+def test_only_changes_are_sent_and_pruning_frees_the_space(site):
+    sent = [site.back_up(version)[0] for version in (1, 1, 2, 3, 4, 5)]
+    assert sent[1] == 0 < sent[2] < sent[0] - 8000
+    assert site.restorable() == [4, 5]
+    assert sum(site.files().values()) < 1.1 * (sent[0] + sent[2])
+
+
+def test_a_backup_takes_few_requests(tmp_path):
+    site = Site(tmp_path)
+    site.storage.requests.clear()
+    site.back_up(1)
+    site.restorable()
+    assert site.storage.requests == 2 * ["write"] + 4 * ["read"]
+
+
+def test_every_backup_survives_an_interruption_at_any_change(site):
+    site.back_up(1)
+    full_bytes, resumed = site.back_up(2)[0], set()
+    for change_count in count():
+        copy = Site(shutil.copytree(site.folder, site.folder.with_name(f"{site.folder.name}-{change_count}")))
+        copy.storage.changes_left = change_count
+        with suppress(KilledError):
+            copy.back_up(3)
+            break
+        copy.storage.changes_left = float("inf")
+        assert copy.restorable() in ([1, 2], [1, 2, 3], [2, 3])
+        resumed.add(copy.back_up(3)[0])
+        copy.back_up(4)
+        assert (copy.restorable(), len(copy.files("backups/*"))) == ([3, 4], 2)
+        assert sum(copy.files().values()) < 3 * full_bytes
+    assert change_count >= 7
+    assert 0 == min(resumed) < max(resumed) < full_bytes
+
+
+def test_that_check_fails_if_a_pack_is_deleted_before_its_objects_have_moved(site, monkeypatch):
+    site.back_up(1)
+    site.back_up(2)
+    monkeypatch.setattr(Packs, "_delete", lambda self, names: [site.storage.delete(self._path(name)) for name in names])
+    site.back_up(3)
+    with pytest.raises(NotFoundError):
+        site.restorable()
+
+
+@pytest.mark.parametrize("damage", ["table", "block", "truncated", "deleted"])
+def test_a_check_finds_damage_and_the_next_backup_repairs_it(site, damage):
+    site.back_up(1)
+    path = max(site.files(), key=site.files().get)
+    data = bytearray(path.read_bytes())
+    data[5 if damage == "table" else -5] ^= 1
+    path.unlink() if damage == "deleted" else path.write_bytes(data[: 5000 if damage == "truncated" else None])
+    with pytest.raises(NotFoundError, match="missing or damaged"):
+        site.restorable()
+    with site.opened(reads_data=True) as repository:
+        assert len(repository.damaged(repository.backups())) == 1
+    assert site.back_up(1)[1] == []
+    assert site.restorable() == [1, 1]
+
+
+def test_nothing_is_pruned_while_a_kept_backup_is_damaged(site):
+    site.back_up(1)
+    first = site.files("**/*")
+    site.back_up(2)
+    for path in site.files().keys() - first.keys():
+        path.unlink()
+    assert site.back_up(3)[1] == [2]
+    assert first.keys() <= site.files("**/*").keys()
+
+
+def test_pruning_without_a_cache_spares_other_writers_and_foreign_files(site):
+    other = WriterKey.derive(OWNER, "n2")
+    site.back_up(9, cache="other", key=other)
+    site.back_up(1)
+    foreign = [path.with_name("notes.partial") for path in (*site.files(), *site.files("backups/*"))]
+    for path in foreign:
+        path.touch()
+    for version in (2, 3):
+        site.back_up(version, cache=f"lost{version}")
+    assert (site.restorable(), site.restorable(other), all(path.exists() for path in foreign)) == ([2, 3], [9], True)
+
+
+def test_an_unmounted_disk_gets_no_files(site):
+    site.back_up(1)
+    (target := site.folder / "target").rename(site.folder / "away")
+    target.mkdir()
+    with pytest.raises(UnavailableError, match="no backup target"):
+        site.back_up(2)
+    assert list(target.iterdir()) == []
+
+
+def test_a_record_cannot_be_forged_in_the_owners_name():
+    forger = replace(WriterKey.derive(OTHER, "n1"), signer=KEY.signer, signature=KEY.signature)
+    envelope = Envelope.parse(encode_record(EMPTY, forger, [OWNER.public_key]))
+    with pytest.raises(DecodeError, match="authentication"):
+        envelope.open(open_keyring(envelope.sealed_keys, OWNER))
+
+
+@pytest.mark.parametrize("step_h", [-9000, 9000])
+def test_a_wrong_clock_neither_expires_nor_reorders_backups(step_h):
+    def name(number, hour):
+        return BackupName("shop", KEY.writer, number, (480_000 + hour) * HOUR_MS, 1)
+
+    before = kept([name(hour, hour) for hour in range(9000)], Schedule())
+    assert 40 <= len(before) <= 44
+    after = kept([*before, name(9000, 9000 + step_h), name(9001, 9001)], Schedule())
+    assert len(set(before) - set(after)) <= 6
+    assert candidates(after, until_ms=None, now_ms=0) == [name(9001, 9001)]
+    assert candidates(after, until_ms=name(0, 8990).taken_ms, now_ms=0) == [name(8990, 8990)]
+
+
+@pytest.mark.parametrize(
+    ("text", "location"),
+    [
+        ("/mnt/my disk", Location("directory", "/mnt/my disk")),
+        ("s3://bucket/a?region=eu", Location("s3", "bucket/a", region="eu")),
+        ("s3:http://[::1]:9000/bucket/", Location("s3", "bucket", "http://[::1]:9000")),
+        ("sftp://me@nas:2222/~/a%20b", Location("sftp", "a b", "nas", 2222, "me")),
+    ],
+)
+def test_locations(text, location):
+    assert parse_location(text) == location
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "sftp://me:hunter2@nas/a", "s3://id:hunter2/x@b", "s3://b?secret=hunter2", "s3:https://host", "sftp://a@-o/b", "b2:x"],
+)
+def test_invalid_locations_are_not_repeated(text):
+    with pytest.raises(UsageError) as raised:
+        find_access(text)
+    assert "hunter2" not in raised.value.message
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_credentials_come_from_a_file_as_people_save_it(tmp_path, encoding):
+    text = (
+        "[default]\r\naws_access_key_id = id \r\nexport AWS_SECRET_ACCESS_KEY='a=b#c'\r\nAWS_ENDPOINT_URL=https://s3.example/"
+    )
+    (tmp_path / "file").write_bytes(text.encode(encoding))
+    access = find_access("s3://bucket/a?region=eu", tmp_path / "file")
+    assert access == Access(location="s3:https://s3.example/bucket/a?region=eu", key_id="id", secret="a=b#c")
+    assert "a=b" not in repr(access)
