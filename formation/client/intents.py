@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from formation.core.errors import UnavailableError
+from formation.core.errors import NotFoundError, UnavailableError
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 _NETWORK_ID_SIZE_BYTES = 32
 _MS_PER_S = 1000
+# The limit of `ValueRemoved.seen`.
+_SEEN_COUNT_MAX = 64
 # How long to retry while a node is unreachable. A restart takes two or three seconds.
 ABSENCE_S_MAX = 10.0
 _RETRY_DELAY_S = (0.1, 0.2, 0.5, 1.0)
@@ -86,6 +89,21 @@ def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event
 
     intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
     return str(submit_with_retry(client, intent)["object_id"])
+
+
+def put_value(client: Client, signer: Signer, network_id: NetworkId, key: str, value: bytes | None) -> None:
+    """Write one of the account's values, or remove it."""
+    from formation.core.event import ValuePut, ValueRemoved
+
+    object_id = f"{signer.account_id}/{key}"
+    if value is not None:
+        sign_and_submit(client, signer, network_id, ValuePut(value=value), object_id)
+        return
+    with suppress(NotFoundError):
+        found = client.get("/v1/values", {"account": signer.account_id, "key": key, "level": "certified"})
+        seen = tuple(bytes.fromhex(dot) for dot in found["seen"])
+        for first in range(0, len(seen), _SEEN_COUNT_MAX):
+            sign_and_submit(client, signer, network_id, ValueRemoved(seen=seen[first : first + _SEEN_COUNT_MAX]), object_id)
 
 
 def retry_delays() -> Iterator[float]:

@@ -19,6 +19,7 @@ import formation.client
 from formation.client import cloud, volumes
 from formation.client.apps import api as apps
 from formation.client.backups import api as backups
+from formation.client.backups import targets
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.facts import Event, VmFacts
 
@@ -101,6 +102,11 @@ class Apps:
     up = _awaited(apps.Apps.up)
     rollback = _awaited(apps.Apps.rollback)
     down = _awaited(apps.Apps.down)
+    backup = _awaited(apps.Apps.backup)
+    list_backups = _awaited(apps.Apps.list_backups)
+    plan_restore = _awaited(apps.Apps.plan_restore)
+    apply_restore = _awaited(apps.Apps.apply_restore)
+    restore = _awaited(apps.Apps.restore)
     get = _awaited(apps.Apps.get)
     history = _awaited(apps.Apps.history)
     status = _awaited(apps.Apps.status)
@@ -133,6 +139,18 @@ class Volumes:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Targets:
+    """Places outside the cluster to which apps are backed up."""
+
+    sync: targets.Targets
+
+    add = _awaited(targets.Targets.add)
+    list = _awaited(targets.Targets.list)
+    remove = _awaited(targets.Targets.remove)
+    check = _awaited(targets.Targets.check)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Backups:
     """The cluster's backups."""
 
@@ -145,6 +163,11 @@ class Backups:
     export = _awaited(backups.Backups.export)
     import_file = _awaited(backups.Backups.import_file)
     remove = _awaited(backups.Backups.remove)
+
+    @property
+    def targets(self) -> Targets:
+        """This account's backup targets."""
+        return Targets(self.sync.targets)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ of secrets, which it protects from garbage collection, and never a secret itself
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 
 import msgspec
@@ -93,3 +94,11 @@ class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The newest is last. The newest one that was applied is always kept."""
     volumes: tuple[str, ...] = ()
     """The named volumes that any of its releases created. Only `down --volumes` deletes them."""
+
+
+def release_in_use(releases: Sequence[AppRelease]) -> AppRelease:
+    """Return the newest release that was not reverted. `down` replaces that outcome, but keeps the reason."""
+    for release in reversed(releases):
+        if release.outcome is not Outcome.REVERTED and not (release.outcome is Outcome.REMOVED and release.reason):
+            return release
+    return releases[-1]

@@ -171,6 +171,7 @@ async def start_services(services: trio.Nursery, node: Node) -> None:
     await services.start(node.net.run)
     await services.start(node.vmm.run)
     services.start_soon(node.dispatch.run)
+    services.start_soon(node.targets.run)
     services.start_soon(_advertise, node, addresses)
     services.start_soon(advertise_capacity, node.reads)
     services.start_soon(propose_ipv4_range, node.reads)
@@ -251,6 +252,7 @@ async def _start_api(services: trio.Nursery, node: Node) -> None:
             cells=node.cells,
             forward=node.forward,
             relay=node.relay,
+            targets=node.targets,
             key=node.key,
             dashboard=dashboard,
         )

@@ -38,6 +38,7 @@ from formation.net.service import NetService
 from formation.node.api.disks import DiskApi
 from formation.node.apps.routing import RoutingApi
 from formation.node.backups.api import serve_backups
+from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.join_server import JoinServer
 from formation.node.dispatch import Dispatch
@@ -102,6 +103,7 @@ class Node:
     cells: CellReader
     forward: RequestForwarder
     relay: ImageRelay
+    targets: BackupTargets
 
 
 def import_libp2p() -> None:
@@ -387,6 +389,7 @@ def assemble(
         submitter=IntentSubmitter(reads=reads, p2p=p2p),
         forward=RequestForwarder(reads=reads, p2p=p2p),
         relay=ImageRelay(reads=reads, p2p=p2p),
+        targets=BackupTargets(reads, pack),
         cells=CellReader(manifest=manifest, state=state, p2p=p2p, clock=clock, rng=rng),
     )
 

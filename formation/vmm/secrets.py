@@ -153,6 +153,13 @@ class SecretStore:
         await self._has_new_use.wait()
         self._has_new_use = trio.Event()
 
+    async def of_account(self, owner: str, digest: str) -> bytes:
+        """Return an account's encoded secrets, or raise `NotFoundError`."""
+        data = await trio.to_thread.run_sync(self._read, check_digest(digest))
+        if data is None or parse_secrets(data).account != owner:
+            raise NotFoundError("this node does not have the secrets")
+        return data
+
     async def sweep(self, is_up: Callable[[str], bool]) -> list[tuple[Digest, NodeId]]:
         """Delete the secrets that are unused or not allowed here, and return the copies to make now."""
         now_s = trio.current_time()

@@ -58,6 +58,7 @@ OTHER_PURE = """
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     node/owner/entries node/owner/notices node/owner/problem node/queries/problems
     vmm/copies/keeping vmm/copies/objects/wire
+    backup/target/history backup/target/location backup/target/pack node/backups/targets/settings
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
     vmm/machine/restart vmm/machine/states vmm/machine/status vmm/machine/steps vmm/machine/transition
 """
@@ -70,7 +71,10 @@ IMPORTERS = {
     "pyroute2": ("net/linux/netlink",),
     "acme": ("net/ingress/acme_authority",),
     "dns": ("net/dns/cache", "net/ingress/domain_check", "p2p/discovery/mdns_wire"),
-    "sqlite3": ("state/store/sqlite",),
+    "sqlite3": (
+        "backup/target/pack_index",
+        "state/store/sqlite",
+    ),
     "cbor2": ("core/codec",),
     "nacl": ("client/key_forms", "core/codec", "core/crypto/keys", "core/crypto/sealed_box", "core/crypto/wireguard_key"),
     "mnemonic": ("client/key_forms",),

@@ -114,6 +114,7 @@ from formation.core.event.sleep import VmSleepSet, VmSlept
 from formation.core.event.state import Seat
 from formation.core.event.updates import LocalPortsLeased, VmRedefined, VmTrialEnded, VmTrialRequested
 from formation.core.event.volumes import (
+    RestoredVolume,
     VolumeAttached,
     VolumeCreated,
     VolumeDeleted,
@@ -123,6 +124,7 @@ from formation.core.event.volumes import (
     VolumeRecovered,
     VolumeReleased,
     VolumeResized,
+    VolumesRestored,
     VolumeTaken,
 )
 from formation.core.event.voters import LevelRaised, Motion, NodeLeft, VoterApproved
@@ -389,6 +391,7 @@ EVENTS: tuple[Event, ...] = (
     VolumeTaken(volume_id=VOLUME_ID, disk_id="disk-ab3de5gh7j", taken_ms=1),
     VolumeReleased(volume_id=VOLUME_ID, disk_id="disk-ab3de5gh7j", used_mib=33, written_ms=1),
     VolumePurged(volume_id=VOLUME_ID),
+    VolumesRestored(volumes=(RestoredVolume(name="data", size_gib=10, node_id=USER.node_id, disk_id="disk-aaaaaaaaaa"),)),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 

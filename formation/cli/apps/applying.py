@@ -18,7 +18,7 @@ from formation.core.model.ingress import proof_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.client.apps.api import Apps
+    from formation.client.apps.api import Apps, Deployment
     from formation.client.apps.progress import AppProgress, OnProgress
     from formation.client.apps.proposal import AppPlan
 
@@ -92,9 +92,7 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
     cli.out.line(
         f"{done.name} is up" + (f": release {done.release}." if done.has_changed else " to date: nothing has changed.")
     )
-    width = max((len(each.service) for each in done.urls), default=0)
-    for each in done.urls:
-        cli.out.line(f"  {each.service:<{width}}  {each.url}" + (f"  ({each.problem})" if each.problem else ""))
+    print_urls(cli, done)
     for route in plan.as_dict()["routes"]:
         if route["to"] and not (route["name"].isdigit() or route["name"].endswith(".internal")):
             proof = f"{proof_name(route['name'])} TXT {cli.signer().account_id}"
@@ -105,6 +103,13 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
         if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
             print_key_warning(cli)
     return 0
+
+
+def print_urls(cli: Cli, done: Deployment) -> None:
+    """Print where an app's services are reached."""
+    width = max((len(each.service) for each in done.urls), default=0)
+    for each in done.urls:
+        cli.out.line(f"  {each.service:<{width}}  {each.url}" + (f"  ({each.problem})" if each.problem else ""))
 
 
 @contextmanager

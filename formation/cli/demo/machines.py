@@ -53,10 +53,12 @@ class Machines:
         assert self._cluster is not None
         return self._cluster
 
-    def found(self, cluster_name: str, name: str, addresses: Sequence[str] = LOOPBACK) -> LocalNode:
+    def found(
+        self, cluster_name: str, name: str, addresses: Sequence[str] = LOOPBACK, *, options: Sequence[str] = ()
+    ) -> LocalNode:
         """Create a cluster on a new machine, and wait until its node runs."""
         # The founder builds from this user's cache. The others start empty, so they really pull what they boot.
-        node = self._set_up(name, addresses, ("init", "--network", cluster_name), settings=())
+        node = self._set_up(name, addresses, ("init", "--network", cluster_name, *options), settings=())
         manifest = self.folder / "network.toml"
         shutil.copy(node.folder / "network.toml", manifest)
         config = self.folder / "config.toml"

@@ -36,7 +36,7 @@ SECTIONS = {
         "up": _entry("Deploy an app from a Compose file.", "apps.up"),
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
-        "app": _entry("Inspect and roll back apps.", "apps.inspect apps.logs apps.rollback"),
+        "app": _entry("Inspect, roll back and restore apps.", "apps.inspect apps.logs apps.rollback apps.backup"),
     },
     "Monitoring": {
         "status": _entry("Show node and cluster status.", "node.status"),
@@ -56,7 +56,8 @@ SECTIONS = {
         "image": _entry("Manage images.", "image.show image.build image.tag image.history image.manage image.import_export"),
         "job": _entry("Inspect and run jobs.", "apps.jobs"),
         "backup": _entry(
-            "Manage backups of VMs.", "storage.backup storage.backup_restore storage.backup_files storage.backup_browse"
+            "Manage backups and their targets.",
+            "storage.backup storage.backup_restore storage.backup_files storage.backup_target storage.backup_browse",
         ),
         "volume": _entry("Manage volumes that outlive VMs.", "storage.volume"),
         "disk": _entry("Manage retained disks.", "vm.disk"),

@@ -11,20 +11,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from formation.core.errors import NotFoundError, UsageError
+from formation.core.errors import NotFoundError, UsageError, error_from_code
 
 if TYPE_CHECKING:
+    from formation.client.apps.backups.choice import Source
+    from formation.client.apps.backups.plan import RestorePlan
     from formation.client.apps.logs import LogLine
     from formation.client.apps.progress import OnProgress
     from formation.client.apps.proposal import AppPlan
     from formation.client.apps.removal import Removal
     from formation.client.apps.session import Session
     from formation.client.apps.urls import Endpoint
+    from formation.client.backups import files
     from formation.client.images.session import ImageSession
     from formation.client.keystore import Signer
     from formation.client.node import Client
     from formation.compose.definition import AppDefinition
     from formation.core.app import AppRecord, AppRelease
+    from formation.core.crypto.keys import KeyPair
 
 StrPath = str | os.PathLike[str]
 
@@ -148,15 +152,12 @@ class Apps:
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
         from formation.client.apps.operations import apply_plan
-        from formation.client.apps.status import app_vms
-        from formation.client.apps.urls import app_urls
 
         session = self._session(plan.name)
         number, has_changed = apply_plan(
             session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
         )
-        urls = app_urls(self._api, session.owner, app_vms(self._api, session.owner, plan.name))
-        return Deployment(name=plan.name, release=number, has_changed=has_changed, urls=urls)
+        return self._deployment(session, number, has_changed=has_changed)
 
     def up(
         self,
@@ -221,6 +222,73 @@ class Apps:
         session = self._session(name)
         return remove(session, prepare_removal(session, volumes=volumes), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 
+    def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[dict[str, Any], ...]:
+        """Back up an app to all targets, and return a row for each. Without a target, the backup stays in the cluster.
+
+        Raises:
+          FormationError: a target failed. The others have the backup.
+        """
+        from formation.client.backups.targets import Targets
+
+        if not (rows := Targets(self._api, self._find_signer).back_up(name, on_progress=on_progress)):
+            from formation.client.apps.backups.points import take_points
+
+            return ({"target": "", "node": "", "taken_ms": take_points(self._session(name), on_progress), "sent_bytes": 0},)
+        if failed := [row for row in rows if "failure" in row]:
+            lines = [f"the backup of {name} to {row['target']} failed: {row['failure']['message']}" for row in failed]
+            lines += [f"{row['target']} has the backup" for row in rows if row not in failed]
+            raise error_from_code(failed[0]["failure"]["code"], "\n".join(lines), failed[0]["failure"].get("hint", ""))
+        return rows
+
+    def list_backups(
+        self, name: str, *, source: Source | None = None, warn: Callable[[str], None] = lambda _: None
+    ) -> tuple[dict[str, Any], ...]:
+        """List the times to which an app can be restored. `warn` receives why a target was left out."""
+        from formation.client.apps.backups.choice import Finder
+
+        finder = Finder(self._session(name), source, self._find_signer().key)
+        for doubt in finder.doubts:
+            warn(doubt.message)
+        return tuple(finder.rows())
+
+    def plan_restore(
+        self, name: str, *, at: str | None = None, source: Source | None = None, key: KeyPair | None = None
+    ) -> RestorePlan:
+        """Choose a backup, and plan its restore. Nothing is changed.
+
+        Args:
+          at: a time such as `2h` or `2026-01-31T12:00`; by default the last backup.
+          source: a target's name or a location; by default the connected node's targets, and the cluster's points.
+          key: the key that opens the backup, if it is not the account's current one.
+        """
+        from formation.client.apps.backups.plan import plan_restore
+
+        return plan_restore(self._session(name), source, at, key or self._find_signer().key)
+
+    def apply_restore(
+        self, plan: RestorePlan, *, yes: bool = False, timeout_s: float | None = None, on_progress: OnProgress | None = None
+    ) -> Deployment:
+        """Restore an app, and wait until its services are healthy. The arguments are as for `apply`."""
+        from formation.client.apps.backups.restore import Restore
+        from formation.client.apps.progress import Reporter
+
+        if plan.questions and not yes:
+            raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
+        session = self._session(plan.name)
+        return self._deployment(session, Restore(session, plan, Reporter(on_progress), timeout_s).run(), has_changed=True)
+
+    def restore(
+        self,
+        name: str,
+        *,
+        yes: bool = False,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
+        **options: Any,
+    ) -> Deployment:
+        """Restore an app: `plan_restore` with these `options`, and then `apply_restore`."""
+        return self.apply_restore(self.plan_restore(name, **options), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+
     def get(self, name: str) -> AppRecord:
         """Return an app's record. Raises `NotFoundError` if there is none."""
         from formation.client.apps.records import get_app
@@ -252,6 +320,13 @@ class Apps:
         from formation.client.apps.records import list_apps
 
         return list_apps(self._api, self._find_signer().account_id)
+
+    def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:
+        from formation.client.apps.status import app_vms
+        from formation.client.apps.urls import app_urls
+
+        urls = app_urls(self._api, session.owner, app_vms(self._api, session.owner, session.name))
+        return Deployment(name=session.name, release=number, has_changed=has_changed, urls=urls)
 
     def _session(self, name: str) -> Session:
         from formation.client.apps.session import Session

@@ -30,7 +30,7 @@ from formation.client.volumes import RELEASE_TIMEOUT_S
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError
 from formation.core.event import ClaimMade, ClaimReleased, PointNamed, VmDeleted
-from formation.core.event.volumes import VolumeAttached, VolumeCreated
+from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeKept
 from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
 from formation.core.model.workload.member import AppMember
@@ -80,6 +80,8 @@ class Deployer:
         self._waiter = Waiter(session, report, timeout_s)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
+        self.backed_up: set[str] = set()
+        """The VMs of which it has taken any point."""
         self.points: dict[str, str] = {}
         """For each VM, the name of the point that was taken before this release changed it."""
 
@@ -224,6 +226,8 @@ class Deployer:
                 self._take_point(step)
             case steps.DeleteVm():
                 self._delete(step.name)
+            case steps.AdoptVolumes():
+                return self._adopt(step)
             case steps.SetAliases():
                 target = step.name if step.is_service else self._vm(step.name).record.vm_id
                 entry = Aliases(Network(session.owner, step.network), target, step.names)
@@ -275,6 +279,18 @@ class Deployer:
             yield f"the release of volume {name}"
         self._session.submit(VolumeAttached(volume=step.volume), self._vm(step.name).record.vm_id)
 
+    def _adopt(self, step: steps.AdoptVolumes) -> Wait:
+        vm = self._waiter.vms.get(step.name)
+        if vm is None or vm.record.vm_id != step.vm_id or vm.record.status.has is None:
+            raise ConflictError(f"{step.name} has changed, or has not got its disks yet", hint="run the command again")
+        with self._report.task("", f"took over the volumes of {step.name}"):
+            for name in sorted({volume.name for volume in vm.spec.volumes} - set(vm.spec.named_volumes)):
+                self._session.submit(VolumeKept(name=name), step.vm_id)
+            if not vm.has_ended and vm.spec.desired is not Desired.STOPPED:
+                self._desire(vm, Desired.STOPPED)
+                yield from self._waiter.stopped(step.name)
+            self._session.submit(VmDeleted(), step.vm_id)
+
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)
         if vm is None or step.name in self.points:
@@ -309,6 +325,7 @@ class Deployer:
             self.points[vm.spec.name], done = name, f"{done} as {name}"
         else:
             backups.take_point(vm_id, on_progress=tick)
+        self.backed_up.add(vm.spec.name)
         self._report("done", service_of(vm.spec), done, since_s=started_s)
 
     def _named_points(self, vm_id: str) -> dict[int, int]:

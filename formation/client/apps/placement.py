@@ -13,7 +13,7 @@ from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, ObservedVm
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.release import request_for
-from formation.client.apps.planning.steps import CreateVm, DeleteVm, Plan, Problem, RedefineVm, Target
+from formation.client.apps.planning.steps import AdoptVolumes, CreateVm, DeleteVm, Plan, Problem, RedefineVm, Target
 from formation.client.apps.session import Session
 from formation.core.model.restriction import permits
 from formation.core.spec import LOCAL_MESH_LABELS, Cordon, VmSpec
@@ -34,7 +34,11 @@ def plan_with_placement(
     free = {node_id: _free_of(row) for node_id, row in nodes.items()}
     candidates = [_candidate(session, spec, observed, nodes) for spec in _new_vms(plan)]
     found = _estimate(plan, observed, candidates, free)
-    deleted = [observed.vms[step.name] for step in plan.steps if isinstance(step, DeleteVm) and step.name in observed.vms]
+    deleted = [
+        observed.vms[step.name]
+        for step in plan.steps
+        if isinstance(step, DeleteVm | AdoptVolumes) and step.name in observed.vms
+    ]
     deleted = [vm for vm in deleted if vm.node_id in free and not vm.spec.stands_in_for]
     # The nodes judge by what exists now, so their verdict is not final if the plan deletes something.
     removes_first = bool(deleted and (found.problems or found.doubts))

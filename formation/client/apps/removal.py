@@ -56,10 +56,7 @@ def remove(
         raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
     observed, report = removal.observed, Reporter(on_progress)
     number = observed.number
-    if observed.releases and observed.releases[-1].outcome is not Outcome.REMOVED:
-        # This comes first, because it stops an `up` that is in progress.
-        event = AppConcluded(name=session.name, number=number, outcome=Outcome.REMOVED, reason=observed.releases[-1].reason)
-        session.submit(event, session.owner)
+    mark_removed(session, observed)
     deployer = Deployer(session, report, number=number, timeout_s=timeout_s, is_removal=True)
     # The second pass finds a VM that such an `up` was just creating.
     for _ in range(2):
@@ -75,3 +72,10 @@ def remove(
     if removal.forgets_history and observed.app is not None:
         session.submit(AppRemoved(name=session.name, after=number), session.owner)
     return removal
+
+
+def mark_removed(session: Session, observed: Observed) -> None:
+    """Record that an app is down. This comes before its VMs are deleted, because it stops an `up` that is in progress."""
+    if observed.releases and (newest := observed.releases[-1]).outcome is not Outcome.REMOVED:
+        event = AppConcluded(name=session.name, number=newest.number, outcome=Outcome.REMOVED, reason=newest.reason)
+        session.submit(event, session.owner)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -12,9 +11,8 @@ import msgspec
 
 from formation.client.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
 from formation.client.apps.records import get_app
-from formation.client.intents import build_signed_intent, network_id_of, sign_and_submit, sign_permit
-from formation.core.errors import NotFoundError
-from formation.core.event import Event, ValuePut, ValueRemoved, event_body
+from formation.client.intents import build_signed_intent, network_id_of, put_value, sign_and_submit, sign_permit
+from formation.core.event import Event, event_body
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
 from formation.core.spec import VmPhase, VmRecord
@@ -23,9 +21,6 @@ if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.client.node import Client
     from formation.core.ids import NetworkId
-
-# The limit of `ValueRemoved.seen`.
-_SEEN_COUNT_MAX = 64
 
 
 class Session:
@@ -46,14 +41,7 @@ class Session:
 
     def put(self, key: str, value: bytes | None) -> None:
         """Write one of the account's values, or remove it."""
-        if value is not None:
-            self.submit(ValuePut(value=value), f"{self.owner}/{key}")
-            return
-        with suppress(NotFoundError):
-            found = self.api.get("/v1/values", {"account": self.owner, "key": key, "level": "certified"})
-            seen = tuple(bytes.fromhex(dot) for dot in found["seen"])
-            for first in range(0, len(seen), _SEEN_COUNT_MAX):
-                self.submit(ValueRemoved(seen=seen[first : first + _SEEN_COUNT_MAX]), f"{self.owner}/{key}")
+        put_value(self.api, self.signer, self._network_id, key, value)
 
     def sign(self, event: Event) -> bytes:
         """Sign an event without submitting it."""

@@ -15,7 +15,9 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from formation.client.backups.jobs import await_line
 from formation.client.backups.lookup import Record, check_point_name, pick_point, pick_set
+from formation.client.backups.targets import Targets
 from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
@@ -51,6 +53,17 @@ class Backups:
     _api: Client
     _find_signer: Callable[[], Signer]
 
+    @property
+    def targets(self) -> Targets:
+        """The places outside the cluster to which this account's apps are backed up."""
+        return Targets(self._api, self._find_signer)
+
+    def own_keys(self) -> tuple[bytes, ...]:
+        """Return the public keys for which this account's backups are encrypted."""
+        signer = self._find_signer()
+        recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
+        return tuple(filter(None, (signer.key.public_key, recovery_key)))
+
     def list(self) -> tuple[dict[str, Any], ...]:
         """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
         return tuple(self._api.rows("/v1/backups", "backups"))
@@ -82,7 +95,7 @@ class Backups:
     def take_point(self, vm_id: str, *, on_progress: OnProgress | None = None) -> int:
         """Take a point of the VM with this id, to which the retention rule applies, and return its number."""
         path, permit = f"/v1/backups/{segment(vm_id)}/points", self._permit("backup.create", vm_id)
-        return int(_await_line(self._api.post_stream(path, {}, (), permit=permit), "result", on_progress)["number"])
+        return int(await_line(self._api.post_stream(path, {}, (), permit=permit), "result", on_progress)["number"])
 
     def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> dict[str, Any]:
         """Take a point of the VM with this id, and keep it until it is removed. The name defaults to the time in UTC.
@@ -288,7 +301,7 @@ class Backups:
           UsageError: the file is not a backup, or is damaged or truncated.
           DeniedError: the key does not open it, or the account may not store data on the node.
         """
-        from formation.client.backups.files import VerifiedFile, no_progress, read_chunks
+        from formation.client.backups.files import VerifiedFile, no_progress, read_chunks, sealed_to
         from formation.core.codec import decode
         from formation.core.event.copies import BackupImported, Receipt, import_set_id
         from formation.core.ids import check_label
@@ -296,8 +309,7 @@ class Backups:
         signer = self._find_signer()
         file = VerifiedFile(read_chunks(source, what), key or signer.key, what=what)
         header, name = file.header, check_label(file.header.name if name is None else name, what="--name")
-        recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
-        sealed_keys = file.sealed_to([each for each in (signer.key.public_key, recovery_key) if each])
+        sealed_keys = sealed_to(file.keyring, self.own_keys())
         set_id = import_set_id(signer.account_id, header.root)
         body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
         lines = self._api.post_stream(f"/v1/backups/{set_id}/import", {}, body, permit=self._permit("backup.import", set_id))
@@ -308,7 +320,7 @@ class Backups:
             taken_ms=header.taken_ms,
             size_bytes=file.manifest.size_bytes,
             image=header.image,
-            receipt=decode(b64decode(_await_line(lines, "receipt", on_progress)), Receipt),
+            receipt=decode(b64decode(await_line(lines, "receipt", on_progress)), Receipt),
         )
         self._submit(event, set_id)
         return dict(self._api.get(f"/v1/backups/{set_id}"))
@@ -338,7 +350,7 @@ class Backups:
         while True:
             began_s, chunks, rest = time.monotonic(), self._read(backups, point, "export", query), bytearray()
             try:
-                _await_line(_leading_lines(chunks, rest), "result", on_progress)
+                await_line(_leading_lines(chunks, rest), "result", on_progress)
             except (DeniedError, NotFoundError, UnavailableError):
                 renewal_count += 1
                 if time.monotonic() - began_s < RENEW_AFTER_S or renewal_count > RENEWAL_COUNT_MAX:
@@ -385,15 +397,3 @@ def _leading_lines(chunks: Iterator[bytes], rest: bytearray) -> Iterator[dict[st
             yield line
         if len(rest) > LINE_SIZE_MAX_BYTES:
             return
-
-
-def _await_line(lines: Iterator[dict[str, Any]], key: str, on_progress: OnProgress | None) -> Any:
-    """Return the value of `key` in the first line of a job that has it. Report the lines before it, and raise an error line."""
-    for line in lines:
-        if isinstance(error := line.get("error"), dict):
-            raise error_from_code(str(error.get("code", "")), str(error.get("message", "")), str(error.get("hint", "")))
-        if key in line:
-            return line[key]
-        if on_progress is not None:
-            on_progress(str(line.get("activity", "")), int(line.get("done_bytes", 0)), int(line.get("total_bytes", 0)))
-    raise UnavailableError("the node ended the request without a result", hint="see formation node logs, then try again")

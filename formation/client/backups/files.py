@@ -56,6 +56,14 @@ def unseal(sealed_keys: Sequence[SealedKeys], key: KeyPair, *, what: str) -> Key
         return open_keyring(sealed_keys, key)
 
 
+def sealed_to(keyring: Keyring, public_keys: Sequence[bytes]) -> tuple[SealedKeys, ...]:
+    """Seal a point's keys to other keys. A VM with a long history has more of them than fit into one box."""
+    keys = keyring.keys
+    parts = [Keyring(keys[at : at + SEALED_KEY_COUNT_MAX]) for at in range(0, len(keys), SEALED_KEY_COUNT_MAX)]
+    # The newest generations come last.
+    return tuple(seal_keyring(part, key) for part in parts[-(SEALED_COUNT_MAX // len(public_keys)) :] for key in public_keys)
+
+
 @contextmanager
 def invalid_content(what: str) -> Iterator[None]:
     """Name the point or file in the error for content that does not decrypt or decode."""
@@ -95,15 +103,6 @@ class VerifiedFile:
             # The header is not authenticated, and another image would get the VM's disks and secrets.
             if self.attachment.spec.image != self.header.image:
                 raise DecodeError("its image is not the one that the VM ran")
-
-    def sealed_to(self, public_keys: Sequence[bytes]) -> tuple[SealedKeys, ...]:
-        """Seal the file's keys to other keys. A VM with a long history has more of them than fit into one box."""
-        keys = self.keyring.keys
-        parts = [Keyring(keys[at : at + SEALED_KEY_COUNT_MAX]) for at in range(0, len(keys), SEALED_KEY_COUNT_MAX)]
-        # The newest generations come last.
-        return tuple(
-            seal_keyring(part, key) for part in parts[-(SEALED_COUNT_MAX // len(public_keys)) :] for key in public_keys
-        )
 
     def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""

@@ -79,7 +79,7 @@ def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exa
     for point in reversed(points):
         if wanted is not None and text and text in (str(point["number"]), point["name"]):
             return dict(point)
-    until_ms = None if wanted is None or is_exact else _parse_time_ms(text, now_ms)
+    until_ms = None if wanted is None or is_exact else parse_time_ms(text, now_ms)
     if wanted is not None and until_ms is None:
         raise NotFoundError(f"{backups['name']} has no point {text[:80]!r}", hint=hint)
     held = [point for point in points if point["holders"] and (until_ms is None or point["taken_ms"] <= until_ms)]
@@ -94,7 +94,7 @@ def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exa
 def check_point_name(name: str) -> str:
     """Return a name for a point, or raise UsageError if it is invalid or could be mistaken for a number or a time."""
     check_label(name, what="point name")
-    if name.isdigit() or _parse_time_ms(name, 0) is not None:
+    if name.isdigit() or parse_time_ms(name, 0) is not None:
         raise UsageError(f"point name: {name!r} could be mistaken for a number or a time", hint=f"write at-{name}")
     return name
 
@@ -104,7 +104,8 @@ def time_text(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _parse_time_ms(text: str, now_ms: int) -> int | None:
+def parse_time_ms(text: str, now_ms: int) -> int | None:
+    """Parse a time as `pick_point` does; None if the text is not one."""
     if ago := _AGO.fullmatch(text):
         return now_ms - int(ago[1]) * _UNIT_S[ago[2]] * 1000
     if not _DATE.match(text):

@@ -93,6 +93,8 @@ def plan_new_vm(
         changes.append("its secrets are not in the point, so it starts without them")
     if stored.app is not None:
         changes.append(f"it is not part of the app {stored.app.app}, and waits for no other VM")
+        if name == stored.name and stored.named_volumes:
+            changes.append("the app's next formation up takes over its volumes")
     if stored.scaling is not None:
         changes.append(f"it is a single VM, not a replica of {stored.scaling.service}")
     changes += [

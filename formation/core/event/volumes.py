@@ -6,9 +6,11 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
+from formation.core.app import APP_VOLUME_COUNT_MAX
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, Writer
 from formation.core.grants import Role
 from formation.core.intent import TIME_MS_MAX, TimeMs
+from formation.core.model.copies import PointRef
 from formation.core.model.volume import DiskId, VolumeId
 from formation.core.spec import DISK_GIB_MAX, VolumeSpec
 
@@ -61,6 +63,26 @@ class VolumeRecovered(VolumeEvent, frozen=True, kw_only=True):
     volume_id: VolumeId
     node_id: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """The node that restores the point; empty: the volume starts empty."""
+
+
+class RestoredVolume(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A named volume's new data: a retained set on the node, or else a point."""
+
+    name: Name
+    size_gib: SizeGib
+    node_id: Annotated[str, msgspec.Meta(max_length=128)]
+    only_on: tuple[str, ...] = ()
+    point: PointRef | None = None
+    disk_id: DiskId = ""
+    used_mib: Annotated[int, msgspec.Meta(ge=0, le=DISK_GIB_MAX * 1024)] = 0
+
+
+class VolumesRestored(VolumeEvent, frozen=True, kw_only=True):
+    """The owner gives new or detached volumes the data of a backup, all or none. Their present files are retained."""
+
+    verb, since = "volumes.restored", "0.3.0"
+
+    volumes: Annotated[tuple[RestoredVolume, ...], msgspec.Meta(max_length=APP_VOLUME_COUNT_MAX)]
 
 
 class VolumeAttached(VolumeEvent, frozen=True, kw_only=True):
@@ -130,4 +152,5 @@ VOLUME_EVENT_TYPES: tuple[type[Event], ...] = (
     VolumeTaken,
     VolumeReleased,
     VolumePurged,
+    VolumesRestored,
 )

@@ -53,6 +53,7 @@ from formation.node.apps.routing import RoutingApi
 from formation.node.backups.api import backup_routes
 from formation.node.backups.keys_api import BackupKeysApi
 from formation.node.backups.records import BackupRecords
+from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.volumes import VolumeRecords
 from formation.node.cluster.leave_api import LeaveApi
 from formation.node.cluster.recovery import RecoveryApi
@@ -116,6 +117,7 @@ class ApiParts:
     cells: CellReader
     forward: RequestForwarder
     relay: ImageRelay
+    targets: BackupTargets
     key: KeyPair
     dashboard: Dashboard = field(default_factory=Dashboard)
 
@@ -160,7 +162,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *SleepApi(reads).routes(),
         *DiskApi(reads).routes(),
         *BackupRecords(reads).routes(),
-        *backup_routes(reads, parts.pack, parts.submitter),
+        *backup_routes(reads, parts.pack, parts.submitter, parts.targets),
         *VolumeRecords(reads).routes(),
         *AppRecords(reads).routes(),
         *RoutingApi(reads).routes(),

@@ -9,6 +9,8 @@ from formation.node.backups.access import is_read_permitted
 from formation.node.backups.create import PointRequests
 from formation.node.backups.export import PointExports
 from formation.node.backups.imports import PointImports
+from formation.node.backups.targets.api import TargetApi
+from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import JSON_LINES, ApiRoute
 from formation.node.queries.node import NodeQueries
 from formation.node.submit import IntentSubmitter
@@ -21,7 +23,9 @@ def serve_backups(reads: NodeQueries) -> None:
     reads.vmm.copies.transfer.allow_readers(partial(is_read_permitted, reads))
 
 
-def backup_routes(reads: NodeQueries, pack: PackService, submitter: IntentSubmitter) -> tuple[ApiRoute, ...]:
+def backup_routes(
+    reads: NodeQueries, pack: PackService, submitter: IntentSubmitter, targets: BackupTargets
+) -> tuple[ApiRoute, ...]:
     """Return the HTTP routes. Each needs a permit of the owner."""
     exports, imports, point = (
         PointExports(reads, pack),
@@ -33,4 +37,5 @@ def backup_routes(reads: NodeQueries, pack: PackService, submitter: IntentSubmit
         ApiRoute("GET", f"{point}/root", exports.get_point_root, into_guest=True),
         ApiRoute("GET", f"{point}/export", exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
         ApiRoute("POST", "/v1/backups/{id}/import", imports.post_import, takes_stream=True, body=MEDIA_TYPE, answer=JSON_LINES),
+        *TargetApi(reads, pack, imports, targets).routes(),
     )

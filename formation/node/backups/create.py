@@ -1,57 +1,27 @@
 """Takes a point of a VM on request, through any node.
 
-On `/formation/backup/1` the caller sends the owner's permit in a frame. The runner sends an empty frame as a sign of life while
-it works, and then a frame that holds a response as to a request, whose payload is the point's `PointRef`.
+The job on `/formation/backup/1` takes the owner's permit, and returns the point's `PointRef`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
-
-import trio
+from typing import Any
 
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, NotFoundError, UnavailableError
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.node.backups.access import CREATE_VERB, check_permit
+from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendLine
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, parse_permit
+from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import NodeQueries
-from formation.p2p.limits.concurrency import Slots
-from formation.p2p.router.framing import receive_frame, send_frame
-from formation.p2p.router.handlers import run_while
-from formation.p2p.transport import ByteStream
-from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES, AnswerDecoder, encode_error, encode_response
-
-T = TypeVar("T")
+from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
 
 PROTOCOL = "/formation/backup/1"
-PERMIT_TIMEOUT_S = 10.0
-# Also the rate of the progress lines.
-HEARTBEAT_S = 1.0
-SILENCE_S_MAX = 60.0
 RESPONSE_SIZE_MAX_BYTES = ERROR_SIZE_MAX_BYTES + 16
-# The runner takes the points of one VM in sequence, so further requests only wait.
-STREAM_COUNT_MAX = 32
-STREAM_PER_PEER_MAX = 8
-
-
-async def with_heartbeat(work: Callable[[], Awaitable[T]], beat: Callable[[], Awaitable[None]]) -> T:
-    """Run `work`, and call `beat` every HEARTBEAT_S meanwhile."""
-
-    async def beat_until_gone() -> None:
-        try:
-            while True:
-                await trio.sleep(HEARTBEAT_S)
-                await beat()
-        except UnavailableError:
-            return
-
-    return await run_while(work, beat_until_gone)
 
 
 class PointRequests:
@@ -59,11 +29,10 @@ class PointRequests:
 
     def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
-        self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
 
     def serve(self) -> None:
         """Register the peer protocol."""
-        self._reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        serve_jobs(self._reads, PROTOCOL, self._serve)
 
     async def post_point(self, request: RouteRequest) -> RouteResponse:
         """Take a point of the VM with this id. The last line's `result` identifies it. Requires a `backup.create` permit.
@@ -109,38 +78,16 @@ class PointRequests:
         return vm
 
     async def _request(self, node_id: NodeId, vm: VmRecord, permit: bytes) -> PointRef:
-        try:
-            stream = await self._reads.p2p.open_stream(node_id, PROTOCOL)
-            try:
-                await send_frame(stream, permit)
-                response = b""
-                while not response:
-                    with trio.fail_after(SILENCE_S_MAX):
-                        response = await receive_frame(stream, size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
-            finally:
-                await trio.aclose_forcefully(stream)  # type: ignore[arg-type] # it has `aclose`
-        except (UnavailableError, trio.TooSlowError) as exc:
-            raise UnavailableError(
-                f"cannot back up {vm.spec.name}: its node {self._reads.node_name(node_id)} is unreachable or runs an "
-                "older version",
-                hint=f"formation backup list {vm.spec.name} shows the points that exist",
-            ) from exc
-        payload = AnswerDecoder(size_max_bytes=RESPONSE_SIZE_MAX_BYTES).feed(response)
-        if payload is None:
-            raise DecodeError(f"node {self._reads.node_name(node_id)} sent an incomplete response")
+        error = UnavailableError(
+            f"cannot back up {vm.spec.name}: its node {self._reads.node_name(node_id)} is unreachable or runs an older version",
+            hint=f"formation backup list {vm.spec.name} shows the points that exist",
+        )
+        payload = await request_job(
+            self._reads, node_id, PROTOCOL, permit, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
+        )
         return decode(payload, PointRef)
 
-    async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
-        try:
-            with self._slots.take(caller):
-                with trio.move_on_after(PERMIT_TIMEOUT_S) as waiting:
-                    raw = await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES)
-                if waiting.cancelled_caught:
-                    return
-                vm_id = parse_permit(raw).intent.object_id
-                await self._reads.state.checked(lambda: self._authorize(raw, vm_id))
-                work = partial(self._reads.vmm.copies.copier.copy_now, vm_id)
-                response = encode_response(encode(await with_heartbeat(work, partial(send_frame, stream, b""))))
-        except FormationError as exc:
-            response = encode_error(exc)
-        await send_frame(stream, response)
+    async def _serve(self, _: NodeId, raw: bytes) -> bytes:
+        vm_id = parse_permit(raw).intent.object_id
+        await self._reads.state.checked(lambda: self._authorize(raw, vm_id))
+        return encode(await self._reads.vmm.copies.copier.copy_now(vm_id))

@@ -19,7 +19,7 @@ from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.node.backups.access import readable_point
-from formation.node.backups.create import with_heartbeat
+from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendBytes, SendLine, StreamedResponse, stream_job
 from formation.node.queries.node import NodeQueries
 from formation.pack.oci.layout import ImageBundle
@@ -103,17 +103,8 @@ class PointExports:
         return StreamedResponse(MEDIA_TYPE, run)
 
     async def _bundle(self, digest: str) -> ImageBundle:
-        record = self._reads.state.view.image(digest)
-        try:
-            if record is None:
-                raise NotFoundError("the cluster has no record of it")
-            await self._pack.resolve_image(digest, holders=tuple(map(NodeId, record.holders)), progress=lambda _: None)
-        except (NotFoundError, UnavailableError) as exc:
-            raise UnavailableError(
-                f"cannot get the point's image {digest[:19]}: {exc.message}",
-                hint="start a node that has the image, or export only the disks with --no-image",
-            ) from exc
-        return await self._pack.export_image(digest, key=self._reads.vmm.copies.context.key, built_by=record.built_by)
+        hint = "start a node that has the image, or export only the disks with --no-image"
+        return await bundle_image(self._reads, self._pack, digest, hint=hint)
 
     async def _fetch(
         self, backups: BackupSet, point: Point, permit: bytes, status: dict[str, Any], *, index_only: bool = False
@@ -174,3 +165,15 @@ class PointExports:
                 for start in range(0, len(piece), IMAGE_PIECE_SIZE_MAX_BYTES):
                     await send(writer.record(Kind.IMAGE, piece[start : start + IMAGE_PIECE_SIZE_MAX_BYTES]))
         await send(writer.end())
+
+
+async def bundle_image(reads: NodeQueries, pack: PackService, digest: str, *, hint: str) -> ImageBundle:
+    """Fetch an image if needed, and return its OCI layout."""
+    record = reads.state.view.image(digest)
+    try:
+        if record is None:
+            raise NotFoundError("the cluster has no record of it")
+        await pack.resolve_image(digest, holders=tuple(map(NodeId, record.holders)), progress=lambda _: None)
+    except (NotFoundError, UnavailableError) as exc:
+        raise UnavailableError(f"cannot get the point's image {digest[:19]}: {exc.message}", hint=hint) from exc
+    return await pack.export_image(digest, key=reads.vmm.copies.context.key, built_by=record.built_by)

@@ -23,7 +23,7 @@ from formation.core.files.atomic_write import disk_errors
 from formation.core.model.build_context import CONTEXT_SIZE_MAX_BYTES
 from formation.core.units import format_size
 from formation.node.backups.access import IMPORT_VERB, check_permit
-from formation.node.backups.create import with_heartbeat
+from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendLine
 from formation.node.images.build import announce_image
 from formation.node.images.context_store import scratch_directory
@@ -109,18 +109,20 @@ class PointImports:
                         await trio.to_thread.run_sync(lambda data: keep(reader.feed(data)), chunk)
                     await with_heartbeat(partial(self._finish, store, header, scratch), lambda: send({"activity": "storing"}))
                 is_signed = True
-                await self._await_record(set_id, header, send)
+                await self.await_record(set_id, header.root, send)
         finally:
             if not is_signed:
                 with trio.CancelScope(shield=True):
                     await self._reads.vmm.copies.stores.discard(set_id)
 
-    async def _await_record(self, set_id: str, header: Header, send: SendLine) -> None:
+    async def await_record(self, set_id: str, root: bytes, send: SendLine) -> None:
+        """Send the receipt for a stored point, and wait for its owner to record it."""
+
         def is_recorded() -> bool:
             backups = self._reads.state.view.backup_set(set_id)
             return backups is not None and any(self._reads.node_id in point.holders for point in backups.points)
 
-        receipt = sign_receipt(self._reads.vmm.copies.context.key, set_id, header.root, is_verified=False)
+        receipt = sign_receipt(self._reads.vmm.copies.context.key, set_id, root, is_verified=False)
         # The client may submit the intent even if it has disconnected.
         with trio.CancelScope(shield=True, deadline=trio.current_time() + RECORD_WAIT_S):
             await send({"receipt": b64encode(encode(receipt)).decode()})
@@ -129,17 +131,20 @@ class PointImports:
 
     async def _finish(self, store: ObjectStore, header: Header, scratch: Path) -> None:
         await trio.to_thread.run_sync(store.sync)
-        if not header.image_size_bytes:
-            return
-        if not self._pack.has_image(header.image):
-            reference = parse_base(f"oci:./{_IMAGE_FILE}")
-            image = await self._pack.import_image(reference, context_dir=scratch, progress=lambda _: None)
-            if image.digest != header.image:
+        if header.image_size_bytes:
+            await self.add_image(header.image, scratch / _IMAGE_FILE)
+
+    async def add_image(self, digest: str, layout: Path) -> None:
+        """Import a backup's image unless this node has it, and register it in the cluster."""
+        if not self._pack.has_image(digest):
+            reference = parse_base(f"oci:./{layout.name}")
+            image = await self._pack.import_image(reference, context_dir=layout.parent, progress=lambda _: None)
+            if image.digest != digest:
                 with contextlib.suppress(ConflictError):
                     if self._reads.state.view.image(image.digest) is None:
                         await self._pack.remove_image(image.digest, is_forced=True)
                 raise UsageError("the file is damaged: its image is not that of the point", hint="export it again")
-        await announce_image(self._reads, self._submitter, header.image, self._pack.manifest(header.image))
+        await announce_image(self._reads, self._submitter, digest, self._pack.manifest(digest))
 
 
 def _store_records(store: ObjectStore, image_path: Path, records: list[Record]) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from formation.core.codec import sha256
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.event import (
     Event,
@@ -29,6 +30,7 @@ from formation.core.event import (
     VolumeRemoved,
 )
 from formation.core.event.volumes import (
+    RestoredVolume,
     VolumeAttached,
     VolumeCreated,
     VolumeDeleted,
@@ -39,11 +41,12 @@ from formation.core.event.volumes import (
     VolumeRecovered,
     VolumeReleased,
     VolumeResized,
+    VolumesRestored,
     VolumeTaken,
 )
 from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.core.model.guest_path import check_guest_path
-from formation.core.model.restriction import is_within, permits
+from formation.core.model.restriction import check_only_on, is_within, permits
 from formation.core.model.volume import Release, VolumeRecord, release_disk_id, volume_id_of
 from formation.core.spec import VmSpec, VolumeSpec, check_volumes
 from formation.state.log.block import ValidatedOp
@@ -186,6 +189,9 @@ class VolumeRules:
                 self._check_detached(self._find(event.volume_id, account))
             case VolumeRecovered():
                 self._check_recovery(self._find(event.volume_id, account), event.node_id)
+            case VolumesRestored():
+                for restored in event.volumes:
+                    self._check_restore(restored, account)
             case VmSubmitted() if event.named_volumes:
                 self._check_attachments(event.spec, event.named_volumes, owner=account, vm_node="")
             case VolumeAttached() | VolumeDetached() | VolumeKept() if (found := self._vm(object_id)) is not None:
@@ -298,6 +304,23 @@ class VolumeRules:
                 f"volume {volume.name} has no copy",
                 hint=f"wait for its node, or give up its data: formation volume recover {volume.name} --empty",
             )
+        self._check_node(volume, node_id)
+
+    def _check_restore(self, restored: RestoredVolume, owner: str) -> None:
+        name, point = restored.name, restored.point
+        check_volumes((VolumeSpec(name=name, size_gib=restored.size_gib, path=f"/mnt/{name}"),))
+        check_only_on(restored.only_on)
+        if (volume := self._volumes.named(owner, name)) is not None:
+            self._check_detached(volume)
+        if (point is None) != bool(restored.disk_id):
+            raise UsageError(f"volume {name} needs either a point or a retained disk", hint="use formation app restore")
+        if point is not None:
+            source = self._find_set(point.set_id)
+            if source is None or source.owner != owner or source.point(point.number) is None:
+                raise NotFoundError(f"the account has no such point for volume {name}", hint="formation backup list")
+        self._check_node(restored, restored.node_id)
+
+    def _check_node(self, volume: VolumeRecord | RestoredVolume, node_id: str) -> None:
         if self._objects.find(RecordKind.NODE.value, node_id) is None or not self._writers.may_hold(node_id):
             raise NotFoundError(f"{node_id[:64]} is not a member of the cluster", hint="formation node list")
         if not permits(volume.only_on, node_id):
@@ -335,6 +358,8 @@ class VolumeRules:
         match event:
             case VolumeCreated():
                 return self._create(op, op.account, event.name, event.size_gib)
+            case VolumesRestored():
+                return self._restore(op, event.volumes)
             case VolumeAttached() | VolumeDetached() | VolumeKept():
                 found = self._vm(op.object_id)
                 return "no such vm" if found is None else self._apply_to_vm(op, event, *found)
@@ -351,6 +376,26 @@ class VolumeRules:
                     self._volumes.put(replace(volume, disk_id=release_disk_id(volume.volume_id, op.stamp)))
                 else:
                     self._volumes.put(replace(volume, disk_id="", point=None, only_on=()))
+        return ""
+
+    def _restore(self, op: ValidatedOp, volumes: tuple[RestoredVolume, ...]) -> str:
+        owner, now_ms = op.account, self._time_ms()
+        missing = (each.name for each in volumes if self._volumes.named(owner, each.name) is None)
+        new_ids = {name: volume_id_of(sha256(op.digest + name.encode())) for name in missing}
+        if len({each for each in new_ids.values() if each not in self._volumes.records}) < len(new_ids):
+            return "the volume's id is in use"
+        if void := self._quotas.charge(owner, objects=len(new_ids), size_bytes=len(new_ids) * CHARGE_BYTES):
+            return void
+        for name, volume_id in new_ids.items():
+            self._volumes.put(VolumeRecord(volume_id=volume_id, owner=owner, name=name, size_gib=1, created_ms=now_ms))
+        for restored in volumes:
+            volume = self._find_named(owner, restored.name)
+            changes = msgspec.structs.asdict(restored) | {
+                "size_gib": max(restored.size_gib, volume.size_gib),
+                "disk_id": restored.disk_id or release_disk_id(volume.volume_id, op.stamp),
+                "written_ms": max(1, now_ms) if restored.disk_id else 0,
+            }
+            self._volumes.put(replace(volume, **changes))
         return ""
 
     def _create(self, op: ValidatedOp, owner: str, name: str, size_gib: int, **more: Any) -> str:

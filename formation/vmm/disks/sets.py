@@ -37,6 +37,9 @@ EXPORTING_FOLDER = "exporting"
 EXPORT_CHUNK_SIZE_BYTES = 256 * 1024
 # tar's last line names the cause.
 _STDERR_SIZE_MAX_BYTES = 4096
+FROM_BACKUP = "a named volume that was fetched from a backup"
+NEW_VOLUME_ID = "new"
+"""`Origin.volume_id` of a volume that does not exist yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,6 +199,23 @@ class DiskSets:
                 await tar.wait()
                 await tar.stdout.aclose()
                 await tar.stderr.aclose()
+
+    async def stage_volume(
+        self, owner: str, name: str, root: bytes, write: Callable[[Path], Awaitable[None]]
+    ) -> tuple[str, int]:
+        """Let `write` restore a named volume as a retained set, unless an earlier call has. Return its id and used bytes."""
+        volume = self._state.view.volume(owner, name)
+        # The set that the volume has now is about to be used, so it cannot be staged again.
+        disk_id = disk_id_of(owner, name, root, volume and volume.disk_id)
+        origin = Origin(name=name, owner=owner, reason=FROM_BACKUP, volume_id=volume.volume_id if volume else NEW_VOLUME_ID)
+        path = await self._retention.open_set(disk_id, origin) / disk_file(name)
+        try:
+            if not path.exists():
+                await write(path)
+        except BaseException:
+            await self._retention.remove(disk_id)
+            raise
+        return disk_id, describe(disk_id, origin, (path,)).size_bytes
 
     async def remove(self, located: LocatedDiskSet) -> None:
         """Delete a set. Raises `ConflictError` if a guest may be using it, and `HostError` on a disk error."""

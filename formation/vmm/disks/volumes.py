@@ -101,7 +101,7 @@ class NamedVolumes:
             if release.disk_id in self._released:
                 await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
         if volume.is_removed and volume.node_id == self._node_id and volume.release is None:
-            if volume.disk_id in self._retention.origins:
+            if self._is_own(volume.disk_id, volume):
                 await self._retention.remove(volume.disk_id)
                 await self._on_changed()
                 log.info("volume.deleted", volume_id=volume.volume_id)
@@ -147,10 +147,10 @@ class NamedVolumes:
             origin = Origin(
                 name=volume.name, owner=volume.owner, only_on=volume.only_on, reason=LEFT_BY_VOLUME, volume_id=volume.volume_id
             )
-            if not self._has_file(release.disk_id, volume.name):
+            if not self._has_file(release.disk_id, volume):
                 if volume.name in self._hypervisor.volumes(release.vm_id):
                     await self._move_out(release.vm_id, volume.name, release.disk_id, origin)
-                elif self._has_file(release.previous_disk_id, volume.name):
+                elif self._has_file(release.previous_disk_id, volume):
                     target = await self._retention.open_set(release.disk_id, origin) / disk_file(volume.name)
                     await trio.to_thread.run_sync(self._retention.folders.move_file, release.previous_disk_id, target)
                     await self._retention.remove(release.previous_disk_id)
@@ -170,7 +170,7 @@ class NamedVolumes:
 
     def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
         report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
-        if not self._has_file(release.disk_id, volume.name):
+        if not self._has_file(release.disk_id, volume):
             # Without a write or a point, the state would take the volume for a new one.
             return report(used_mib=0, written_ms=int(volume.point is None and release.disk_id in self._retention.origins))
         path = self._path(release.disk_id, volume.name)
@@ -191,7 +191,7 @@ class NamedVolumes:
         if not volume.taken_ms:
             # A recovered cluster may not know that the VM has taken the volume.
             was_taken = self._retention.catalog.get(vm_id).created.get(name) == volume.volume_id
-            if not was_taken or self._has_file(volume.disk_id, name):
+            if not was_taken or self._has_file(volume.disk_id, volume):
                 await self._retention.forget_disk(vm_id, name)
                 if name in self._hypervisor.volumes(vm_id):
                     await self._set_aside(record, name, vm)
@@ -200,7 +200,7 @@ class NamedVolumes:
             volume = self._attached(record, name)
         if name in self._hypervisor.volumes(vm_id):
             return
-        if self._has_file(volume.disk_id, name):
+        if self._has_file(volume.disk_id, volume):
             with trio.CancelScope(shield=True):
                 await self._hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
                 await self._retention.remove(volume.disk_id)
@@ -259,8 +259,13 @@ class NamedVolumes:
     def _path(self, disk_id: str, name: str) -> Path:
         return self._retention.folders.path(disk_id) / disk_file(name)
 
-    def _has_file(self, disk_id: str, name: str) -> bool:
-        return disk_id in self._retention.origins and self._path(disk_id, name).exists()
+    def _has_file(self, disk_id: str, volume: VolumeRecord) -> bool:
+        return self._is_own(disk_id, volume) and self._path(disk_id, volume.name).exists()
+
+    def _is_own(self, disk_id: str, volume: VolumeRecord) -> bool:
+        """A restore can name any retained set. One whose description was lost has no owner."""
+        origin = self._retention.origins.get(disk_id)
+        return origin is not None and not origin.vm_id and origin.owner in ("", volume.owner)
 
 
 class _ChangedError(ConflictError):

@@ -84,6 +84,7 @@ class Checks:
     def allow_restore(self, service, vm_id, root):
         self._recovered.add(vm_id)
         self._data[service].chosen.append(self._points[root])
+        return self._points[root]
 
     def allow_recovery(self, service, vm_id, *, is_empty):
         self._recovered.add(vm_id)

@@ -11,6 +11,7 @@ import trio
 
 from formation.state.sync import service as sync
 from tests.runner.virtual_time import virtual_time
+from tests.sim.nodes.app_backups import back_up_and_restore, fake_images
 from tests.sim.nodes.clock import JumpingClock
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
@@ -81,6 +82,7 @@ async def _run(plan, mutation, directory, play):
 
     with simulated_system(on_log) as patch:
         patch.setattr(sync, "INTERVAL_S", sync.INTERVAL_S * plan.sync_slowdown)
+        fake_images(patch)
         if mutation is not None:
             mutation(patch)
         async with trio.open_nursery() as nursery:
@@ -122,5 +124,6 @@ async def _play(world, user):
     await faults.damage_copy()
     await lose_volume(world, user)
     await world.inbox.check_outage()
+    await back_up_and_restore(world, user)
     world.trace("END")
     world.checks.ended.set()

@@ -18,6 +18,7 @@ from nacl import bindings
 from nacl.exceptions import BadSignatureError
 
 from formation.backup import parallel
+from formation.backup.target import packs
 from formation.core.units import GIB
 from formation.testing.transport import LoopbackTransport
 from tests.sim.nodes.clock import sleep
@@ -99,6 +100,7 @@ def simulated_system(on_log):
             patch.setattr(os, "fdatasync", _sync)
             patch.setattr(shutil, "disk_usage", _disk_usage)
             patch.setattr(parallel, "ThreadPoolExecutor", _InlineExecutor)
+            patch.setattr(packs, "ThreadPoolExecutor", _InlineExecutor)
             patch.setattr(bindings, "crypto_sign", _sign)
             patch.setattr(bindings, "crypto_sign_open", _verify)
             yield patch

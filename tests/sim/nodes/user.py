@@ -62,7 +62,7 @@ class User:
                 self._world.quiet.discard(service)
             cloud.apps.apply(plan, timeout_s=TIMEOUT_S, on_progress=self._show)
 
-        await self._run("up", command, **options)
+        return await self._run("up", command, **options)
 
     async def update(self, service, **options):
         version = str(next(self._versions))

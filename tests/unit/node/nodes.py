@@ -119,6 +119,7 @@ class Nodes:
                 cells=node.cells,
                 forward=node.forward,
                 relay=node.relay,
+                targets=node.targets,
                 key=node.key,
                 dashboard=dashboard or Dashboard(),
             )

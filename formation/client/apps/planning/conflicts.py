@@ -59,6 +59,7 @@ def _routes(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
 
 
 def _volumes(service: ServiceRelease, target: Target, observed: Observed) -> Iterator[Problem]:
+    own = target.adopted.union(observed.app.volumes if observed.app else ())
     for name in service.spec.named_volumes:
         volume = observed.volumes.get(name)
         if volume is None:
@@ -67,7 +68,7 @@ def _volumes(service: ServiceRelease, target: Target, observed: Observed) -> Ite
             continue
         user = observed.vm_by_id(volume.vm_id)
         is_in_app = user is not None and user in observed.members()
-        if name in target.volumes and not is_in_app and name not in (observed.app.volumes if observed.app else ()):
+        if name in target.volumes and not is_in_app and name not in own:
             yield Problem(
                 f"the volume {name} exists, and this app did not create it",
                 f"to use its data, declare it with external: true and name: {name}; otherwise {_RENAME}",

@@ -173,9 +173,8 @@ def has_failed(release: AppRelease) -> bool:
 
 
 def service_of(spec: VmSpec) -> str:
-    """Return the name that the VM's service has in the Compose file."""
-    assert spec.app is not None
-    return spec.app.service
+    """Return the name that the VM's service has in the Compose file; empty for a VM outside an app."""
+    return spec.app.service if spec.app else ""
 
 
 def target_of(spec: VmSpec) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from formation.client.apps.planning.adoption import adopt
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.conflicts import find_conflicts, own_targets
@@ -19,6 +20,7 @@ from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.service_planner import ServicePlanner, lost_with, retire
 from formation.client.apps.planning.steps import (
     Action,
+    AdoptVolumes,
     ChangeVm,
     CreateNetwork,
     CreateVolume,
@@ -54,12 +56,14 @@ def plan_release(
       removes_first: VMs that the target lacks are deleted first, because their capacity is needed.
       is_revert: a service goes before the running ones that it depends on, the reverse of a deployment.
     """
+    adopted, target, observed = adopt(target, observed)
     services = [service for service in target.services if service.name not in target.untouched]
     problems = list(find_conflicts(target, services, observed))
     wanted = {spec.name: spec for service in services for spec in replicas_of(service.spec)}
     surplus = [vm for vm in removal_order(observed.members()) if _is_surplus(vm, wanted, target)]
     early = [vm for vm in surplus if removes_first or _is_in_the_way(vm, wanted)]
     first: list[Step] = [CreateNetwork(name) for name in missing_networks(target, observed)]
+    first += [AdoptVolumes(vm.spec.name, vm.record.vm_id) for vm in adopted]
     first += [CreateVolume(name, size_gib) for name, size_gib in target.volumes.items() if name not in observed.volumes]
     remaining = {name: vm for name, vm in observed.vms.items() if vm not in early}
     for vm in removal_order(observed.members()):
@@ -78,6 +82,7 @@ def plan_release(
     rest = dataclasses.replace(observed, vms=remaining)
 
     plans, losses, notes = list[ServicePlan](), [loss for vm in surplus for loss in lost_with(vm)], list[str]()
+    losses += [f"the VM {vm.spec.name} with its root disk; the app takes over its volumes" for vm in adopted]
     for service, after in _in_order(services, rest, is_revert=is_revert):
         reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}
         planner = ServicePlanner(service, target, rest, restart_reason=reason, updated=updated)

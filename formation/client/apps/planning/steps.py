@@ -120,6 +120,14 @@ class DeleteVm:
 
 
 @dataclass(frozen=True, slots=True)
+class AdoptVolumes:
+    """Make the volumes of a VM outside the app named volumes, and delete that VM."""
+
+    name: str
+    vm_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class SetAliases:
     """Replace the aliases of a VM or of a service with replicas in one network. No names remove the entry."""
 
@@ -151,6 +159,7 @@ Step = (
     | AwaitReplicas
     | TakePoint
     | DeleteVm
+    | AdoptVolumes
     | SetAliases
     | SetRoute
 )
@@ -195,6 +204,8 @@ class Target:
     volumes: Mapping[str, int] = field(default_factory=dict)
     """The app's own volumes, with their sizes in GiB."""
     external_volumes: tuple[str, ...] = ()
+    adopted: frozenset[str] = frozenset()
+    """Volumes that become the app's own although no release has created them."""
     networks: tuple[str, ...] = ()
     """The networks to create if they are missing."""
     untouched: frozenset[str] = frozenset()

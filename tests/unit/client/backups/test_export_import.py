@@ -7,7 +7,7 @@ import pytest
 
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, open_keyring, seal_keyring
 from formation.client.backups import api
-from formation.client.backups.files import VerifiedFile
+from formation.client.backups.files import VerifiedFile, sealed_to
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DeniedError
 from tests.unit.backup.archives import OWNER, archive_of
@@ -33,4 +33,4 @@ def test_more_keys_than_fit_into_a_box_are_imported(tmp_path):
     keyrings, heir = [KEYRING, *(Keyring.generate() for _ in range(SEALED_KEY_COUNT_MAX))], KeyPair(b"h" * 32)
     data = archive_of(tmp_path, sealed_keys=tuple(seal_keyring(one, OWNER.public_key) for one in keyrings))
     file = VerifiedFile([data], OWNER, what="it")
-    assert open_keyring(file.sealed_to([OWNER.public_key, heir.public_key]), heir) == file.keyring
+    assert open_keyring(sealed_to(file.keyring, [OWNER.public_key, heir.public_key]), heir) == file.keyring

@@ -98,6 +98,7 @@ def client_with(nodes: Nodes, *, vmm: Any = None, pack: Any = None) -> Client:
                 cells=node.cells,
                 forward=node.forward,
                 relay=node.relay,
+                targets=node.targets,
                 key=node.key,
             )
         )
@@ -623,6 +624,7 @@ async def test_failing_to_store_a_context_is_a_host_error(tmp_path: Path, autoju
                     cells=nodes[0].cells,
                     forward=nodes[0].forward,
                     relay=nodes[0].relay,
+                    targets=nodes[0].targets,
                     key=nodes[0].key,
                 )
             )

@@ -266,6 +266,7 @@ async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path
                 cells=node.cells,
                 forward=node.forward,
                 relay=node.relay,
+                targets=node.targets,
                 key=node.key,
             )
         )

@@ -1,0 +1,107 @@
+"""`formation app backup` and `formation app restore`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from formation.cli.actions.vm_columns import since_text
+from formation.cli.apps.applying import Timeout, Yes, apps_of, live_progress, parse_timeout_s, print_urls
+from formation.cli.apps.group import group
+from formation.cli.apps.project import find_app_name
+from formation.cli.framework.command import command
+from formation.cli.framework.confirm import is_confirmed
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
+from formation.cli.storage.backup_output import shown_progress
+from formation.cli.storage.backup_target import ADD_HINT, Credentials, access_of, warn_of_omissions
+from formation.client.backups.lookup import time_text
+from formation.core.errors import UsageError
+from formation.core.units import format_size
+
+App = Annotated[str | None, typer.Argument(metavar="[APP]", help="Default: the app of this directory.")]
+
+RESULT_COLUMNS = (
+    Column("TARGET", lambda row: str(row["target"] or "the cluster")),
+    Column("TAKEN", lambda row: time_text(row["taken_ms"]), whole=True),
+    Column("SENT", lambda row: format_size(row["sent_bytes"])),
+)
+BACKUP_COLUMNS = (
+    Column("AT", lambda row: str(row["at"]), whole=True),
+    Column("AGE", lambda row: since_text(row["taken_ms"])),
+    Column("SOURCE", lambda row: str(row["source"])),
+)
+
+
+@command(group, "backup", examples=("formation app backup shop",))
+def back_up_app(cli: Cli, app: App = None) -> None:
+    """Back up an app now.
+
+    Returns when all your backup targets have its definition, secrets, images and volumes.
+    """
+    name = find_app_name(cli, app)
+    with shown_progress(cli, f"backed up {name}") as on_progress:
+        rows = apps_of(cli).backup(name, on_progress=on_progress)
+    cli.out.rows(rows, RESULT_COLUMNS, name="target")
+    if not rows[0]["target"]:
+        cli.out.warn(f"the backup is only within the cluster; keep one outside it: {ADD_HINT}")
+    warn_of_omissions(cli, name)
+
+
+@command(
+    group,
+    "restore",
+    examples=(
+        "formation app restore shop --list",
+        "formation app restore shop --at 2h                      in place; asks first",
+        "formation app restore shop --from /mnt/usb/formation    on a new machine",
+    ),
+)
+def restore_app(
+    cli: Cli,
+    app: App = None,
+    at: Annotated[
+        str | None, typer.Option("--at", metavar="TIME", help="Such as 2h or 2026-01-31T12:00. Default: the last backup.")
+    ] = None,
+    from_: Annotated[str | None, typer.Option("--from", metavar="LOCATION", help="A location, or a target's name.")] = None,
+    only_list: Annotated[bool, typer.Option("--list", help="Only list the backups.")] = False,
+    credentials: Credentials = None,
+    key: KeyFile = None,
+    yes: Yes = False,
+    timeout: Timeout = None,
+) -> int:
+    """Restore an app from a backup.
+
+    Brings back its definition, secrets, images and volumes, and needs no Compose file. The data that it replaces is retained.
+    """
+    name, apps, timeout_s = find_app_name(cli, app), apps_of(cli), parse_timeout_s(timeout)
+    targets = [row["name"] for row in backups_of(cli).targets.list()]
+    source = from_ if from_ is None or from_ in targets else access_of(cli, from_, credentials)
+    if only_list:
+        rows = apps.list_backups(name, source=source, warn=cli.out.warn)
+        cli.out.rows(rows, BACKUP_COLUMNS, name="at", empty=f"No backups of {name} were found.")
+        return 0
+    plan = apps.plan_restore(name, at=at, source=source, key=decryption_key(cli, key))
+    cli.out.remark(
+        f"The backup of {name} from {plan.source} was taken {since_text(plan.taken_ms)} ago, at {time_text(plan.taken_ms)}."
+    )
+    for question in plan.questions:
+        cli.out.warn(question)
+    refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")
+    if plan.questions and not yes and not is_confirmed(cli, "Restore it?", refusal=refusal):
+        return 1
+    with live_progress(cli, name) as on_progress:
+        done = apps.apply_restore(plan, yes=True, timeout_s=timeout_s, on_progress=on_progress)
+    if cli.out.is_for_people:
+        cli.out.line(f"{name} is restored: release {done.release}.")
+        print_urls(cli, done)
+    else:
+        cli.out.record(asdict(done) | {"taken_ms": plan.taken_ms, "source": plan.source}, (), name="name")
+    if plan.homes.keys() & plan.observed.volumes.keys():
+        cli.out.hint("The replaced data takes space until you remove it: formation disk list")
+    if source is not None and not targets:
+        cli.out.warn(f"this cluster has no backup target yet: {ADD_HINT}")
+    return 0

@@ -1,0 +1,171 @@
+"""`formation backup target`: places outside the cluster to which all apps are backed up."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from formation.cli.actions.vm_columns import since_text
+from formation.cli.framework.command import command, new_group
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column, Row
+from formation.cli.storage.backup import backups_of
+from formation.cli.storage.backup import group as backup_group
+from formation.cli.storage.backup_output import shown_progress
+from formation.client.backups.lookup import time_text
+from formation.core.errors import FormationError, NotFoundError
+from formation.core.units import format_duration, format_size, parse_duration_s
+
+if TYPE_CHECKING:
+    from formation.backup.target.location import Access
+
+group = new_group("Back up apps to a disk, S3 or SFTP.")
+backup_group.add_typer(group, name="target")
+
+ADD_HINT = "formation backup target add NAME LOCATION"
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The target's name.")]
+Credentials = Annotated[
+    Path | None, typer.Option("--credentials", metavar="FILE", help="A private SSH key, or NAME=VALUE lines with credentials.")
+]
+
+
+def _state_text(row: Row) -> str:
+    if not row["location"]:
+        return "listed on its node" if row["is_node_up"] else "its node is unreachable"
+    errors = (f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"])
+    is_done = all(result["done_ms"] for result in row["apps"].values())
+    return next(errors, "") or row["activity"] or ("no apps" if not row["apps"] else "ok" if is_done else "waiting")
+
+
+def _last_text(row: Row) -> str:
+    ages = ((app, f"{since_text(each['done_ms'])} ago" if each["done_ms"] else "never") for app, each in row["apps"].items())
+    return ", ".join(map(" ".join, ages))
+
+
+TARGET_COLUMNS = (
+    Column("NAME", lambda row: str(row["name"]), whole=True),
+    Column("NODE", lambda row: str(row["node"])),
+    Column("LOCATION", lambda row: str(row["location"])),
+    Column("EVERY", lambda row: format_duration(row["schedule"]["every_s"]) if row["schedule"] else ""),
+    Column("LAST BACKUP", _last_text),
+    Column("STATE", _state_text),
+)
+CHECK_COLUMNS = (
+    Column("TARGET", lambda row: str(row["target"])),
+    Column("APP", lambda row: str(row["app"])),
+    Column("WHOLE", lambda row: str(row["whole_count"])),
+    Column("SIZE", lambda row: format_size(row["size_bytes"])),
+    Column("DAMAGED", lambda row: ", ".join(map(time_text, row["damaged_ms"])) or "none"),
+)
+
+
+def access_of(cli: Cli, location: str, credentials: Path | None) -> Access:
+    """Complete a location with its credentials. On a terminal, ask for those that are missing."""
+    from formation.client.backups.credentials import find_access
+
+    def ask(title: str) -> str:
+        return str(typer.prompt(title, hide_input=True, err=True)) if cli.is_interactive() else ""
+
+    return find_access(location, credentials, ask=ask, warn=cli.out.warn)
+
+
+def warn_of_omissions(cli: Cli, app: str = "") -> None:
+    """Name the data of one app, or of the account, that targets do not get."""
+    for spec in (vm["spec"] for vm in cli.client.rows("/v1/vms", "vms") if vm["owner"] == cli.signer().account_id):
+        if app and (spec.get("app") or {}).get("app") != app:
+            continue
+        included = spec["named_volumes"] if spec.get("app") else ()
+        omitted = [f"volume {each['name']}" for each in spec["volumes"] if each["name"] not in included]
+        if omitted := [*omitted, *(f"share {each['name']}" for each in spec["shares"] if not each["is_read_only"])]:
+            cli.out.warn(f"only the volumes of apps are backed up, and not {', '.join(omitted)} of {spec['name']}")
+
+
+@command(
+    group,
+    "add",
+    examples=(
+        "formation backup target add usb /mnt/usb/formation",
+        "formation backup target add cloud s3:https://s3.example.com/bucket",
+        "formation backup target add nas sftp://me@nas/backups --every 6h",
+    ),
+)
+def add_target(
+    cli: Cli,
+    name: Name,
+    location: Annotated[str, typer.Argument(metavar="LOCATION", help="A directory of the node, or an S3 or SFTP address.")],
+    credentials: Credentials = None,
+    every: Annotated[str | None, typer.Option("--every", metavar="DURATION", help="The interval. Default: 1h.")] = None,
+    hourly: Annotated[int | None, typer.Option("--keep-hourly", metavar="N", help="Hours to keep. Default: 24.")] = None,
+    daily: Annotated[int | None, typer.Option("--keep-daily", metavar="N", help="Days to keep. Default: 14.")] = None,
+    monthly: Annotated[int | None, typer.Option("--keep-monthly", metavar="N", help="Months to keep. Default: 6.")] = None,
+) -> None:
+    """Back up all your apps to a location.
+
+    The backups are encrypted. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and SFTP needs SFTP_PASSWORD or a key: in
+    the environment, in --credentials, or at the prompt. Run it again to change the credentials or the schedule.
+    """
+    every_s = None if every is None else round(parse_duration_s(every, what="--every"))
+    given = {"every_s": every_s, "hourly": hourly, "daily": daily, "monthly": monthly}
+    schedule = {key: value for key, value in given.items() if value is not None}
+    added = backups_of(cli).targets.add(name, access_of(cli, location, credentials), **schedule)
+    if cli.out.is_for_people:
+        cli.out.line(
+            f"Added {name}. Your apps will be backed up now, and then every {format_duration(added['schedule']['every_s'])}."
+        )
+        cli.out.line("Keep your key (formation key backup FILE), any credentials and this command away from this machine:")
+        cli.out.line(f"  formation app restore APP --from {shlex.quote(added['location'])}")
+    else:
+        cli.out.record(added, TARGET_COLUMNS[:1], name="name")
+    if added["is_on_data_disk"]:
+        cli.out.warn(f"{added['location']} is on the same file system as the node's data, and would be lost with it")
+    warn_of_omissions(cli)
+
+
+@command(group, "list", examples=("formation backup target list",), aliases=("ls",))
+def list_targets(cli: Cli) -> None:
+    """List targets and their last backups."""
+    cli.out.rows(backups_of(cli).targets.list(), TARGET_COLUMNS, name="name", empty=f"No targets. Add one: {ADD_HINT}")
+
+
+@command(group, "remove", examples=("formation backup target remove usb",), aliases=("rm", "delete"), output=False)
+def remove_target(cli: Cli, name: Name) -> None:
+    """Stop backing up to a target.
+
+    The backups that it has stay there.
+    """
+    backups_of(cli).targets.remove(name)
+    cli.out.line(f"Removed {name}. Its backups were not deleted.")
+
+
+@command(group, "check", examples=("formation backup target check", "formation backup target check cloud --quick"))
+def check_targets(
+    cli: Cli,
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="Default: all targets of this node.")] = None,
+    quick: Annotated[bool, typer.Option("--quick", help="Only check that no file is missing.")] = False,
+    remove_damaged: Annotated[bool, typer.Option("--remove-damaged", help="Delete the backups that are damaged.")] = False,
+) -> int:
+    """Read and verify a target's backups.
+
+    The next backup replaces damaged data that the cluster still has.
+    """
+    targets, rows, status = backups_of(cli).targets, list[Row](), 0
+    if not (names := [row["name"] for row in targets.list() if row["location"]] if name is None else [name]):
+        raise NotFoundError("this node has no backup targets", hint=ADD_HINT)
+    for each in names:
+        try:
+            with shown_progress(cli, f"read {each}") as on_progress:
+                rows += targets.check(each, quick=quick, remove_damaged=remove_damaged, on_progress=on_progress)
+        except FormationError as exc:
+            if len(names) == 1:
+                raise
+            cli.out.warn(f"cannot check {each}: {exc.message} ({exc.hint})")
+            status = exc.exit_status
+    cli.out.rows(rows, CHECK_COLUMNS, name="app", empty="There are no backups of this node to check.")
+    for row in rows:
+        if not row["whole_count"] or (row["damaged_ms"] and not remove_damaged):
+            cli.out.warn(f"{row['target']} has lost backups of {row['app']}; make a new one: formation app backup {row['app']}")
+            status = 1
+    return status

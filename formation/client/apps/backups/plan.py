@@ -1,0 +1,174 @@
+"""Fits a backup to this account and cluster, and chooses the nodes for its volumes. Nothing is changed."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from formation.client.apps.backups.choice import Finder, Found, Source, source_text
+from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.planner import plan_release, plan_removal
+from formation.client.apps.planning.steps import Problem, Target
+from formation.client.apps.planning.targets import event_of, target_of_release
+from formation.client.apps.session import Session
+from formation.client.backups.files import unseal
+from formation.client.backups.lookup import parse_time_ms
+from formation.client.backups.targets import Targets
+from formation.client.intents import now_ms
+from formation.client.vms.copy_policy import nodes_older_than
+from formation.core.app import ServiceRelease
+from formation.core.crypto import sealed_box
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import ConflictError, DecodeError, UsageError
+from formation.core.event.volumes import VolumesRestored
+from formation.core.ids import digest_of
+from formation.core.model.restriction import permits
+from formation.core.model.secret import encode_secrets, parse_secrets
+from formation.core.share import lacking_share
+from formation.core.spec import Cordon
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestorePlan:
+    """What `Apps.apply_restore` would do."""
+
+    name: str
+    taken_ms: int
+    source: str
+    questions: tuple[str, ...]
+    """What would be replaced or differ. Such a plan is applied only with `yes`."""
+    homes: Mapping[str, str]
+    """The id of the node for each volume that is restored."""
+    found: Found = field(repr=False)
+    key: KeyPair = field(repr=False)
+    target: Target = field(repr=False)
+    observed: Observed = field(repr=False)
+    secrets: Mapping[str, bytes] = field(repr=False)
+
+
+def plan_restore(session: Session, source: Source | None, at: str | None, key: KeyPair) -> RestorePlan:
+    """Plan a restore, or raise the reason for which the app could not run afterwards."""
+    until_ms = None if at is None else parse_time_ms(at, now_ms())
+    if at is not None and until_ms is None:
+        raise UsageError(f"{at[:80]!r} is not a time", hint="write 2h, 2026-01-31 or 2026-01-31T12:00")
+    finder, here = Finder(session, source, key), Targets(session.api, lambda: session.signer).node_id
+    found, observed = finder.find(until_ms), session.observe()
+    backup, secrets = found.backup, dict[str, bytes]()
+    questions = [f"a newer backup may exist, but {doubt.message}" for doubt in finder.doubts]
+    if not found.is_authentic:
+        questions.append("its target was added with another key, so go on only if nobody else could write there")
+    services = [_fitted(service, observed, here, questions) for service in backup.release.services]
+    if found.source is not None:
+        services = [_with_secrets(service, found, key, session.owner, secrets) for service in services]
+    used = {name for service in services for name in service.spec.named_volumes}
+    volumes = {each.name: each for each in backup.volumes if each.name in used or each.name not in observed.volumes}
+    for volume in volumes.values():
+        unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
+    target = target_of_release(replace(backup.release, services=tuple(services)), Observed(name=session.name))
+    sizes = {each.name: each.size_gib for service in services for each in service.spec.volumes if each.name in used}
+    sizes |= {name: max(volume.size_gib, sizes.get(name, 0)) for name, volume in volumes.items()}
+    target = dataclasses.replace(
+        target,
+        volumes={
+            name: size for name, size in sizes.items() if name not in target.external_volumes or name not in observed.volumes
+        },
+        networks=tuple(sorted({name for service in services for name in service.spec.networks})),
+        adopted=frozenset(sizes),
+    )
+    _check(session, target, observed)
+    if replaced := sorted(volumes.keys() & observed.volumes.keys()):
+        questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
+    elif observed.members():
+        questions.append(f"the services of {session.name} would be replaced")
+    homes = _choose_nodes(session, target, observed, here)
+    return RestorePlan(
+        name=session.name,
+        taken_ms=backup.taken_ms,
+        source=source_text(found.source),
+        questions=tuple(questions),
+        homes={name: homes.get(name, here) for name in volumes},
+        found=found,
+        key=key,
+        target=target,
+        observed=observed,
+        secrets=secrets,
+    )
+
+
+def _fitted(service: ServiceRelease, observed: Observed, here: str, questions: list[str]) -> ServiceRelease:
+    """Replace the constraints that named the machines of another cluster. A present restriction wins over the backup's."""
+    spec, labels, vm = service.spec, observed.node_labels, observed.vms.get(service.spec.name)
+    wanted = (vm.spec.only_on if vm else ()) or spec.only_on
+    if not (only_on := tuple(node_id for node_id in wanted if node_id in labels)) and wanted:
+        only_on = (here,)
+        questions.append(f"service {service.name} was restricted to other nodes, and would be restricted to this one")
+    require = {key: value for key, value in spec.require.items() if any(each.get(key) == value for each in labels.values())}
+    questions += [
+        f"service {service.name} would no longer require the label {key}" for key in spec.require if key not in require
+    ]
+    return replace(service, spec=replace(spec, only_on=only_on, require=require))
+
+
+def _with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: str, secrets: dict[str, bytes]) -> ServiceRelease:
+    """Add a service's secrets to `secrets`. They name their account, which may be another one now."""
+    if not service.spec.secrets:
+        return service
+    for box in found.backup.secrets.get(service.spec.secrets, ()):
+        with suppress(DecodeError):
+            data = encode_secrets(
+                replace(parse_secrets(sealed_box.unseal(box, key), digest=service.spec.secrets), account=owner)
+            )
+            secrets[digest_of(data)] = data
+            return replace(service, spec=replace(service.spec, secrets=digest_of(data)))
+    raise UsageError(
+        f"this key does not open the secrets of service {service.name}", hint="choose another backup with --at TIME"
+    )
+
+
+def _check(session: Session, target: Target, observed: Observed) -> None:
+    event_of(target, observed, origin="")
+    members = observed.members()
+    others = {name: vm for name, vm in observed.vms.items() if vm not in members}
+    volumes = {name: dataclasses.replace(volume, node_id="") for name, volume in observed.volumes.items()}
+    after = dataclasses.replace(observed, vms=others, volumes=volumes)
+    plan = plan_release(target, after)
+    problems = list(plan.problems)
+    if not members and not target.volumes.keys() & volumes.keys():
+        # Otherwise the nodes would count what the restore replaces.
+        problems += plan_with_placement(session, target, after)[0].problems
+    hint = "remove it first, or make a volume outlive its VM with formation volume keep"
+    problems += [Problem(f"it would delete {loss}", hint) for loss in (*plan_removal(observed).losses, *plan.losses)]
+    if nodes_older_than(VolumesRestored.since, session.nodes()):
+        problems.append(Problem(f"all nodes need version {VolumesRestored.since}", "formation node list shows their versions"))
+    if problems:
+        raise ConflictError(f"cannot restore {session.name}: {problems[0].message}", hint=problems[0].hint)
+
+
+def _choose_nodes(session: Session, target: Target, observed: Observed, here: str) -> dict[str, str]:
+    """Keep each volume on its node. Otherwise prefer the connected one, which needs no second transfer."""
+    nodes = [row for row in session.nodes() if row["live"] and row["hypervisor"] and row["cordon"] == Cordon.OPEN]
+    free = {row["node_id"]: row["capacity"]["memory_mib"] - row["promised"]["memory_mib"] for row in nodes}
+    homes: dict[str, str] = {}
+    for service in sorted(target.services, key=lambda each: -each.spec.memory_mib):
+        spec = service.spec
+        usable = [
+            one
+            for one in free
+            if permits(spec.only_on, one)
+            and spec.require.items() <= observed.node_labels.get(one, {}).items()
+            and not lacking_share(spec.shares, dict(observed.node_labels.get(one, {})))
+        ]
+        if not usable:
+            raise ConflictError(
+                f"cannot restore {session.name}: no open node can run {service.name}", hint="formation node list"
+            )
+        present = {observed.volumes[name].node_id for name in spec.named_volumes if name in observed.volumes}
+        node_id = max((one in present, free[one] >= spec.memory_mib, one == here, one) for one in usable)[-1]
+        free[node_id] -= spec.memory_mib if spec.named_volumes and node_id not in present else 0
+        homes |= dict.fromkeys(spec.named_volumes, node_id)
+    return homes

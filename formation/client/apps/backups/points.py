@@ -1,0 +1,95 @@
+"""An app's backups within the cluster: its releases, and the points of whichever VMs have had its volumes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from formation.backup.target.record import AppBackup, SavedVolume
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.session import Session
+from formation.client.backup_sets import set_of
+from formation.client.backups.api import Backups
+from formation.client.backups.lookup import Record
+from formation.client.intents import now_ms
+from formation.core.app import release_in_use
+from formation.core.crypto.keys import KeyPair
+from formation.core.event import PointNamed
+
+if TYPE_CHECKING:
+    from formation.client.backups.files import OnProgress
+
+# A VM has 16 names, which releases and its owner also use.
+NAMED_COUNT_MAX = 5
+_POINT_NAME = re.compile(r"app-backup-([0-9]{1,14})")
+
+
+def take_points(session: Session, on_progress: OnProgress | None) -> int:
+    """Take and name a point of each of an app's VMs that has volumes, and return the time of that backup."""
+    backups, members = Backups(session.api, lambda: session.signer), {vm.record.vm_id for vm in session.observe().members()}
+    vm_ids = sorted({row["vm_id"] for row in session.volumes() if row["state"] == "attached"} & members)
+    for vm_id in vm_ids:
+        # The first pass may take hours. The second one brings the points close together.
+        backups.take_point(vm_id, on_progress=on_progress)
+    numbers, taken_ms = [backups.take_point(vm_id, on_progress=on_progress) for vm_id in vm_ids], now_ms()
+    for vm_id, number in zip(vm_ids, numbers, strict=True):
+        session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
+        for point in [each for each in backups.get(vm_id)["points"] if _POINT_NAME.fullmatch(each["name"])][:-NAMED_COUNT_MAX]:
+            session.submit(PointNamed(number=point["number"], name=""), vm_id)
+    return taken_ms
+
+
+class ClusterPoints:
+    """Finds those backups."""
+
+    def __init__(self, session: Session, observed: Observed, key: KeyPair) -> None:
+        self._observed, self._key, self._backups = observed, key, Backups(session.api, lambda: session.signer)
+        self._sets = [each for each in self._backups.list() if each["owner"] == session.owner]
+        self._unused = {row["name"] for row in session.volumes() if row["state"] in ("new", "attaching") and not row["node_id"]}
+
+    def times_ms(self) -> list[int]:
+        """Return the times of the points of the app's volumes, oldest first."""
+        return sorted({point["taken_ms"] for point in self._all_points()})
+
+    def last_requested_ms(self) -> int | None:
+        """Return the time of the last `take_points`."""
+        return max((int(m[1]) for point in self._all_points() if (m := _POINT_NAME.fullmatch(point["name"]))), default=None)
+
+    def find(self, until_ms: int | None) -> AppBackup | None:
+        """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point."""
+        if not (releases := [each for each in self._observed.releases if until_ms is None or each.created_ms <= until_ms]):
+            return None
+        release, volumes = release_in_use(releases), []
+        for name in sorted({name for service in release.services for name in service.spec.named_volumes}):
+            if found := self._find_volume(name, until_ms):
+                volumes.append(found)
+            elif name not in self._unused:
+                return None
+        taken_ms = max((volume.taken_ms for volume in volumes), default=release.created_ms)
+        return AppBackup(app=self._observed.name, taken_ms=taken_ms, release=release, volumes=tuple(volumes))
+
+    def _find_volume(self, name: str, until_ms: int | None) -> SavedVolume | None:
+        def order(pair: tuple[Record, Record]) -> tuple[bool, int]:
+            is_named = pair[1]["name"] == f"app-backup-{until_ms}"
+            return is_named, pair[1]["taken_ms"]
+
+        for backups, point in sorted(self._points(name), key=order, reverse=True):
+            if until_ms is None or point["taken_ms"] <= until_ms or order((backups, point))[0]:
+                manifest, attachment = self._backups.contents(backups, point, key=self._key)
+                sizes, typed = {each.name: each.size_gib for each in attachment.spec.volumes}, set_of(backups)
+                if name in dict(manifest.disks).keys() & sizes.keys() & set(attachment.spec.named_volumes):
+                    return SavedVolume.of(name, sizes[name], typed, typed.points[backups["points"].index(point)])
+        return None
+
+    def _all_points(self) -> Iterator[Record]:
+        names = {name for release in self._observed.releases for each in release.services for name in each.spec.named_volumes}
+        return (point for name in names for _, point in self._points(name))
+
+    def _points(self, volume: str) -> Iterator[tuple[Record, Record]]:
+        """Yield the reachable points that may have a volume."""
+        specs = (service.spec for release in self._observed.releases for service in release.services)
+        users = {spec.name for spec in specs if volume in spec.named_volumes}
+        for backups in self._sets:
+            if backups["name"] in users or volume in backups["newest_disks"]:
+                yield from ((backups, each) for each in backups["points"] if len(each["holders"]) > len(each["unreachable"]))

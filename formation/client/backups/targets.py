@@ -1,0 +1,107 @@
+"""An account's backup targets, as `Cloud.backups.targets`. See docs/backup-targets.md."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from formation.backup.target.entries import APP_VERB, TARGETS_VERB, target_key
+from formation.client.backups.jobs import await_line, checked_lines
+from formation.client.intents import network_id_of, put_value, sign_permit
+from formation.client.node import Client, segment
+from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.ids import check_label
+
+if TYPE_CHECKING:
+    from formation.backup.target.location import Access
+    from formation.client.backups.files import OnProgress
+    from formation.client.keystore import Signer
+
+Rows = tuple[dict[str, Any], ...]
+
+
+class Targets:
+    """A target belongs to the node through which it was added."""
+
+    def __init__(self, api: Client, find_signer: Callable[[], Signer]) -> None:
+        self._api, self._find_signer = api, find_signer
+
+    @cached_property
+    def node_id(self) -> str:
+        """The id of the connected node."""
+        return str(self._api.get("/v1/status")["node"]["id"])
+
+    def list(self) -> Rows:
+        """List the targets on all nodes. Only those of the connected node have a `location`, a `schedule` and `apps`."""
+        permit = self._permit(TARGETS_VERB, self.node_id)
+        return tuple(json.loads(b"".join(self._api.stream("/v1/backup-targets", permit=permit)))["targets"])
+
+    def add(self, name: str, location: str | Access, **schedule: int) -> dict[str, Any]:
+        """Add a target, or change its credentials or schedule.
+
+        Args:
+          location: its credentials come from the environment.
+          schedule: `every_s`, and the numbers of `hourly`, `daily` and `monthly` backups to keep. The others stay as they are.
+        """
+        from formation.backup.target.history import Schedule
+        from formation.backup.target.messages import AddTarget
+        from formation.backup.target.record import WriterKey
+        from formation.client.backups.credentials import find_access
+
+        same = [row for row in self.list() if row["name"] == name]
+        try:
+            plan = msgspec.convert(next((row["schedule"] for row in same if row["schedule"]), {}) | schedule, Schedule)
+        except msgspec.ValidationError as exc:
+            raise UsageError(f"invalid schedule: {exc}", hint="give an interval of 10s to 31d, and counts up to 1000") from exc
+        access = find_access(location) if isinstance(location, str) else location
+        body = AddTarget(access=access, schedule=plan, key=WriterKey.derive(self._find_signer().key, self.node_id))
+        result = await_line(self.post(f"/v1/backup-targets/{check_label(name, what='target name')}", body), "result", None)
+        self._put(self.node_id, name, b"")
+        for row in same:
+            if not row["is_node_up"]:
+                self._put(row["node_id"], name, None)
+        return {"name": name, "location": access.location, "schedule": msgspec.to_builtins(plan), **result}
+
+    def remove(self, name: str) -> None:
+        """Stop backing up to a target. Its backups stay."""
+        same = [row for row in self.list() if row["name"] == name]
+        if not same:
+            raise NotFoundError(f"there is no backup target {name[:64]!r}", hint="formation backup target list")
+        row = min(same, key=lambda each: (each["node_id"] != self.node_id, each["is_node_up"]))
+        if row["node_id"] == self.node_id:
+            await_line(self.post(f"/v1/backup-targets/{segment(name)}/remove", {}), "result", None)
+        elif row["is_node_up"]:
+            raise ConflictError(f"target {name} belongs to node {row['node']}", hint="run the command there")
+        self._put(row["node_id"], name, None)
+
+    def check(
+        self, name: str, *, quick: bool = False, remove_damaged: bool = False, on_progress: OnProgress | None = None
+    ) -> Rows:
+        """Read the node's backups at a target, or with `quick` only their records and file sizes. Return a row per app."""
+        body = {"reads_data": not quick, "removes_damaged": remove_damaged}
+        return tuple(await_line(self.post(f"/v1/backup-targets/{segment(name)}/check", body), "result", on_progress))
+
+    def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> Rows:
+        """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""
+        lines = self._api.post_stream(f"/v1/apps/{segment(app)}/backups", {}, (), permit=self._permit(APP_VERB, app))
+        return tuple(await_line(lines, "result", on_progress))
+
+    def read(self, source: str | Access, backup: str = "") -> bytes:
+        """Return a record, or else the names of all records."""
+        lines = checked_lines(self.post("/v1/app-backups/read", {"source": source, "backup": backup}))
+        return b"".join(b64decode(line.get("piece", "")) for line in lines)
+
+    def post(self, path: str, body: object) -> Iterator[dict[str, Any]]:
+        """Start a job that needs a `backup.targets` permit."""
+        return self._api.post_stream(path, {}, [msgspec.json.encode(body)], permit=self._permit(TARGETS_VERB, self.node_id))
+
+    def _put(self, node_id: str, name: str, value: bytes | None) -> None:
+        put_value(self._api, self._find_signer(), network_id_of(self._api), target_key(node_id, name), value)
+
+    def _permit(self, verb: str, object_id: str) -> bytes:
+        return sign_permit(self._find_signer(), network_id_of(self._api), verb, object_id)

@@ -1,0 +1,238 @@
+"""The routes of backup targets. Only a node's admins may give it a location to write or connect to."""
+
+from __future__ import annotations
+
+import os
+from base64 import b64encode
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import trio
+
+from formation.backup.target.entries import APP_VERB, TARGETS_VERB
+from formation.backup.target.history import BackupName, parse_backup_name
+from formation.backup.target.location import Access
+from formation.backup.target.messages import AddTarget, CheckTarget, FetchBackup, ReadTarget
+from formation.backup.target.repository import list_backups, read_record
+from formation.core.errors import FormationError, NotFoundError, UsageError
+from formation.core.ids import NodeId, check_label
+from formation.core.units import KIB, MIB
+from formation.node.backups.access import check_permit
+from formation.node.backups.imports import PointImports
+from formation.node.backups.peer_jobs import with_heartbeat
+from formation.node.backups.targets.connection import Connection
+from formation.node.backups.targets.download import Download
+from formation.node.backups.targets.service import BackupTargets
+from formation.node.backups.targets.settings import AppResult
+from formation.node.http.problem import error_json
+from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine, check_admin
+from formation.node.queries.node import NodeQueries
+from formation.pack.service import PackService
+
+T = TypeVar("T")
+
+# The keyrings and image files of the largest app.
+FETCH_SIZE_MAX_BYTES = 4 * MIB
+# Well below a client's limit for one line.
+PIECE_SIZE_BYTES = 512 * KIB
+
+
+class TargetApi:
+    """Handlers for these routes. Unless stated, each requires a `backup.targets` permit for this node."""
+
+    def __init__(self, reads: NodeQueries, pack: PackService, imports: PointImports, targets: BackupTargets) -> None:
+        self._reads, self._pack, self._imports, self._targets = reads, pack, imports, targets
+        self._fetching = trio.Lock()
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        job, target = partial(ApiRoute, "POST", answer=JSON_LINES), "/v1/backup-targets/{name}"
+        return (
+            ApiRoute("GET", "/v1/backup-targets", self.get_backup_targets, into_guest=True),
+            job(target, self.post_backup_target, body=AddTarget),
+            job(f"{target}/remove", self.post_target_removal),
+            job(f"{target}/check", self.post_target_check, body=CheckTarget),
+            job("/v1/apps/{name}/backups", self.post_app_backup),
+            job("/v1/app-backups/read", self.post_backup_read, body=ReadTarget),
+            job("/v1/app-backups/fetch", self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES),
+        )
+
+    async def get_backup_targets(self, request: RouteRequest) -> RouteResponse:
+        """List an account's targets. Those of this node come with their settings and their last backups.
+
+        Raises:
+          DeniedError: the `backup.targets` permit for this node is missing.
+        """
+        account, reads, rows = self._account(request), self._reads, []
+        for node_id, name in self._targets.locations(account):
+            is_up = node_id == reads.node_id or reads.vmm.copies.context.is_live(NodeId(node_id))
+            row: dict[str, Any] = {"name": name, "node_id": node_id, "node": reads.node_name(node_id), "is_node_up": is_up}
+            row |= {"location": "", "schedule": None, "activity": "", "apps": {}}
+            if node_id == reads.node_id:
+                with suppress(NotFoundError):
+                    target = self._targets.get(account, name)
+                    row |= {
+                        "location": target.access.location,
+                        "schedule": target.schedule,
+                        **self._targets.status(account, name),
+                    }
+                    row["apps"] = {app.name: target.apps.get(app.name, AppResult()) for app in self._targets.apps_of(account)}
+            rows.append(row)
+        return {"targets": msgspec.to_builtins(rows)}
+
+    async def post_backup_target(self, request: RouteRequest) -> RouteResponse:
+        """Add a target to this node, or change its credentials or schedule.
+
+        Raises:
+          DeniedError: the caller is not an admin, or the `backup.targets` permit is missing.
+          UsageError: the name or the body is invalid.
+        """
+        check_admin(request, "add backup targets")
+        account, name, settings = self._account(request), _name(request), _body(request, AddTarget)
+
+        async def add(_: SendLine) -> dict[str, Any]:
+            await self._targets.add(account, name, settings)
+            with suppress(OSError):
+                return {
+                    "is_on_data_disk": os.stat(settings.access.location).st_dev == self._reads.settings.data_dir.stat().st_dev
+                }
+            return {"is_on_data_disk": False}
+
+        return _job(add, dict)
+
+    async def post_target_removal(self, request: RouteRequest) -> RouteResponse:
+        """Remove a target from this node. Its backups stay.
+
+        Raises:
+          DeniedError: the `backup.targets` permit is missing.
+          UsageError: the name is invalid.
+        """
+        account, name = self._account(request), _name(request)
+        return _job(lambda _: self._targets.remove(account, name), dict)
+
+    async def post_target_check(self, request: RouteRequest) -> RouteResponse:
+        """Check this node's backups at a target. The `result` has a row for each app.
+
+        Raises:
+          DeniedError: the `backup.targets` permit is missing.
+          UsageError: the name or the body is invalid.
+        """
+        account, name, options = self._account(request), _name(request), _body(request, CheckTarget)
+        return _job(lambda _: self._targets.check(account, name, options), partial(self._targets.status, account, name))
+
+    async def post_app_backup(self, request: RouteRequest) -> RouteResponse:
+        """Back up an app to all of its owner's targets. The `result` has a row for each, with a `failure` if it failed.
+
+        Raises:
+          DeniedError: the `backup.app` permit for the app is missing.
+          NotFoundError: there is no such app.
+        """
+        app, reads, rows = request.path["name"], self._reads, list[dict[str, Any]]()
+        account = check_permit(reads, request.permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
+        self._targets.find_app(account, app)
+
+        async def back_up(node_id: str, row: dict[str, Any]) -> None:
+            try:
+                row["taken_ms"], row["sent_bytes"] = await self._targets.back_up(node_id, row["target"], request.permit)
+            except FormationError as exc:
+                row["failure"] = error_json(exc)["error"]
+
+        async def back_up_all(_: SendLine) -> list[dict[str, Any]]:
+            async with trio.open_nursery() as nursery:
+                for node_id, name in self._targets.locations(account):
+                    rows.append({"target": name, "node": reads.node_name(node_id)})
+                    nursery.start_soon(back_up, node_id, rows[-1])
+            return rows
+
+        return _job(back_up_all, lambda: next(filter(None, (self._targets.status(account, row["target"]) for row in rows)), {}))
+
+    async def post_backup_read(self, request: RouteRequest) -> RouteResponse:
+        """Read a backup's encrypted record, or else the names of all records, one per line. Each `piece` is in base64.
+
+        Raises:
+          DeniedError: the `backup.targets` permit is missing, or the caller gives a location and is not an admin.
+          NotFoundError: this node has no such target.
+          UsageError: the body is invalid.
+        """
+        account, body = self._account(request), _body(request, ReadTarget)
+        access = self._access(request, account, body)
+
+        async def read(send: SendLine) -> None:
+            with closing(Connection(access)) as connection:
+                if body.backup:
+                    data = await connection.run(read_record, connection.storage, _backup_name(body))
+                else:
+                    data = "\n".join(map(str, await connection.run(list_backups, connection.storage))).encode()
+            for start in range(0, len(data), PIECE_SIZE_BYTES):
+                await send({"piece": b64encode(data[start : start + PIECE_SIZE_BYTES]).decode()})
+
+        return _job(read, dict)
+
+    async def post_backup_fetch(self, request: RouteRequest) -> RouteResponse:
+        """Fetch a backup's volumes and images. Each volume gets a line with its `disk`, or a `receipt` as for an import.
+
+        Raises:
+          DeniedError: the caller is not an admin, or the `backup.targets` permit is missing.
+          NotFoundError: this node has no such target.
+          UsageError: the body is invalid.
+        """
+        check_admin(request, "restore from a backup target")
+        account, body, status = self._account(request), _body(request, FetchBackup), dict[str, Any]()
+        access, name = self._access(request, account, body), _backup_name(body)
+
+        async def fetch(send: SendLine) -> None:
+            async with self._fetching, AsyncExitStack() as stack:
+                if isinstance(body.source, str):
+                    await stack.enter_async_context(self._targets.paused(account, body.source))
+                download = Download(
+                    reads=self._reads, pack=self._pack, imports=self._imports, owner=account, status=status, send=send
+                )
+                await download.run(access, name, body)
+
+        return _job(fetch, lambda: status)
+
+    def _account(self, request: RouteRequest) -> str:
+        reads = self._reads
+        return check_permit(
+            reads, request.permit, verb=TARGETS_VERB, object_id=reads.node_id, caller=request.account_id
+        ).account_id
+
+    def _access(self, request: RouteRequest, account: str, body: ReadTarget) -> Access:
+        if isinstance(body.source, str):
+            return self._targets.get(account, body.source).access
+        check_admin(request, "read backups from a location")
+        return body.source
+
+
+def _job(work: Callable[[SendLine], Awaitable[object]], status: Callable[[], Mapping[str, Any]]) -> Job:
+    async def run(send: SendLine) -> None:
+        lock = trio.Lock()
+
+        async def send_in_turn(line: Mapping[str, Any]) -> None:
+            async with lock:
+                await send(line)
+
+        result = await with_heartbeat(partial(work, send_in_turn), lambda: send_in_turn({"activity": "waiting", **status()}))
+        await send({"result": result})
+
+    return Job(run)
+
+
+def _name(request: RouteRequest) -> str:
+    return check_label(request.path["name"], what="target name")
+
+
+def _body(request: RouteRequest, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(request.body, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+        raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
+
+
+def _backup_name(body: ReadTarget) -> BackupName:
+    if (name := parse_backup_name(body.backup)) is None:
+        raise UsageError(f"{body.backup[:160]!r} is not the name of a backup", hint="formation app restore APP --list")
+    return name
