@@ -43,6 +43,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.node.queries.node import NodeQueries
+from formation.node.queries.storage import blocking_disk
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -142,6 +143,8 @@ class IntentSubmitter:
                 raise ConflictError(f"nothing was written: {exc.message}", hint=CLOCK_HINT) from exc
         if not scope.cancelled_caught:
             return token
+        if disk := blocking_disk(self._reads):
+            raise QuorumError(f"the write is not confirmed, because {disk.text}", hint=disk.hint)
         status = self._state.status()
         online = sum(voter.is_online for voter in status.voters)
         if online >= status.quorum_size:

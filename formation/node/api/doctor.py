@@ -20,6 +20,7 @@ from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteRespons
 from formation.node.observability.doctor import Finding, Mark, examine_host, finding_json, ok
 from formation.node.queries.ipv4 import ipv4_problems
 from formation.node.queries.node import NO_MESH_TEXT, NodeQueries
+from formation.node.queries.storage import blocking_disk
 from formation.p2p.service import Reach
 from formation.vmm.disks.sets import DiskSets
 
@@ -155,6 +156,8 @@ def _quorum(reads: NodeQueries) -> Finding:
     state = reads.state.status()
     silent = [voter.name for voter in state.voters if not voter.is_online]
     text = f"{len(state.voters) - len(silent)} of {len(state.voters)} voters are online, {state.quorum_size} are needed"
+    if disk := blocking_disk(reads):
+        return Finding(mark=Mark.FAIL, text=f"writes are blocked, because {disk.text}", fix=disk.hint)
     if not state.has_quorum:
         return Finding(mark=Mark.FAIL, text=f"{text}: writes are blocked", fix=f"restart these voters: {', '.join(silent)}")
     if silent:

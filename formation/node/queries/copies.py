@@ -82,7 +82,8 @@ def summarise_copies(
             if not cause:
                 cause = "copying does not keep up with the VM's writes"
                 fix = f"raise the nodes' bandwidth limit, or formation vm update {name} --copy-every DURATION"
-        elif is_old and not is_confirmed:
+        elif is_old and not (is_confirmed and has_quorum):
+            # Without a quorum, this node may not know the point that the runner means.
             state, behind_since_ms = CopyState.LATE, min(good.taken_ms, now_ms)
             if not has_quorum:
                 cause, fix = "the cluster has no quorum", "formation status shows which voters are missing"

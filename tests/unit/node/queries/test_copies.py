@@ -57,7 +57,7 @@ CASES = {
     "fresh, runner silent": (summary((FRESH, "n2"), is_confirmed=False), "current", 1, ""),
     "old, runner silent": (summary((OLD, "n2"), is_confirmed=False), "late", 1, "has not compared"),
     "from the future": (summary((-OLD, "n2"), is_confirmed=False), "late", 1, "has not compared"),
-    "no quorum": (summary((OLD, "n2"), is_confirmed=False, has_quorum=False), "late", 1, "no quorum"),
+    "no quorum": (summary((OLD, "n2"), has_quorum=False), "late", 1, "no quorum"),
     "outdated report": (summary((FRESH, "n2"), behind_since_ms=1), "current", 1, ""),
     "runner behind": (summary((OLD, "n2"), behind_since_ms=1), "late", 1, "does not keep up"),
     "runner away": (summary((OLD, "n2"), away="n1"), "late", 1, "its node n1 cannot be reached"),
