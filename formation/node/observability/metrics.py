@@ -133,9 +133,7 @@ CHECKPOINT = _gauge(
     "formation_state_checkpoint_height", "Height of the newest checkpoint stored on this node, or 0 if there is none."
 )
 POSITION = _gauge("formation_state_feed_position", "Position of the newest event in this node's change feed.")
-CLOCK_AHEAD = _gauge(
-    "formation_state_clock_ahead_seconds", "How far the newest block's timestamp is ahead of this node's clock."
-)
+CLOCK_AHEAD = _gauge("formation_state_clock_ahead_seconds", "How far a voter's clock or a held block is ahead of this node.")
 
 STORE_BYTES = _gauge("formation_store_size_bytes", "Disk space used by the replicated state.")
 IMAGES = _gauge("formation_images", "Images stored on this node.")
