@@ -90,6 +90,10 @@ class Checks:
         self._recovered.add(vm_id)
         self._data[service].may_be_empty |= is_empty
 
+    def note_destroyed_rows(self, service, *, kept):
+        data = self._data[service]
+        data.rows, data.copied = {row: at_s for row, at_s in data.rows.items() if row in kept}, data.copied | kept
+
     def note_write(self, process, row):
         if not process.plugged:
             self.fail("writes", f"{process} acknowledged row {row} without the volume of its service")

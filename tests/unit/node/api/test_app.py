@@ -651,15 +651,15 @@ async def test_a_build_without_a_quorum_reports_it(tmp_path: Path, autojump_cloc
 
 
 async def test_a_wrong_clock_is_not_reported_as_offline_voters(tmp_path: Path, autojump_clock: Clock) -> None:
-    """All voters are online, but they hold back blocks that are dated in the future."""
+    """Enough voters are online, but before 0.3.0 they hold back blocks that are dated in the future."""
     async with trio.open_nursery() as nursery:
         nodes = Nodes(tmp_path, voters=4)
         nodes.ahead_s[0] = 3600.0
-        await nodes.start(nursery, 0, 1, 2, 3)
+        await nodes.start(nursery, 0, 1, 2)
         await eventually(lambda: nodes[0].state.status().has_quorum)
         error = (await nodes.client().post("/v1/images/build", context())).lines()[-1]["error"]
         assert error["code"] == "quorum"
-        assert "although 4 of 4 are online" in error["message"]
+        assert "ahead of that of n1" in error["message"]
         assert "clock" in error["hint"]
         nursery.cancel_scope.cancel()
 
