@@ -25,6 +25,7 @@ from formation.core.event import (
     NetworkAttached,
     OpClass,
     OwnershipTransferred,
+    RecordKind,
     Topic,
     VmChange,
     VmDesired,
@@ -356,6 +357,7 @@ def _verb_of(event: VmDesired) -> Verb:
 
 def level_of(event: Event) -> Level:
     """Return the level at which an event takes effect."""
-    # Only the final order decides which of two VMs gets a named volume.
+    # Only the final order decides which of two VMs gets a named volume, and whether an image fits the quota.
     has_named_volumes = isinstance(event, VmSubmitted) and bool(event.named_volumes)
-    return Level.FINAL if event.op_class is OpClass.ORDERED or has_named_volumes else Level.CERTIFIED
+    needs_order = event.op_class is OpClass.ORDERED or has_named_volumes or event.record is RecordKind.IMAGE
+    return Level.FINAL if needs_order else Level.CERTIFIED

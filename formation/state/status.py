@@ -51,6 +51,8 @@ class StateStatus:
     spine_view: int
     spine_time_ms: int
     """The time by which leases expire; 0 if nothing is final yet."""
+    is_time_doubtful: bool
+    """Spine time has stepped so recently that nothing should expire by it."""
     silent_voters: tuple[str, ...]
     """NodeIds that have not voted in the view in progress, if there is one."""
     checkpoint_height: int

@@ -27,7 +27,7 @@ import structlog
 import trio
 
 from formation.core import failover
-from formation.core.clock import NS_PER_MS, Clock
+from formation.core.clock import NS_PER_MS, STEP_MS_MIN, Clock
 from formation.core.errors import ConflictError, FormationError, QuorumError
 from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, Event, VmClaimed, VmFailoverConfirmed
 from formation.core.ids import NodeId
@@ -246,7 +246,7 @@ class Leases:
         if self._ttl_ms(vm_id) < PLACEMENT_TTL_MS:
             # The next renewal may be scheduled for longer leases, which is too late for this one.
             self._renew_wanted.set()
-        return self._count(vm_id, sent)
+        return self._count_granted(vm_id, sent)
 
     def expect(self, vm_id: str) -> None:
         """Count a lease that may be transferred here from now. Call it before acknowledging the migration."""
@@ -270,7 +270,7 @@ class Leases:
                 f"the lease renewal did not become final within {CLAIM_DEADLINE_S:.0f} s",
                 hint="check for a quorum with: formation status",
             ) from exc
-        return self._count(vm_id, sent)
+        return self._count_granted(vm_id, sent)
 
     async def hand_over(self, vm_id: str, to: NodeId) -> None:
         """Transfer a lease to a migration target. The guest must be paused here, and the target must have acknowledged.
@@ -312,6 +312,11 @@ class Leases:
     def _ours(self) -> list[tuple[VmRecord, Placement]]:
         vms = self._state.view.vms()
         return [(vm, vm.placement) for vm in vms if vm.placement is not None and vm.placement.node_id == self._node_id]
+
+    def _count_granted(self, vm_id: str, sent: _Sent) -> bool:
+        """As `_count`, for an operation that has just become final. A wall clock that dates it after its height is ignored."""
+        final_ms = self._state.status().spine_time_ms
+        return self._count(vm_id, _Sent(final_ms, sent.at_s) if 0 < final_ms < sent.at_ms - STEP_MS_MIN else sent)
 
     def _count(self, vm_id: str, sent: _Sent) -> bool:
         """Recompute a deadline from the send time of the granting operation. Returns whether this node holds the lease."""
@@ -364,7 +369,7 @@ class Leases:
             return False
         self._note_quorum()
         for vm, _ in self._ours():
-            self._count(vm.vm_id, sent)
+            self._count_granted(vm.vm_id, sent)
         return True
 
     async def _claim_expired(self) -> bool:

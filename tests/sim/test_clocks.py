@@ -9,6 +9,7 @@ from formation import __version__
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, QuorumError
 from formation.core.event import NodeAdmitted, ValuePut
+from formation.core.spec import VolumeSpec
 from formation.node.api.doctor import node_checks
 from formation.state.change_feed import Level
 from formation.state.driver.clocks import ClockWatch
@@ -125,6 +126,16 @@ async def test_an_upgrade_repairs_a_cluster_that_an_earlier_version_left_in_the_
             await advertise(nodes)
             await trio.sleep(20)
             await check_recovered(nodes)
+
+
+@DEEP
+async def test_a_vm_with_failover_keeps_running_on_a_voter_whose_clock_is_ahead(tmp_path):
+    async with members(tmp_path, 3) as nodes:
+        vm_id = await nodes.run_vm(failover_s=20, volumes=(VolumeSpec(name="data", size_gib=1, path="/data"),))
+        nodes.protect(vm_id)
+        await set_clocks(nodes, (nodes.holder(vm_id),), YEAR_S)
+        await trio.sleep(60)
+        assert nodes.runs_on(vm_id) == [nodes.holder(vm_id)]
 
 
 async def test_doctor_and_status_name_the_voter_whose_clock_differs(tmp_path):

@@ -58,6 +58,7 @@ def status_of(
         height=replica.state.height,
         spine_view=replica.spine.view,
         spine_time_ms=replica.state.time_ms,
+        is_time_doubtful=replica.state.backups.doubts(replica.state.time_ms),
         silent_voters=tuple(committee.committee.node_ids[voter] for voter in silent),
         checkpoint_height=0 if head is None else head.height,
         dropped_frame_count=dropped_frame_count,

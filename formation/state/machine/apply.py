@@ -676,6 +676,7 @@ class State:
     def _follow_step(self, time_ms: int) -> None:
         step_ms = time_ms - self.time_ms
         self.backups.follow_step(time_ms, step_ms=step_ms)
+        self._dirty.add(("step", ""))
         if step_ms < 0:
             self.checkpoint_time_ms = min(self.checkpoint_time_ms, time_ms)
             self.claims.rewind(time_ms, step_ms=step_ms)
@@ -774,8 +775,9 @@ class State:
                     self._intent_ms,
                     self.view,
                     self.epoch,
-                    *filter(None, [self.backups.stepped_ms]),
                 ]
+            case "step":
+                value = self.backups.stepped_ms or None
             case "lane":
                 ended = self.lanes.get(LaneId(bytes.fromhex(identity)))
                 value = None if ended is None else [ended.seq, ended.hash, ended.hlc]
@@ -817,8 +819,9 @@ class State:
         match section:
             case "spine":
                 self.height, self.hash, self.time_ms, self.op_count = value[:4]
-                self.checkpoint_op_count, self.checkpoint_time_ms, self._intent_ms, self.view, self.epoch = value[4:9]
-                self.backups.stepped_ms = value[9] if value[9:] else 0
+                self.checkpoint_op_count, self.checkpoint_time_ms, self._intent_ms, self.view, self.epoch = value[4:]
+            case "step":
+                self.backups.stepped_ms = value
             case "lane":
                 self.lanes[LaneId(bytes.fromhex(identity))] = FinalBlock(*value)
             case "key":

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from formation.core.codec import ARRAY, UNSIGNED, bytes_head, item_head
 from formation.core.event import Effect as EventEffect
-from formation.core.event import RecordKind
+from formation.core.event import RecordKind, Topic
 from formation.state.change_feed import Change, Level, Row
 from formation.state.log.block import Entry, LaneId, ValidatedOp
 from formation.state.log.validate import IntentVerifier, validate_block
@@ -66,8 +66,7 @@ class Levels:
         judged = self.judged(entry)
         self._state.certify(entry.hash, judged)
         ordered_count = sum(op.is_ordered for op in judged) if entry.block.kind in ORDERED_KINDS else 0
-        # The sender of an intent waits until it is final.
-        ordered_count = ordered_count or any(map(_DIGEST, judged))
+        ordered_count = ordered_count or _is_awaited(entry, judged)
         self._oracle.note_certified(entry.hash, op_count=len(judged), ordered_count=ordered_count, now_ns=now_ns)
 
     def judged(self, entry: Entry) -> tuple[ValidatedOp, ...]:
@@ -129,6 +128,11 @@ class Levels:
             seq=op.seq,
             index=op.index,
         )
+
+
+def _is_awaited(entry: Entry, ops: Sequence[ValidatedOp]) -> bool:
+    """Whether a client may be waiting until the block is final, as the senders of intents and images do."""
+    return any(map(_DIGEST, ops)) or (entry.block.kind == Topic.IMAGE and any(op.record is RecordKind.IMAGE for op in ops))
 
 
 def encode_risen(lane: bytes, seq: int) -> bytes:

@@ -54,7 +54,7 @@ class CutOracle:
     def __init__(self, replica: ReplicaParts) -> None:
         self._replica = replica
         self._ordered: dict[Hash, int] = {}
-        """Certified blocks above the final cut that hold ordered operations or intents."""
+        """Certified blocks above the final cut that hold ordered operations, or others whose verdict a client awaits."""
         self._uncovered_since_ns: int | None = None
         self._uncovered_op_count = 0
         """Operations that are certified but not final."""

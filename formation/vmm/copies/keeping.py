@@ -113,13 +113,21 @@ def without_other_attempts(catalog: Catalog, root: bytes) -> Catalog:
 
 
 def updated(
-    catalog: Catalog, final: BackupSet, node_id: str, *, now_ms: int, final_ms: int, released: Collection[int] = ()
+    catalog: Catalog,
+    final: BackupSet,
+    node_id: str,
+    *,
+    now_ms: int,
+    final_ms: int,
+    released: Collection[int] = (),
+    is_time_doubtful: bool = False,
 ) -> Catalog:
     """Return the catalog after seeing the set in the final state.
 
     Args:
       final_ms: the consensus time of that state.
       released: the numbers of the points that other holders have taken over.
+      is_time_doubtful: whether the consensus time may be wrong, so that orphans must stay.
     """
     is_chosen = node_id in final.holders
     known = {point.root for point in catalog.points} | {one.root for one in catalog.arrivals if one.is_offered and one.is_whole}
@@ -134,7 +142,10 @@ def updated(
         catalog,
         owner=final.owner,
         was_recorded=True,
-        points=(*_not_pruned(catalog, final, now_ms), *current),
+        points=(
+            *_not_pruned(catalog, final, max(now_ms, final_ms), sure_ms=0 if is_time_doubtful else min(now_ms, final_ms)),
+            *current,
+        ),
         arrivals=tuple(_live_arrivals(catalog, final, is_chosen=is_chosen, now_ms=now_ms, final_ms=final_ms)),
     )
 
@@ -157,8 +168,8 @@ def successors(
     return tuple(chosen) if is_enough else ()
 
 
-def _not_pruned(catalog: Catalog, final: BackupSet, now_ms: int) -> Iterator[Kept]:
-    """Yield the catalog's points that the state lacks although it has not pruned them."""
+def _not_pruned(catalog: Catalog, final: BackupSet, now_ms: int, *, sure_ms: int) -> Iterator[Kept]:
+    """Yield the catalog's points that the state lacks although it has not pruned them. Orphans expire by `sure_ms`."""
     newest_ms = max((point.recorded_ms for point in final.points), default=0)
     for kept in catalog.points:
         point = final.point(kept.number)
@@ -166,7 +177,7 @@ def _not_pruned(catalog: Catalog, final: BackupSet, now_ms: int) -> Iterator[Kep
             continue
         is_ahead = kept.number > final.last_number
         if kept.orphaned_ms:
-            if now_ms < kept.orphaned_ms + ORPHAN_KEEP_MS:
+            if sure_ms < kept.orphaned_ms + ORPHAN_KEEP_MS:
                 yield kept
         elif point is not None or (is_ahead and newest_ms > kept.recorded_ms):
             yield replace(kept, orphaned_ms=now_ms)

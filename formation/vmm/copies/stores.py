@@ -235,7 +235,13 @@ class Stores:
             else:
                 node_id, now_ms = self._context.node_id, self._context.clock.now_ns() // NS_PER_MS
                 catalog = updated(
-                    holding.catalog, final, node_id, now_ms=now_ms, final_ms=status.spine_time_ms, released=released
+                    holding.catalog,
+                    final,
+                    node_id,
+                    now_ms=now_ms,
+                    final_ms=status.spine_time_ms,
+                    released=released,
+                    is_time_doubtful=status.is_time_doubtful,
                 )
                 holding.catalog = replace(catalog, is_rebuilt=False) if status.is_level else catalog
                 is_due = is_urgent or trio.current_time() >= max(holding.collect_at_s, holding.repair_until_s)

@@ -55,6 +55,6 @@ def test_a_lease_keeps_its_remaining_time_across_a_step_back(vm):
 def test_a_checkpoint_remembers_the_last_step(vm):
     vm.wait(DAY_S)
     other = CopiedVm().state
-    other.load_items([("spine", "", vm.state.take_dirty()["spine", ""])])
-    assert other.backups.doubts(other.time_ms)
-    assert not other.backups.doubts(other.time_ms + 7 * DAY_S * 1000)
+    other.load_items([("step", "", vm.state.take_dirty()["step", ""])])
+    assert other.backups.doubts(vm.state.time_ms)
+    assert not other.backups.doubts(vm.state.time_ms + 7 * DAY_S * 1000)

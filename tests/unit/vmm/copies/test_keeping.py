@@ -32,8 +32,8 @@ def state(*points, holders=("me",), last_number=0, count=1):
     return BackupSet(**fields, points=points, holders=holders, last_number=last_number)
 
 
-def seeing(catalog, final, *, now_ms=100, final_ms=100, released=()):
-    return updated(catalog, final, "me", now_ms=now_ms, final_ms=final_ms, released=released)
+def seeing(catalog, final, *, now_ms=100, final_ms=100, **options):
+    return updated(catalog, final, "me", now_ms=now_ms, final_ms=final_ms, **options)
 
 
 def offer(number, **changes):
@@ -53,7 +53,10 @@ def test_points_of_another_history_stay_after_their_numbers_are_pruned():
     forked = seeing(HELD, state(point(1), point(2, root=root(20), recorded_ms=50)))
     later = seeing(forked, state(point(9)))
     assert later.roots == {root(2), root(3), root(9)}
-    assert seeing(later, state(point(9)), now_ms=100 + ORPHAN_KEEP_MS).roots == {root(9)}
+    end_ms = 100 + ORPHAN_KEEP_MS
+    assert seeing(later, state(point(9)), now_ms=end_ms) == later
+    assert seeing(later, state(point(9)), now_ms=end_ms, final_ms=end_ms, is_time_doubtful=True) == later
+    assert seeing(later, state(point(9)), now_ms=end_ms, final_ms=end_ms).roots == {root(9)}
 
 
 def test_replaced_holder_keeps_a_point_until_it_is_released():
