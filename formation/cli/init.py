@@ -68,6 +68,7 @@ def init(
     Creates the configuration, account key, node key and cluster manifest. Existing files are kept. To add this machine to a
     cluster with an invitation, use `formation join` instead.
     """
+    from formation.cli.actions.identity import Identity
     from formation.client.keystore import read_key_copy
     from formation.core.ids import account_id_of, check_label
     from formation.core.model.peer_address import parse_peer_addresses
@@ -85,6 +86,8 @@ def init(
     if saved is not None and existing is None and joined is None:
         # A new cluster knows of no rotation, so a key can sign there only for the account that derives from it.
         saved = replace(saved, account_id=account_id_of(saved.public_key))
+    if directory.absolute() == cli.path("node.data_dir").absolute():
+        Identity(cli.settings, cli.config_file).check_key()
     key, setup = node_key_of(directory), Setup(cli)
     try:
         _stage_config(setup, cli.config_file, chosen)
@@ -129,7 +132,7 @@ def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifes
     if existing is not None and given is not None and (joined is None or joined.network_id != existing.network_id):
         raise ConflictError(
             f"this machine already belongs to cluster {existing.name!r} ({path})",
-            hint=f"run formation cluster leave first, or move {path} and the node's data away",
+            hint="run formation cluster leave first; add --force if that cluster is gone",
         )
     return existing, joined
 

@@ -16,9 +16,9 @@ import trio
 from formation.core.clock import hlc_ms
 from formation.core.codec import verify_ed25519
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError, DecodeError, DeniedError, HostError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, NotFoundError, UsageError
 from formation.core.event import event_fields
-from formation.core.event.state import Seat
+from formation.core.files.atomic_write import disk_errors
 from formation.core.files.user_file import MissingFileError, open_user_file
 from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import Manifest, read_manifest
@@ -35,9 +35,12 @@ from formation.state.proofs.bundles import (
     verify_op,
     verify_state,
 )
-from formation.state.replica.replica import Replica, ReplicaConfig
+from formation.state.replica.abstention import Abstention
+from formation.state.replica.replica import REPLAY_ERRORS, empty_replica
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.store.disk import DiskStore
+from formation.state.store.interface import DamagedStoreError
+from formation.state.store.replacement import is_lost, replace_store
 
 
 def remove_mesh_of(node_id: NodeId) -> None:
@@ -87,15 +90,16 @@ def import_state(path: Path, *, data_dir: Path, manifest: Path, key: KeyPair) ->
       HostError: the store is in use, or a disk operation failed.
     """
     found = _state(path, manifest_in_force(manifest, data_dir))
-    _install(found, state_folder(data_dir, found.manifest), key)
+    _install(found, data_dir, key)
     return _shown_state(found) | {"data_dir": str(data_dir)}
 
 
-def _install(found: StateEvidence, folder: Path, key: KeyPair) -> None:
-    network_id = found.manifest.network_id
-    founders = tuple(Seat(voter.name, voter.public_key, voter.addresses) for voter in found.manifest.voters)
-    config = ReplicaConfig(network_id=network_id, founders=founders, public_key=key.public_key)
-    replica = Replica(config, sign=key.sign, verify=verify_ed25519)
+def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
+    folder, network_id = state_folder(data_dir, found.manifest), found.manifest.network_id
+    replica = empty_replica(found.manifest, key)
+    with disk_errors(folder):
+        if is_lost(folder, data_dir):
+            replace_store(folder, network_id, meta=b"", buckets={}, records=[Abstention(height=1).record()])
     store = DiskStore(folder)
     store.open(bytes(network_id))
     try:
@@ -104,8 +108,8 @@ def _install(found: StateEvidence, folder: Path, key: KeyPair) -> None:
             repeat_count = replica.recover_checkpoint(loaded.meta, loaded.buckets)
             for index, record in enumerate(loaded.records):
                 replica.recover(record, is_repeat=index < repeat_count)
-        except (DecodeError, AssertionError, KeyError) as exc:
-            raise HostError(f"cannot read the state store {folder}: {exc}", hint="move it away first") from exc
+        except REPLAY_ERRORS as exc:
+            raise DamagedStoreError(f"cannot read the state store {folder}: {exc}") from exc
         replica.finish_recovery()
         if replica.state.height >= found.ref.height:
             raise ConflictError(
@@ -115,10 +119,19 @@ def _install(found: StateEvidence, folder: Path, key: KeyPair) -> None:
         held = [number for number in range(BUCKET_COUNT) if store.read_bucket(number)]
         buckets = dict.fromkeys(held, b"") | dict(found.buckets)
         snapshot = Snapshot(ref=found.ref, offer=found.offer, buckets=buckets)
+        if replica.abstention is not None and _is_only_member(snapshot, found.manifest, key):
+            # Nobody else knows of the later history, which the operator has chosen to give up.
+            replica = empty_replica(found.manifest, key)
         meta, records = replica.install_plan(snapshot)
         store.checkpoint(meta, buckets, records)
     finally:
         store.close()
+
+
+def _is_only_member(snapshot: Snapshot, manifest: Manifest, key: KeyPair) -> bool:
+    replica = empty_replica(manifest, key)
+    replica.recover_checkpoint(replica.install_plan(snapshot)[0], snapshot.buckets.items())
+    return set(replica.view.member_ids()) == {key.node_id}
 
 
 def _state(path: Path, manifest: Path | None) -> StateEvidence:

@@ -76,11 +76,12 @@ from formation.state.replica.effects import (
 )
 from formation.state.replica.pending_writes import Done, Token, Write, WriteRequest, Writes
 from formation.state.replica.rate_limits import PeerLimits
-from formation.state.replica.replica import Replica, ReplicaConfig
+from formation.state.replica.replica import REPLAY_ERRORS, Replica, ReplicaConfig
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.status import StateStatus, VoterStatus
-from formation.state.store.interface import Store
+from formation.state.store.interface import DamagedStoreError, Store
 from formation.state.succession import check_start
+from formation.state.sync import rejoin
 from formation.state.sync.barrier import Freshness, ReadBarrier
 from formation.state.sync.peer_selection import voters_to_ask
 from formation.state.sync.service import Syncer
@@ -211,7 +212,8 @@ class StateService:
         await trio.to_thread.run_sync(self._store.open, bytes(self._manifest.network_id), limiter=self._disk.limiter)
         try:
             self._recover()
-            check_start(self._manifest, self.replica)
+            if self.replica.abstention is None:
+                check_start(self._manifest, self.replica)
             lane = self._open_lane()
             observed, certified = self.replica.counts
             height, lanes = self.replica.state.height, len(self.replica.lanes)
@@ -226,6 +228,7 @@ class StateService:
                 if (
                     self._manifest.predecessor is not None
                     and self.replica.voter is not None
+                    and self.replica.abstention is None
                     and not self.replica.checkpoint_proof
                 ):
                     # Other nodes can join a successor only from a checkpoint, because it has no log from height 0.
@@ -237,6 +240,12 @@ class StateService:
                 self._handle(Tick())
                 self._syncer.want_nowait()
                 _logger.debug("state.started", lane=None if lane is None else lane.hex())
+                if self.replica.abstention is not None:
+                    nursery.start_soon(self._rejoin)
+                # The other services must not act on a state that is older than their files. But if the members have moved to a
+                # successor, the operator needs the API to follow them.
+                while self.replica.abstention is not None and not self._is_left_behind():  # noqa: ASYNC110 - two conditions
+                    await trio.sleep(rejoin.POLL_S)
                 task_status.started(None)
         finally:
             self._is_ready = False
@@ -555,14 +564,38 @@ class StateService:
                 rows = replica.recover(record, is_repeat=index < repeat_count)
                 if rows:
                     feed.publish(rows)
-        except (DecodeError, AssertionError, KeyError) as exc:
-            raise HostError(
-                f"cannot load the state store: {exc}",
-                hint="move the state directory aside; the node fetches all certified data from its peers",
-            ) from exc
+        except REPLAY_ERRORS as exc:
+            raise DamagedStoreError(f"cannot load the state store: {exc}") from exc
         replica.finish_recovery()
         self.replica, self._feed = replica, feed
         self._others = self._broadcaster.follow_committee()
+
+    async def _rejoin(self) -> None:
+        while True:
+            await rejoin.rejoin(self, self._syncer, self._p2p, write_block=self._write_first_block)
+            # The members' responses are dropped while a snapshot is installed or the disk is full.
+            if self._is_ready and not self._disk.is_full:
+                break
+            await trio.sleep(rejoin.POLL_S)
+        self.replica.end_abstention()
+        self._renew_lane()
+        self._handle(Tick())
+        _logger.warning("state.repair_finished", height=self.replica.state.height)
+
+    def _write_first_block(self) -> None:
+        self._renew_lane()
+        if self._is_ready and self.replica.own_lane is not None and not self.replica.own_head_seq:
+            self.append_event_nowait(CheckpointWanted(), "checkpoint")
+
+    def _renew_lane(self) -> None:
+        """The members may have returned a lane of this node that is dated after its present one."""
+        own = self.replica.own_lane
+        if own is not None and self.replica.lanes.is_superseded(own):
+            self._writes.fail_all(UnavailableError("the write was interrupted by a repair", hint="try again"))
+            self._open_lane()
+
+    def _is_left_behind(self) -> bool:
+        return any(self._manifest.network_id in other.ancestors for other in self.lineage.foreign.values())
 
     def _open_lane(self) -> LaneId | None:
         return self.replica.open_lane(self._clock.now_ns(), self._rng.getrandbits(16))
@@ -643,8 +676,7 @@ class StateService:
                     f"the local state at height {height} differs from the cluster's: the store is corrupt, or "
                     "this node runs an older version than the voters",
                     hint=(
-                        "compare versions with formation node list on another node, and upgrade; otherwise see "
-                        "Restore in docs/operations.md"
+                        "compare versions with formation node list on another node, and upgrade; otherwise see docs/repair.md"
                     ),
                 )
                 self._commit_wanted.set()

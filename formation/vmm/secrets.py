@@ -57,7 +57,7 @@ USE_WAIT_S, USE_POLL_S = 1.0, 0.1
 COPIES_SIZE_MAX_BYTES = 1024 * 1024 * 1024
 # An older node accepts a copy only from the holder of the VM's lease.
 _COPIES_SINCE = release_of("0.2.0")
-_FIX = "start a node that has another copy of the secrets, or recreate the VM"
+_FIX = "start a node that has another copy of the secrets; before you recreate the VM, save it: formation disk export"
 
 log = structlog.get_logger(__name__)
 
@@ -314,7 +314,8 @@ class SecretStore:
                     return found
                 await trio.sleep(ROUND_PAUSE_S)
         raise UnavailableError(
-            "no reachable node has the VM's secrets", hint="start the node that received the secrets, or recreate the VM"
+            "no reachable node has the VM's secrets",
+            hint="start the node that received the secrets; before you recreate the VM, save it: formation disk export",
         )
 
     async def _first_response(self, nodes: Iterable[NodeId], request: bytes, digest: Digest) -> tuple[NodeId, bytes] | None:

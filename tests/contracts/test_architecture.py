@@ -34,6 +34,7 @@ STATE_IO = (
     "state/cell_reader",
     "state/lineage",
     "state/sync/barrier",
+    "state/sync/rejoin",
     "state/sync/service",
     "state/driver/broadcast",
     "state/driver/store_writer",

@@ -10,6 +10,7 @@ import fcntl
 import json
 import os
 import time
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -36,6 +37,8 @@ EXAMPLES = (
 _NODE_ENTRIES = (
     NODE_KEY_NAME,
     "state",
+    "state.spare",
+    "state.repaired",
     "recovered",
     "vms",
     "images",
@@ -43,6 +46,8 @@ _NODE_ENTRIES = (
     "net",
     "peers.cbor",
     "api.pem",
+    "owner.json",
+    "owner-settings.json",
     INVITERS_FILE_NAME,
 )
 _ARCHIVES_NAME = "former"
@@ -92,6 +97,10 @@ def leave_cluster(
         return 0
     directory = Path(node["data_dir"])
     is_configured = directory.resolve() == configured.resolve()
+    if data_dir is None:
+        # The directory is missing if its disk is lost.
+        with suppress(OSError):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _check_writable(directory, *([cli.config_file.parent] if is_configured and cli.config_file.exists() else []))
     if not (directory / DEPARTURE_FILE_NAME).exists():
         if images := node.get("sole_images"):
@@ -237,7 +246,7 @@ def _set_aside(cli: Cli, data_dir: Path, departure: Departure, *, is_configured:
     archive = data_dir / _ARCHIVES_NAME / departure.archive_name
     archive.parent.mkdir(exist_ok=True, mode=0o700)
     archive.mkdir(exist_ok=True, mode=0o700)
-    for name in _NODE_ENTRIES:
+    for name in (*_NODE_ENTRIES, *(path.name for path in data_dir.glob("state.damaged-*"))):
         if os.path.lexists(data_dir / name):
             (data_dir / name).rename(archive / name)
     own = [data_dir.resolve(), *([cli.config_file.parent.resolve()] if is_configured else [])]

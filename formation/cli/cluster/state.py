@@ -1,4 +1,4 @@
-"""`formation state`: inspect, compare, export, verify and import the replicated state."""
+"""`formation state`: inspect, compare, export, verify, import and repair the replicated state."""
 
 from __future__ import annotations
 
@@ -46,6 +46,19 @@ CHECKPOINT_FIELDS = (
     Column("Height", lambda made: str(made["height"])),
     Column("Root", lambda made: str(made["root"])),
     Column("Time", lambda made: _when(made["time_ms"])),
+)
+_REPAIRS = {
+    "none": "none: the store is not damaged",
+    "restore": "rebuild the store from its own files",
+    "rejoin": "fetch what is lost from the other members at the next start, and do not vote until then",
+    "found": "continue from all that is readable, in a successor cluster with a new id",
+}
+REPAIR_FIELDS = (
+    Column("Damage", lambda report: "\n".join(report["damage"])),
+    Column("Action", lambda report: _REPAIRS[report["action"]]),
+    Column("Lost", lambda report: "\n".join(report["lost"]) or "nothing"),
+    Column("Members", lambda report: ", ".join(report["members"])),
+    Column("Old files", lambda report: str(report["kept_in"])),
 )
 EVIDENCE_FIELDS = (
     Column("Cluster", lambda found: f"{found['network']}\n{found['network_id']}", released="Network"),
@@ -172,6 +185,44 @@ def import_state(
     )
     cli.out.record(found, (*EVIDENCE_FIELDS, Column("Into", lambda row: str(row["data_dir"]))), name="root")
     cli.out.hint("Next: formation node        it fetches newer state from its peers")
+
+
+@command(
+    group,
+    "repair",
+    examples=(
+        "formation state repair              with the node stopped",
+        "formation state repair --dry-run    show the damage and what would be lost",
+        "formation state repair --alone      no other machine can help",
+    ),
+    common=False,
+)
+def repair_state(
+    cli: Cli,
+    alone: Annotated[bool, typer.Option("--alone", help="Continue from what is readable, without the other members.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report.")] = False,
+    manifest: Annotated[Path | None, typer.Option("--manifest", metavar="FILE", help="The cluster's manifest.")] = None,
+    data_dir: Annotated[Path | None, typer.Option("--data-dir", metavar="DIR", help="The node's data directory.")] = None,
+) -> None:
+    """Repair a damaged or lost state store.
+
+    Rebuilds a stopped node's store from its checkpoint and journal. The node fetches the rest from the other members when it
+    starts. The damaged files and the disks of VMs are kept. The command is safe to interrupt and to repeat.
+    """
+    from formation.cli.actions.setup import start_hint
+
+    flags = {name: str(path) for name, path in (("node.data_dir", data_dir), ("node.manifest", manifest)) if path}
+    report = import_module("formation.cli.node.run").repair_state(flags, config=cli.config, is_alone=alone, is_dry_run=dry_run)
+    cli.out.record(report, REPAIR_FIELDS, name="action")
+    if dry_run:
+        cli.out.remark("This was a dry run; nothing was repaired.")
+        return
+    cli.out.hint(start_hint(cli))
+    if report["action"] == "rejoin":
+        cli.out.hint("The node is ready once it has caught up, so start the other machines too. Its log names what it awaits.")
+        cli.out.hint("If no other machine has the state: formation state import FILE, or formation state repair --alone")
+    elif report["action"] == "found" and report["members"]:
+        cli.out.hint("Then, on each other machine: formation cluster recover")
 
 
 def _hint_trust(cli: Cli, found: Row) -> None:

@@ -9,17 +9,23 @@ import gc
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from formation.cli.framework.terminal_text import DataWriter, printable
 from formation.cli.node.deferred_imports import deferred_imports
 from formation.cli.node.deferred_methods import deferred_dataclass_methods
 from formation.cli.node.unused_modules import UNUSED_MODULES
-from formation.core.config import load_settings, settings_to_toml
+from formation.core.config import Value, config_path, load_settings, settings_to_toml
 from formation.core.errors import FormationError, HostError
+
+if TYPE_CHECKING:
+    from formation.cli.actions.identity import Identity
 
 _ENDS = {
     "agent": "shut down",
@@ -45,21 +51,46 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
 
         import trio
 
+        from formation.node.cluster.state_repair import check_store, repair_after
         from formation.node.run import run_node
         from formation.node.wiring import import_libp2p
 
         import_libp2p()
         gc.freeze()
+    identity = _identity(settings, config)
+    identity.check_key()
     try:
-        must_restart = trio.run(run_node, chosen)
-    except BaseExceptionGroup as group:
-        raise _reason(group) from group
+        check_store(chosen, has_run=identity.has_run())
+        must_restart = trio.run(partial(run_node, chosen, on_ready=lambda _: identity.note_start()))
+    except (HostError, BaseExceptionGroup) as error:
+        reason = _reason(error) if isinstance(error, BaseExceptionGroup) else error
+        if not (must_restart := repair_after(reason, chosen)):
+            raise reason from reason.__cause__
     if must_restart:
         # The timer of the shutdown deadline would survive the exec.
         signal.setitimer(signal.ITIMER_REAL, 0)
         sys.stdout.flush()
         sys.stderr.flush()
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def _identity(settings: dict[str, Value], config: Path | None) -> Identity:
+    from formation.cli.actions.identity import Identity
+
+    return Identity(settings, config or config_path(os.environ, is_root=os.geteuid() == 0))
+
+
+def repair_state(flags: dict[str, Any], *, config: Path | None, is_alone: bool, is_dry_run: bool) -> dict[str, Any]:
+    """Repair a stopped node's store, and return the report. Raises FormationError."""
+    from formation.node.cluster.state_repair import StateRepair
+    from formation.node.settings import node_settings
+
+    settings = load_settings(flags, config=config)
+    identity = _identity(settings, config)
+    identity.check_key()
+    repair = StateRepair.of(node_settings(settings), has_run=identity.has_run())
+    report = repair.run(now_ms=int(time.time() * 1000), is_alone=is_alone, is_dry_run=is_dry_run)
+    return asdict(report) | {"action": report.action.value, "is_dry_run": is_dry_run}
 
 
 @contextmanager
@@ -106,7 +137,24 @@ def examine(*, config: Path | None) -> list[dict[str, str]]:
 
     import trio
 
-    return trio.run(examine_host, node_settings(load_settings({}, config=config)))
+    settings = load_settings({}, config=config)
+    return [*_examine_state(settings, config), *trio.run(examine_host, node_settings(settings))]
+
+
+def _examine_state(settings: dict[str, Value], config: Path | None) -> list[dict[str, str]]:
+    """Report a lost key or store, which keeps the node from starting. Other checks report what cannot be read."""
+    from formation.node.cluster.state_repair import check_store
+    from formation.node.settings import node_settings
+
+    identity = _identity(settings, config)
+    with suppress(FormationError):
+        try:
+            identity.check_key()
+            check_store(node_settings(settings), has_run=identity.has_run())
+        except HostError as error:
+            if not isinstance(error.__cause__, OSError):
+                return [{"name": "state", "mark": "fail", "text": error.message, "fix": error.hint}]
+    return []
 
 
 def _reason(group: BaseExceptionGroup[BaseException]) -> BaseException:

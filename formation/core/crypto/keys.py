@@ -175,7 +175,8 @@ def _link_new(source: str, path: Path) -> None:
             _copy_new(source, path)
     except FileExistsError as exc:
         raise ConflictError(
-            f"key file {path} already exists", hint="keys are never overwritten; move the file away first"
+            f"key file {path} already exists",
+            hint="keys are never overwritten; choose another name, or rename the file and keep it: its VMs and backups need it",
         ) from exc
 
 

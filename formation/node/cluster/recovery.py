@@ -26,24 +26,15 @@ from formation.core.errors import (
     UnavailableError,
     UsageError,
 )
-from formation.core.event.state import Seat
 from formation.core.ids import NodeId, pick_by_name_or_prefix
 from formation.core.manifest import (
-    ANCESTOR_COUNT_MAX,
-    FORMAT,
-    Founding,
     Hints,
     Manifest,
-    Predecessor,
-    SuccessorGenesis,
-    Voter,
-    move_addresses_to_hints,
-    unknown_address,
 )
 from formation.core.model.recovered import CURRENT, FOLDER, MANIFEST_NAME, state_folder
 from formation.node.cluster.addresses import dialable_addresses
 from formation.node.cluster.recovery_choice import Action, Survey, choose, other_founders
-from formation.node.cluster.recovery_store import Successor, switch_to
+from formation.node.cluster.recovery_store import Successor, check_may_found, founder_seat, successor_of, switch_to
 from formation.node.cluster.recovery_summary import summarise
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.node import NodeQueries
@@ -51,7 +42,7 @@ from formation.state.lineage import Answer
 from formation.state.log.block import LaneId
 from formation.state.proofs.bundles import founders_of
 from formation.state.replica import sync_wire
-from formation.state.replica.replica import Replica, ReplicaConfig
+from formation.state.replica.replica import Replica, empty_replica
 from formation.state.replica.snapshot_join import Snapshot, join
 from formation.state.succession import initial_state, last_state
 
@@ -247,36 +238,14 @@ class RecoveryApi:
     async def _found(self, survey: Survey) -> tuple[Successor, int]:
         """Return a new successor, and the number of operations in it that were not final."""
         old, key, replica = self._reads.manifest, self._key, self._state.replica
-        if replica.state.is_banned(key.public_key):
-            raise DeniedError(
-                "this node's key is banned, so it cannot found a successor", hint="run the command on another node"
-            )
-        if len(old.ancestors) >= ANCESTOR_COUNT_MAX:
-            raise ConflictError(
-                f"the cluster has been recovered {ANCESTOR_COUNT_MAX} times, which is the limit",
-                hint="create a new cluster, and move the data with formation disk export",
-            )
+        check_may_found(old, replica, key)
         if old.predecessor is not None and replica.state.height < old.predecessor.height:
             raise ConflictError("this node has not received the cluster's state yet", hint="run the command on another node")
-        seat = self._own_seat()
+        seat = founder_seat(replica, key, name=self._reads.settings.name)
         derive = partial(initial_state, last_state(replica), founder=seat, survivors=tuple(survey.survivors))
         initial = await trio.to_thread.run_sync(derive)
-        predecessor = Predecessor(
-            ancestors=(*old.ancestors, old.network_id),
-            last_height=initial.last_height,
-            height=initial.height,
-            root=initial.root,
-        )
-        addresses = dialable_addresses(self._reads, key.node_id)
-        voters, hints = move_addresses_to_hints((Voter(seat.name, seat.public_key, addresses),))
-        genesis = SuccessorGenesis(FORMAT, old.name, self._reads.clock.now_ns() // NS_PER_MS, voters, predecessor)
-        manifest = Manifest(genesis, Founding(genesis).sign(key).signatures, hints=hints)
-        return Successor(manifest=manifest, meta=initial.meta, buckets=initial.buckets), initial.pending_count
-
-    def _own_seat(self) -> Seat:
-        key = self._key
-        seats = {seat.public_key: seat for seat in self._state.replica.state.committee.seats}
-        return seats.get(key.public_key) or Seat(self._reads.settings.name, key.public_key, (unknown_address(key.node_id),))
+        addresses, now_ms = dialable_addresses(self._reads, key.node_id), self._reads.clock.now_ns() // NS_PER_MS
+        return successor_of(old, initial, key=key, seat=seat, addresses=addresses, now_ms=now_ms), initial.pending_count
 
     async def _fetch(self, source: NodeId, manifest: Manifest) -> Successor:
         """Fetch the successor's newest checkpoint, so that this node's VMs never meet an empty state."""
@@ -292,7 +261,7 @@ class RecoveryApi:
             ) from exc
         known = {voter.public_key: dialable_addresses(self._reads, voter.node_id) for voter in manifest.voters}
         manifest = Manifest(manifest.genesis, manifest.signatures, hints=Hints(known))
-        meta, records = self._empty_replica(manifest).install_plan(snapshot)
+        meta, records = empty_replica(manifest, self._key).install_plan(snapshot)
         return Successor(manifest=manifest, meta=meta, buckets=snapshot.buckets, records=records)
 
     async def _fetch_snapshot(self, source: NodeId, manifest: Manifest) -> Snapshot | None:
@@ -313,14 +282,9 @@ class RecoveryApi:
                 snapshot: Snapshot | None = end.value
                 return snapshot
 
-    def _empty_replica(self, manifest: Manifest) -> Replica:
-        founders = tuple(Seat(voter.name, voter.public_key, voter.addresses) for voter in manifest.voters)
-        config = ReplicaConfig(network_id=manifest.network_id, founders=founders, public_key=self._key.public_key)
-        return Replica(config, sign=self._key.sign, verify=verify_ed25519)
-
     def _load(self, successor: Successor) -> Replica:
         """Load the successor's state as the next start will, so that the node never moves to one that it cannot read."""
-        replica = self._empty_replica(successor.manifest)
+        replica = empty_replica(successor.manifest, self._key)
         try:
             replica.recover_checkpoint(successor.meta, ((n, content) for n, content in successor.buckets.items() if content))
             summarise(replica, replica, own_id=self._key.node_id)

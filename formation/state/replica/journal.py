@@ -67,10 +67,13 @@ class JournalKind(IntEnum):
     """Id of a dropped lane: its author may no longer write, and none of its blocks was acknowledged."""
     FORMER = 17
     """The end of a previous epoch (`PreviousEpoch.dump`), for peers that missed it."""
+    ABSTENTION = 18
+    """CBOR of the Abstention that a repair has put in force; empty to end it."""
 
 
 SPINE_RECORDS = frozenset((JournalKind.PROPOSAL, JournalKind.NOTARIZE, JournalKind.NULLIFY, JournalKind.FINALIZE))
 KEPT_RECORDS = SPINE_RECORDS | {
+    JournalKind.ABSTENTION,
     JournalKind.ACK,
     JournalKind.EVIDENCE,
     JournalKind.EQUIVOCATION,

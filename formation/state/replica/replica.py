@@ -24,19 +24,22 @@ Only voters and admitted nodes write. Any other node is a follower, which verifi
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from formation.core.codec import Sign, Verify, decode, encode
+from formation.core.codec import Sign, Verify, decode, encode, verify_ed25519
+from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId, NodeId
+from formation.core.manifest import Manifest
 from formation.state.change_feed import Row
 from formation.state.checkpoint import SnapshotHead, StateTree
 from formation.state.consensus import simplex as spine_effects
 from formation.state.consensus.equivocation import Equivocations, make_equivocation
 from formation.state.consensus.finality_proof import epoch_of
-from formation.state.consensus.membership import CommitteeState
+from formation.state.consensus.membership import CommitteeState, parse_freeze
 from formation.state.consensus.messages import (
     FinalEntry,
     Kind,
@@ -53,6 +56,7 @@ from formation.state.log.block import LaneId, SpineRef
 from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK, FRAME_EQUIVOCATION, FRAME_EVIDENCE, FRAME_FREEZE
 from formation.state.log.validate import IntentVerifier
 from formation.state.machine.apply import State
+from formation.state.replica.abstention import Abstention
 from formation.state.replica.applier import Applier, FinalHeight, FinalOrder
 from formation.state.replica.checkpoints import Checkpoints, lane_records
 from formation.state.replica.effects import (
@@ -94,6 +98,8 @@ class ReplicaConfig:
     public_key: bytes
 
 
+REPLAY_ERRORS = (DecodeError, AssertionError, KeyError, ValueError)
+"""What the recovery methods raise for contents that do not fit together."""
 _SPINE_FRAMES = frozenset(map(int, Kind))
 
 
@@ -104,6 +110,7 @@ class Replica:
         self._config = config
         self._sign = sign
         self._verify = verify
+        self.abstention: Abstention | None = None
         self.tree = StateTree()
         self.state = State(
             CommitteeState(config.founders), genesis_hash=config.network_id, read_item=self.tree.get, verify=verify
@@ -147,7 +154,7 @@ class Replica:
 
     def _make_spine(self, base: SpineBase) -> Spine:
         committee = self.state.committee.committee
-        return Spine(
+        spine = Spine(
             committee,
             network_id=self._config.network_id,
             voter=committee.index_of.get(self._config.public_key),
@@ -156,6 +163,32 @@ class Replica:
             sign=self._sign,
             verify=self._verify,
         )
+        if self.abstention is not None:
+            spine.voter = None
+        return spine
+
+    def _set_abstention(self, abstention: Abstention | None) -> None:
+        """An abstaining spine acts as a follower's, but still recognises its own votes when peers return them."""
+        self.abstention = abstention
+        self.spine.voter = self.voter if abstention is None else None
+
+    def end_abstention(self) -> None:
+        """Sign again, bound by the own proposals and votes that peers have returned. Follow this with a `Tick`."""
+        spine = self.spine
+        for kind, raw in spine.frames_since(view=0, height=spine.final_height, size_max_bytes=sys.maxsize):
+            if kind is Kind.PROPOSAL:
+                spine.recover(kind, raw)
+        for kind, raw in spine.journal_rows():
+            self.journal.record(Record(int(kind), raw))
+            if kind is Kind.NOTARIZE:
+                self._lock_closes(raw)
+        self.journal.record(Record(JournalKind.ABSTENTION, b""))
+        self._set_abstention(None)
+        for raw in self.handing.freezes():
+            if parse_freeze(raw).freeze.voter == self.voter:
+                self.handing.recover(raw)
+                self.journal.record(Record(JournalKind.FREEZE, raw))
+        self._freeze()
 
     def _make_handing(self) -> CommitteeChange:
         return CommitteeChange(self.state, self.lanes, network_id=self._config.network_id, sign=self._sign, verify=self._verify)
@@ -347,7 +380,7 @@ class Replica:
     # ── the committee ───────────────────────────────────────────────────────────────────────────────────────────
 
     def _freeze(self) -> None:
-        frozen = None if self._is_recovering else self.handing.freeze()
+        frozen = None if self._is_recovering or self.abstention else self.handing.freeze()
         if frozen is not None:
             for record in self._freeze_records(frozen.raw):
                 self.journal.record(record)
@@ -407,17 +440,17 @@ class Replica:
         records.extend(Record(JournalKind.PROPOSAL, final.entry.raw) for final in self._applier.queue)
         records.extend(Record(int(kind), raw) for kind, raw in self.spine.journal_rows())
         records.extend(Record(JournalKind.FORMER, former.dump()) for former in self._epochs.ended.values())
-        return records
+        return records if self.abstention is None else [*records, self.abstention.record()]
 
     # ── commits ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def needs_commit(self) -> bool:
         """Whether `CommitReady` would produce work for the store."""
-        return self.lanes.has_acks_to_sign or self.journal.is_due(self.now_ns)
+        return (self.abstention is None and self.lanes.has_acks_to_sign) or self.journal.is_due(self.now_ns)
 
     def _on_commit_ready(self) -> None:
-        acks = self.lanes.sign_own_acks()
+        acks = self.lanes.sign_own_acks() if self.abstention is None else ()
         for ack in acks:
             self.journal.record(Record(JournalKind.ACK, ack.raw))
         own_seq = 0 if self.lanes.own is None else self.lanes.own.head_seq
@@ -565,6 +598,8 @@ class Replica:
                 self.links.append(record.body)
             case JournalKind.PROOF:
                 self._checkpoints.recover_proof(record.body)
+            case JournalKind.ABSTENTION:
+                self._set_abstention(decode(record.body, Abstention) if record.body else None)
             case kind:
                 self._recover_spine(Kind(kind), record.body)
         # A checkpoint that this replay captured at a handover precedes that handover's link, and its own proof.
@@ -607,6 +642,13 @@ class Replica:
         self._is_recovering = False
         # The node may have stopped after a committee change was decided but before its freeze was written.
         self._freeze()
+
+
+def empty_replica(manifest: Manifest, key: KeyPair) -> Replica:
+    """Return a node's replica before it has loaded anything."""
+    founders = tuple(Seat(voter.name, voter.public_key, voter.addresses) for voter in manifest.voters)
+    config = ReplicaConfig(network_id=manifest.network_id, founders=founders, public_key=key.public_key)
+    return Replica(config, sign=key.sign, verify=verify_ed25519)
 
 
 def _epoch_of(entry: VoteEntry | ProposalEntry) -> int:

@@ -46,12 +46,14 @@ class Salvage:
     """What looks like a record in the damaged parts. A user's data can imitate one, so only its signature counts."""
     is_complete: bool = True
     """Whether the checkpoint and `records` are all that the store ever acknowledged."""
+    has_end: bool = True
+    """Whether the newest commit is among the records."""
     findings: list[str] = field(default_factory=list)
     """The damage, for the operator."""
 
     def note_gap(self, finding: str) -> None:
         """Record damage that may have lost something."""
-        self.is_complete = False
+        self.is_complete = self.has_end = False
         self.findings.append(finding)
 
 
@@ -141,6 +143,7 @@ def read_segment(data: bytes, header: SegmentHeader, found: Salvage, *, lsn: int
                 found.note_gap(f"{name}: unreadable from commit {lsn}, until commit {frame.lsn} at offset {offset}")
             (found.records if found.is_complete else found.later).extend(record for _, _, record in frame.records())
             offset, lsn = frame.next_offset, frame.lsn + 1
+            found.has_end = found.checkpoint is None or found.checkpoint.generation <= header.generation
         elif (following := frame_behind(read, offset, len(data), mark=mark)) is not None:
             found.doubtful += find_records(data[offset:following])
             offset = following

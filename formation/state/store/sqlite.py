@@ -466,7 +466,7 @@ def old_release(path: Path) -> HostError:
     """Return the error for a store with schema 1."""
     return HostError(
         f"{path} holds state from the demonstration release 0.1.0, which this version cannot read",
-        hint=f"move {path} away and create the cluster again",
+        hint=f"move {path} away and create the cluster again: formation cluster leave --force, then formation init",
     )
 
 

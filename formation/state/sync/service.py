@@ -212,6 +212,21 @@ class Syncer:
                 if self._owner.replica is replica:
                     return
 
+    async def recall(self, peer: NodeId) -> bool:
+        """Catch up with a peer, including the votes of undecided views. Return whether that succeeded. Raises as `catch_up`."""
+        await self.catch_up(peer)
+        hello = await self._request(peer, sync_wire.Hello(self._owner.replica.lanes.index.root()))
+        spine = self._owner.replica.spine
+        pulled = await self._request(peer, sync_wire.SpinePull(spine.epoch, spine.view, spine.final_height))
+        assert isinstance(hello, sync_wire.Buckets)
+        assert isinstance(pulled, sync_wire.SpinePulled)
+        if self.needs_trusted_snapshot:
+            return False
+        self._owner.take(SpineReceived(peer, pulled.frames))
+        await self.catch_up(peer)
+        is_current = self._owner.replica.spine is spine and (spine.epoch, spine.view) >= (hello.epoch, hello.view)
+        return is_current and self._owner.replica.state.height >= hello.height
+
     async def _handle_outcome(self, peer: NodeId, outcome: Outcome) -> None:
         self.is_level = outcome is Outcome.LEVEL
         self._stuck_count = self._stuck_count + 1 if outcome is Outcome.STUCK else 0

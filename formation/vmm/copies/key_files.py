@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 
 KEYS_FOLDER = "copy-keys"
 """Subdirectory of the VM manager's data directory."""
-_FIX = "remove the file: the node fetches the keys again, and their owner has a copy"
+_FIX = "restore the file from a backup of this machine"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,8 @@ records it in the state, sealed to the owner's keys, before the first point that
 2. The runner adds a new key when someone who was given the current one may no longer have it: a former key of the account, a
 former owner, or a node that can no longer be a standby.
 3. The runner gives its keyrings to the standbys and to a migration's target. Any node gives them to the final lease holder of a
-VM that starts from the set. A node that has no more use for them deletes them.
+VM that starts from the set. A node that has no more use for them deletes them, but never because the state lacks the set: the
+state may be damaged or old, and these may then be the only keys.
 4. A node accepts a keyring from the VM's lease holder, and from anyone else only if the state has it. Sealing is deterministic,
 so a keyring proves itself by reproducing a recorded box.
 5. A node that has a recorded keyring seals it to each of the owner's keys that lacks it.
@@ -212,6 +213,9 @@ class Keys:
 
     async def _maintain(self, set_id: str, backup_set: BackupSet | None, is_wanted: bool) -> None:
         try:
+            view = self._context.state.view
+            if backup_set is None and not (view.backup_set_is_removed(set_id) or view.vm_is_deleted(set_id, Level.FINAL)):
+                return
             is_sealed = backup_set is None or await self._seal_to_new_keys(backup_set)
             if backup_set is not None and self._is_standby(backup_set, self._node_id):
                 await self._refresh(backup_set)

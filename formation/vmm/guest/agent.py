@@ -315,7 +315,7 @@ class GuestAgent:
         if self._is_old:
             raise ConflictError(
                 "the guest has no agent because its image is too old",
-                hint="rebuild the image and recreate the VM; console, logs, start and stop work without an agent",
+                hint="rebuild the image and create another VM from it; console, logs, start and stop work without an agent",
             )
         if self._outbox is not None:
             # The agent may have restarted during the handshake.

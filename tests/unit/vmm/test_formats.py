@@ -152,6 +152,9 @@ def test_an_unreadable_file_is_an_error_that_names_the_fix(tmp_path: Path, name:
         read(tmp_path)
     assert fix in caught.value.hint
     assert path.read_bytes() == data
+    if fix == "remove the file":
+        path.unlink()
+        read(tmp_path)
 
 
 def test_a_damaged_cordon_file_does_not_uncordon_the_node(tmp_path: Path) -> None:

@@ -135,8 +135,11 @@ async def test_a_join_fails_if_it_cannot_be_stored(tmp_path: Path, monkeypatch: 
     assert gate.book.tunnels() == {}
     gate.path.rmdir()
     gate.path.write_text("{")
-    with pytest.raises(HostError, match="damaged"):
+    with pytest.raises(HostError, match="damaged") as caught:
         gate.open()
+    assert "remove the file" in caught.value.hint
+    gate.path.unlink()
+    gate.open()
     monkeypatch.setattr("formation.net.config.external_peers.JOINED_COUNT_MAX", 0)
     with pytest.raises(ConflictError, match="0 devices"):
         await gate.book.join(INVITATION.account_id, TUNNEL)

@@ -1,0 +1,1 @@
+"""Decides what a node can make of a damaged store."""
