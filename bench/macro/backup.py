@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ TIMEOUT_S = 3600.0
 _FILE_SYSTEM_BLOCK_BYTES = 4096
 _POLL_S = 0.05
 _WRITE_BLOCKS = f"""
-device=/dev/$(grep -lx {VOLUME} /sys/block/*/serial | cut -d/ -f4)
+device=/dev/$(grep -lx "$0" /sys/block/*/serial | cut -d/ -f4)
 test -b "$device" || exit 1
 for block; do
     dd if=/dev/urandom of="$device" bs={BLOCK_SIZE_BYTES} seek=$block count=1 iflag=fullblock conv=notrunc || exit 1
@@ -79,21 +80,91 @@ def record(plan: Plan, sheet: Sheet) -> None:
                 _Run(voters.local, plan, size_mib, sheet).run(rivals)
 
 
-class _Run:
-    """One cluster with one VM."""
+class VolumeRun(ABC):
+    """One cluster with one VM, whose volume is full of random data."""
+
+    vm, volume = VM, VOLUME
 
     def __init__(self, cluster: LocalCluster, plan: Plan, size_mib: int, sheet: Sheet) -> None:
-        self._cluster, self._plan, self._size_mib, self._sheet = cluster, plan, size_mib, sheet
+        self._cluster, self._plan, self._sheet = cluster, plan, sheet
         self._add = partial(sheet.add, at=size_mib)
         self._rng = Random(sheet.round)
+        self._changed_count = max(1, round((size_mib << 20) / BLOCK_SIZE_BYTES * plan.changed_percent / 100))
+        self._repository = str(cluster.folder / RESTIC / "repository")
         self._formation("image", "build", str(ROOT / "examples" / "hello"))
-        volume = f"{VOLUME}={-(-size_mib // 1024)}GiB:/data"
-        self._formation("vm", "create", "hello", VM, "--volume", volume, "--copies", "0")
-        self._formation("vm", "exec", "--user", "root", VM, "--", "umount", "/data")
-        self._holder, self._runner = sorted(cluster.nodes, key=lambda node: len(_volumes_at(node)))
-        (self._disk,) = _volumes_at(self._runner)
+        self._create_vm(-(-size_mib // 1024))
+        self._formation("vm", "exec", "--user", "root", self.vm, "--", "umount", "/data")
+        self._runner = next(filter(self._volumes_at, cluster.nodes))
+        (self._disk,) = self._volumes_at(self._runner)
         self._blocks = _preallocate(self._disk, size_mib)
         self._write_on_host(self._blocks)
+
+    @abstractmethod
+    def _create_vm(self, size_gib: int) -> None:
+        """Start the VM without copies, with its volume at /data."""
+
+    def _volumes_at(self, node: LocalNode) -> list[Path]:
+        return list(node.folder.glob(f"vms/vm-*/{disk_file(self.volume)}"))
+
+    def _forget_peaks(self) -> None:
+        """Forget the memory that the image build took."""
+        for node in self._cluster.nodes:
+            Path(f"/proc/{_pid(node)}/clear_refs").write_text("5")
+
+    def _change_in_guest(self) -> None:
+        blocks = map(str, self._rng.sample(self._blocks, self._changed_count))
+        self._formation("vm", "exec", "--user", "root", self.vm, "--", "sh", "-c", _WRITE_BLOCKS, self.volume, *blocks)
+
+    def _back_up_with_restic(self) -> None:
+        self._restic("backup", "--force", self._disk)
+
+    def _time(self, work: Callable[[], object]) -> float:
+        # No system pays for what the one before it left unwritten.
+        _run("sync", "--file-system", self._cluster.folder)
+        started_s = time.monotonic()
+        work()
+        return time.monotonic() - started_s
+
+    def _time_rate(self, what: str, system: str, work: Callable[[], object]) -> None:
+        self._add(what, len(self._blocks) * BLOCK_SIZE_BYTES / 1e6 / self._time(work), "MB/s", system=system)
+
+    def _restore_with_restic(self) -> None:
+        target = self._cluster.folder / "restored"
+        self._restic("restore", "latest", "--target", target)
+        # Formation's restore is durable when it ends.
+        _run("sync", target / self._disk.relative_to("/"))
+
+    def _write_on_host(self, blocks: Sequence[int]) -> None:
+        with self._disk.open("r+b", buffering=0) as file:
+            for block in blocks:
+                os.pwrite(file.fileno(), blake3(self._rng.randbytes(16)).digest(BLOCK_SIZE_BYTES), block * BLOCK_SIZE_BYTES)
+
+    def _formation(self, *arguments: str) -> None:
+        _run(sys.executable, "-m", "formation", *arguments, env=self._cluster.env)
+
+    def _restic(self, *arguments: str | Path) -> None:
+        folder = self._cluster.folder / RESTIC
+        env = {**self._cluster.env, "RESTIC_PASSWORD": "bench", "RESTIC_CACHE_DIR": str(folder / "cache")}
+        _run("restic", "--quiet", "--repo", self._repository, *arguments, env=env)
+
+    def _digest(self, disk: Path) -> bytes:
+        digest = blake3()
+        with disk.open("rb", buffering=0) as file:
+            for block in self._blocks:
+                digest.update(os.pread(file.fileno(), BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES))
+        return digest.digest()
+
+    def _peak_mib(self, node: LocalNode) -> float:
+        return int(Path(f"/proc/{_pid(node)}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
+class _Run(VolumeRun):
+    @property
+    def _holder(self) -> LocalNode:
+        return next(node for node in self._cluster.nodes if node is not self._runner)
+
+    def _create_vm(self, size_gib: int) -> None:
+        self._formation("vm", "create", "hello", VM, "--volume", f"{VOLUME}={size_gib}GiB:/data", "--copies", "0")
 
     def run(self, rivals: Sequence[str]) -> None:
         folder = self._cluster.folder
@@ -113,60 +184,47 @@ class _Run:
                 self._disk,
                 f"rsync://127.0.0.1:{port}/served/",
             )
-            restic = partial(self._restic, "backup", "--force", self._disk)
-            commands: dict[str, Callable[[], object]] = {RESTIC: restic, RSYNC: partial(_run, *rsync)}
+            commands: dict[str, Callable[[], object]] = {RESTIC: self._back_up_with_restic, RSYNC: partial(_run, *rsync)}
             if RESTIC in rivals:
                 self._restic("init")
             self._copy_and_change({name: commands[name] for name in rivals})
         shutil.rmtree(folder / RSYNC)
-        expected = _digest(self._disk, self._blocks)
+        expected = self._digest(self._disk)
         if RESTIC in rivals:
             self._time_rate(RESTORE, RESTIC, self._restore_with_restic)
             shutil.rmtree(folder / "restored")
             shutil.rmtree(folder / RESTIC)
         self._time_rate(RESTORE, OURS, self._restore)
-        if _digest(_volumes_at(self._holder)[0], self._blocks) != expected:
+        if self._digest(self._volumes_at(self._holder)[0]) != expected:
             raise CannotMeasureError("the restored volume differs from the original")
         for role, node in (("runner", self._runner), ("holder", self._holder)):
-            self._add(f"{MEMORY}, {role}", _peak_mib(node), "MiB")
+            self._add(f"{MEMORY}, {role}", self._peak_mib(node), "MiB")
 
     def _copy_and_change(self, rivals: dict[str, Callable[[], object]]) -> None:
-        for node in self._cluster.nodes:
-            # Forget the peak of the image build.
-            Path(f"/proc/{_pid(node)}/clear_refs").write_text("5")
+        self._forget_peaks()
         for name, copy in {OURS: self._copy_first, **rivals}.items():
             self._time_rate(FIRST, name, copy)
         systems = {OURS: self._take_point, **rivals}
-        changed_count = max(1, round((self._size_mib << 20) / BLOCK_SIZE_BYTES * self._plan.changed_percent / 100))
         first_round = self._sheet.round
         for number in range(self._plan.point_count):
             self._sheet.round = first_round + number
-            blocks = map(str, self._rng.sample(self._blocks, changed_count))
-            self._formation("vm", "exec", "--user", "root", VM, "--", "sh", "-c", _WRITE_BLOCKS, "sh", *blocks)
+            self._change_in_guest()
             for name in reversed(systems) if number % 2 else systems:
                 before_bytes = sent_bytes([_pid(self._runner)])
                 self._add(INCREMENT, self._time(systems[name]), "s", system=name)
                 if name == OURS:
-                    self._add(SENT, (sent_bytes([_pid(self._runner)]) - before_bytes) / changed_count / BLOCK_SIZE_BYTES, "×")
+                    self._add(
+                        SENT, (sent_bytes([_pid(self._runner)]) - before_bytes) / self._changed_count / BLOCK_SIZE_BYTES, "×"
+                    )
         self._formation("vm", "stop", VM)
         self._take_point()
-        self._write_on_host(self._rng.sample(self._blocks, changed_count))
+        self._write_on_host(self._rng.sample(self._blocks, self._changed_count))
         for name, copy in systems.items():
             self._add(SCAN, self._time(copy), "s", system=name)
 
-    def _time(self, work: Callable[[], object]) -> float:
-        # No system pays for what the one before it left unwritten.
-        _run("sync", "--file-system", self._disk)
-        started_s = time.monotonic()
-        work()
-        return time.monotonic() - started_s
-
-    def _time_rate(self, what: str, system: str, work: Callable[[], object]) -> None:
-        self._add(what, len(self._blocks) * BLOCK_SIZE_BYTES / 1e6 / self._time(work), "MB/s", system=system)
-
     def _copy_first(self) -> None:
         self._formation("vm", "update", VM, "--copies", "1", "--copy-every", "24h")
-        _wait(self._is_copied, "the first copy")
+        wait_until(self._is_copied, "the first copy")
 
     def _take_point(self) -> None:
         self._formation("backup", "create", VM, "--name", f"p{self._rng.getrandbits(64):x}")
@@ -181,26 +239,7 @@ class _Run:
 
     def _restore(self) -> None:
         self._formation("backup", "restore", VM, "--as", "restored", "--to", self._holder.name, "--no-wait", "--yes")
-        _wait(partial(_volumes_at, self._holder), "the restored disks")
-
-    def _restore_with_restic(self) -> None:
-        target = self._cluster.folder / "restored"
-        self._restic("restore", "latest", "--target", target)
-        # Formation's restore is durable when it ends.
-        _run("sync", target / self._disk.relative_to("/"))
-
-    def _write_on_host(self, blocks: Sequence[int]) -> None:
-        with self._disk.open("r+b", buffering=0) as file:
-            for block in blocks:
-                os.pwrite(file.fileno(), blake3(self._rng.randbytes(16)).digest(BLOCK_SIZE_BYTES), block * BLOCK_SIZE_BYTES)
-
-    def _formation(self, *arguments: str) -> None:
-        _run(sys.executable, "-m", "formation", *arguments, env=self._cluster.env)
-
-    def _restic(self, *arguments: str | Path) -> None:
-        folder = self._cluster.folder / RESTIC
-        env = {**os.environ, "RESTIC_PASSWORD": "bench", "RESTIC_CACHE_DIR": str(folder / "cache")}
-        _run("restic", "--quiet", "--repo", folder / "repository", *arguments, env=env)
+        wait_until(partial(self._volumes_at, self._holder), "the restored disks")
 
 
 def _run(*command: str | Path, env: dict[str, str] | None = None) -> str:
@@ -211,16 +250,13 @@ def _run(*command: str | Path, env: dict[str, str] | None = None) -> str:
     return done.stdout
 
 
-def _wait(condition: Callable[[], object], what: str) -> None:
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    """Poll a condition."""
     deadline_s = time.monotonic() + TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline_s:
             raise CannotMeasureError(f"timed out waiting for {what}")
         time.sleep(_POLL_S)
-
-
-def _volumes_at(node: LocalNode) -> list[Path]:
-    return list(node.folder.glob(f"vms/vm-*/{disk_file(VOLUME)}"))
 
 
 def _preallocate(disk: Path, size_mib: int) -> list[int]:
@@ -242,18 +278,6 @@ def _preallocate(disk: Path, size_mib: int) -> list[int]:
     return [block for first, last in extents for block in range(-(-int(first) // per_block), (int(last) + 1) // per_block)]
 
 
-def _digest(disk: Path, blocks: Sequence[int]) -> bytes:
-    digest = blake3()
-    with disk.open("rb", buffering=0) as file:
-        for block in blocks:
-            digest.update(os.pread(file.fileno(), BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES))
-    return digest.digest()
-
-
 def _pid(node: LocalNode) -> int:
     assert node.process is not None
     return node.process.pid
-
-
-def _peak_mib(node: LocalNode) -> float:
-    return int(Path(f"/proc/{_pid(node)}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024

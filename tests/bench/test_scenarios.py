@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 # Bounds that hold on a machine of any speed, such as counts and link rates: (what, exclusive minimum, maximum).
 BOUNDS = {
     "backup": ("bytes sent per changed byte", 0.99, 1.2),
+    "backup-target": ("peak node memory, directory", 50, 400),
     "pull": ("second version, share transferred", 4.9, 50),
     "slow_line": ("with 2 bulk streams: total bulk throughput", 0, 1.25 * 10 / 8),
     "mesh": ("VM to VM", 0, 1000),

@@ -13,11 +13,11 @@ from random import Random
 
 import pytest
 
+from bench.macro.s3_server import CREDENTIALS, SECRET, s3_server
 from formation.backup.target.history import NEWEST_COUNT
 from formation.cli.demo.machines import Machines
 from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import Commands
-from tests.e2e.s3_server import KEY_ID, SECRET, s3_server
 from tests.e2e.test_compose import NEEDS_BUILDERS, NEEDS_REGISTRY, PATIENCE_S, Notes, builder_environment
 
 pytestmark = [
@@ -31,7 +31,6 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("weed"), reason="needs root and SeaweedFS"),
 ]
 
-CREDENTIALS = {"AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": SECRET}
 KILL_COUNT = 10
 
 

@@ -97,8 +97,10 @@ class Directory:
         """See `Storage`."""
         target, partial = self._path / path, self._path / (path + PARTIAL_SUFFIX)
         with storage_errors("write to", self._path):
+            if path.startswith(MARKER_FOLDER) and not self._path.parent.is_dir():
+                raise UsageError(f"the node has no directory {self._path.parent}", hint="mount its disk, or create it")
             # If the disk was unmounted meanwhile, the backup must not fill the file system below it.
-            if not (self._path.parent if path.startswith(MARKER_FOLDER) else self._path / MARKER_FOLDER).is_dir():
+            if not path.startswith(MARKER_FOLDER) and not (self._path / MARKER_FOLDER).is_dir():
                 raise _not_a_target(self.location)
             for folder in reversed([each for each in target.parents if not each.exists()]):
                 folder.mkdir(exist_ok=True)
