@@ -20,6 +20,7 @@ from formation.core.event.base import release_of
 from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.manifest import Manifest
 from formation.core.model.copies import CopySummary
+from formation.core.model.recovered import state_folder
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
@@ -46,6 +47,7 @@ from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
 from formation.state.machine.members.features import describe_names
 from formation.state.service import Level, StateService
+from formation.state.store.replacement import damaged_stores
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.hypervisor.process.jail import sandbox_warning
@@ -198,6 +200,9 @@ class NodeQueries:
             )
         if unknown := self.vmm.copies.stores.unknown():
             warnings.append(unknown_sets_warning(unknown, self.vmm.copies.context.folder))
+        if kept := damaged_stores(state_folder(self.settings.data_dir, self.manifest)):
+            hint = f"check its disk with dmesg and smartctl; then remove {kept[-1]}, which holds only the damaged files"
+            warnings.append({"kind": "store-repaired", "text": "this node's state store had to be repaired", "hint": hint})
         reached = self.p2p.reachability()
         if reached.verdict is Reach.PRIVATE and not reached.relays:
             warnings.append({"text": "peers cannot connect to this node, and it found no relay", "hint": "formation net check"})

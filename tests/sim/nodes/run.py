@@ -13,6 +13,7 @@ from formation.state.sync import service as sync
 from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.app_backups import back_up_and_restore, fake_images
 from tests.sim.nodes.clock import JumpingClock
+from tests.sim.nodes.damaged_store import maybe_damage_store
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.lost_volumes import lose_volume
@@ -119,6 +120,7 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    await maybe_damage_store(world, user)
     await maybe_lose_first(world, user)
     world.checks.check_disks()
     await faults.damage_copy()

@@ -3,10 +3,12 @@
 import fcntl
 import json
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
 from formation.cli.actions.identity import Identity
+from formation.cli.cluster.join import _check_settings
 from formation.core.config import load_settings
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import FormationError, HostError
@@ -129,6 +131,25 @@ def test_a_key_that_is_moved_away_returns_from_its_words(run, home, monkeypatch,
     path.rename(home / "away")
     assert run("key", "restore", "paper").status == 0
     assert run("key", "show", "-q").out == before != ""
+
+
+def test_another_network_key_is_moved_away_or_unset_for_a_join(home, data):
+    def check(key):
+        cli = SimpleNamespace(settings=load_settings({"node.listen": ["/ip4/127.0.0.1/tcp/0"]}), config_file=home / CONFIG)
+        return _check_settings(cli, SimpleNamespace(network_key=key), {})
+
+    path, config = home / "network.key", (home / CONFIG).read_text()
+    path.write_text(f"/key/swarm/psk/1.0.0/\n/base16/\n{'ab' * 32}\n")
+    path.chmod(0o600)
+    (home / CONFIG).write_text(f'{config}network_key = "{path}"\n')
+    for key, hint in ((b"k" * 32, "move that file away"), (None, "remove node.network_key")):
+        with pytest.raises(FormationError) as caught:
+            check(key)
+        assert hint in caught.value.hint
+    path.rename(home / "away")
+    assert check(b"k" * 32) == path
+    (home / CONFIG).write_text(config)
+    assert check(None) is None
 
 
 def test_damaged_contexts_are_moved_away(run, home):

@@ -1,6 +1,7 @@
 """Damaged and lost stores, on complete nodes in virtual time."""
 
 import itertools
+import re
 import shutil
 from pathlib import Path
 
@@ -96,6 +97,10 @@ async def test_one_machine_loses_nothing_and_needs_no_command(tmp_path, kind):
         machine.start()
         assert (nodes.disks[0].journal, nodes.disks[0].buckets) == (before.journal, before.buckets)
         await machine.check_back()
+        (hint,) = (each["hint"] for each in nodes[0].reads.status()["warnings"] if "repaired" in each["text"])
+        shutil.rmtree(re.search(r"remove (\S+),", hint)[1])
+        assert "repaired" not in nodes.warnings(0)
+        assert machine.repair().action is Action.NONE
 
 
 ALONE = {
@@ -137,6 +142,21 @@ async def test_a_vm_from_after_the_gap_keeps_its_placement_and_data(tmp_path):
         await machine.check_back(KEYS[1:])
         await nodes.settle(newer)
         assert (nodes.rows(newer), nodes.record(newer).placement.fence) == ([row], fence)
+
+
+@pytest.mark.deep("faults")
+@pytest.mark.parametrize("verb", ["vm.requested", "vm.claimed", "vm.scheduled", "vm.ready"])
+async def test_a_vm_whose_creation_is_partly_lost_never_boots_empty(tmp_path, verb):
+    async with cluster(tmp_path, voters=1) as nodes:
+        machine = Machine(nodes)
+        vm_id = await nodes.run_on(0, "db")
+        row = nodes.write(vm_id)
+        await nodes.put("later")
+        await machine.fail("journal sectors", verb.encode())
+        assert machine.repair().lost
+        machine.start()
+        await trio.sleep(100)
+        assert nodes.rows(vm_id) == [row] if nodes.runs_on(vm_id) else nodes.retained_rows() == {row}
 
 
 async def test_one_machine_without_any_state_starts_empty_only_on_request_and_keeps_disks_and_keys(tmp_path):
