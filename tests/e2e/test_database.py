@@ -139,8 +139,9 @@ def export_and_recover(formation, db, tmp_path):
     formation("disk", "export", disks["id"], str(tmp_path / "db.tar"), node=db.others[1])
     with tarfile.open(tmp_path / "db.tar") as archive:
         assert archive.getnames() == ["disk.raw", "volume-data.raw"]
-    subprocess.run(("tar", "-xf", "db.tar"), cwd=tmp_path, check=True)
-    listing = subprocess.run(("/sbin/dumpe2fs", "-h", tmp_path / "volume-data.raw"), capture_output=True, text=True, check=True)
+    # An export replays the journal, so only the original shows how the guest ended.
+    original = db.home.folder / "vms/retained" / disks["id"] / "volume-data.raw"
+    listing = subprocess.run(("/sbin/dumpe2fs", "-h", original), capture_output=True, text=True, check=True)
     assert "needs_recovery" not in listing.stdout, "the guest did not shut down cleanly"
 
     formation("vm", "recover", "db", "--disk", disks["id"], "--yes", timeout_s=PATIENCE_S)
