@@ -27,6 +27,6 @@ MUTATIONS = {
     "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
     "level-falls": Mutation("level", 0, {"state.view.View.proven_level": lambda _: ""}),
-    "never-notified": Mutation("notifies", 4, {"node.owner.notices.Reporter.is_leader": False}),
+    "never-notified": Mutation("notifies", 18, {"node.owner.notices.Reporter.is_leader": False}),
     "never-unknown": Mutation("reports", 3973, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
 }
