@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.actions.ownership import stage_claim
 from formation.cli.actions.setup import (
     CONFIG_HEADER,
@@ -25,6 +24,7 @@ from formation.cli.actions.setup import (
 )
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.cli.framework.key_warnings import print_key_warning
 from formation.core.errors import ConflictError, FormationError, UsageError
 
 if TYPE_CHECKING:

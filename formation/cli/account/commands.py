@@ -12,11 +12,11 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.actions.lookup import account_record, find_account, own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
+from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.output import Column, Row
 from formation.client.keystore import Signer
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UsageError

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
+from formation.cli.framework.key_warnings import print_key_warning
 from formation.core.errors import InterruptedByUserError, UsageError
 from formation.core.model.ingress import proof_name
 from formation.core.units import parse_duration_s

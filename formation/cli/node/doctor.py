@@ -8,9 +8,9 @@ from typing import Any
 
 import typer
 
-from formation.cli.account.key_warnings import find_key_warning
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.cli.framework.key_warnings import find_key_warning
 from formation.cli.framework.output import paint, printable
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
 

@@ -8,9 +8,9 @@ from typing import Annotated, Any
 
 import typer
 
-from formation.cli.account.key_warnings import print_key_warning
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.output import PHASE_STYLES, Column, Format, Row, printable
 from formation.core.errors import QuorumError, UnavailableError
 from formation.core.model.gpu import gpus_text

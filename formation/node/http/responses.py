@@ -235,5 +235,7 @@ class Status(_Shape):
     sole_backups: list[dict[str, Any]]
     """The backup sets with points that only this node holds."""
     warnings: list[Trouble]
+    stranded_vms: dict[str, str] = {}
+    """The ids of the VMs that wait for an unreachable node, each with the name of that node."""
     sleeping_count: int = 0
     """How many of the running VMs are asleep."""
