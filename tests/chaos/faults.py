@@ -29,7 +29,7 @@ from tests.chaos.witness import hypervisors
 # Time between the starts of two faults, if the run is long enough. The longest faults outlast a VM's lease.
 INTERVAL_S = 16.0
 LENGTH_FACTORS = (0.2, 0.4, 0.7, 1.9)
-# Kept small: a write made with a clock that is ahead waits until that time, and would delay the end of the run.
+# Kept small, because the ledger dates points by their runners' clocks.
 CLOCK_AHEAD_S = (1, 5, 20)
 CLOCK_BACK_S = (2, 60, 600, 86_400)
 GUEST_WEIGHT = 4

@@ -9,6 +9,7 @@ from formation import __version__
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, QuorumError
 from formation.core.event import NodeAdmitted, ValuePut
+from formation.core.model.copies import BackupSet, CopyPolicy
 from formation.core.spec import VolumeSpec
 from formation.node.api.doctor import node_checks
 from formation.state.change_feed import Level
@@ -17,6 +18,7 @@ from formation.state.machine.quota import Quotas
 from tests.sim.machines import cluster
 from tests.sim.test_jobs import EACH_MINUTE, job_cluster, rest, runs
 from tests.unit.node.nodes import USER, advertised, eventually
+from tests.unit.vmm.copies.test_keeping import point
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
@@ -136,6 +138,22 @@ async def test_a_vm_with_failover_keeps_running_on_a_voter_whose_clock_is_ahead(
         await set_clocks(nodes, (nodes.holder(vm_id),), YEAR_S)
         await trio.sleep(60)
         assert nodes.runs_on(vm_id) == [nodes.holder(vm_id)]
+
+
+async def test_an_idle_cluster_expires_backups_but_not_for_the_month_that_it_was_off(tmp_path):
+    async with members(tmp_path, 1) as nodes:
+        state = nodes[0].state.replica.state
+        policy = CopyPolicy(keep_deleted_s=HOUR_S)
+        state.backups.force(
+            BackupSet(
+                set_id="vm", owner=USER.account_id, name="db", policy=policy, points=(point(1),), deleted_ms=state.time_ms
+            )
+        )
+        for idle_s in range(0, HOUR_S + 1, 900):
+            assert state.backups.get("vm") is not None
+            nodes[0].clock.ahead_s = 30 * 24 * HOUR_S + idle_s
+            await trio.sleep(10)
+        assert state.backups.is_removed("vm")
 
 
 async def test_doctor_and_status_name_the_voter_whose_clock_differs(tmp_path):
