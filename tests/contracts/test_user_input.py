@@ -12,6 +12,8 @@ DIRECT_READ = re.compile(
     r"""\.read_(text|bytes)\(|(?<![\w.])open\(|\.open\((["']r[bt]?["'])?(, )?(encoding.*)?\)|stdin\.(buffer|read)|tomllib"""
 )
 MAY_READ = {
+    "client/backups/files.py": "a disk that it has just decrypted",
+    "client/backups/guest_files.py": "a disk that it has just decrypted",
     "cli/actions/setup.py": "the bytes of a file that it would replace, to compare them",
     "cli/cluster/leave.py": "its own progress file, and the bytes of files that it copies",
     "cli/framework/passphrase.py": "the terminal",

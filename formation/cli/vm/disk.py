@@ -59,8 +59,7 @@ def list_disks(cli: Cli) -> None:
     cli.out.rows(rows, DISK_COLUMNS, name="id", empty="No retained disks.")
     if unreachable:
         cli.out.remark(f"No response from: {', '.join(unreachable)}. Their disks are not listed.")
-    # The file of a named volume has a name, but no VM.
-    of_vms = [row for row in rows if row["vm_id"] or not row["name"]]
+    of_vms = [row for row in rows if "root" in row["disks"]]
     if of_vms and cli.out.is_for_people:
         cli.out.hint(f"Start a VM from them: formation vm recover {of_vms[0]['name'] or 'NAME'} --disk {of_vms[0]['id']}")
 

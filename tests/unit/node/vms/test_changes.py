@@ -52,7 +52,7 @@ async def test_a_vm_grows_while_it_runs(tmp_path: Path, autojump_clock: Clock) -
 @pytest.mark.parametrize(
     ("event", "expected", "text"),
     [
-        (VmResized(vcpus=9), (409, "conflict"), "node n0 lacks the capacity for this change: 9 vCPUs requested, 8 free"),
+        (VmResized(vcpus=9), (409, "conflict"), "node n0 lacks the capacity for this change: 9 vCPUs requested, 7 free"),
         (VolumeAdded(volume=VolumeSpec(name="big", size_gib=500, path="/big")), (409, "conflict"), "501GiB disk requested"),
         (VolumeGrown(name="data", size_gib=5), (404, "not_found"), "web has no volume 'data'"),
         (VmUpdated(image="sha256:" + "0" * 64), (404, "not_found"), "no node has image sha256:"),
@@ -68,6 +68,7 @@ async def test_an_impossible_change_is_rejected_with_a_hint(
     async with running(tmp_path) as nodes:
         vm_id, _ = await nodes.boot()
         await nodes.create(await nodes.build(), "db")
+        await eventually(lambda: sum(vm.status.phase == "running" for vm in nodes[0].state.view.vms()) == 2)
         answer = await post(nodes, event, vm_id)
         assert answer.error() == expected
         assert text in answer.json()["detail"]

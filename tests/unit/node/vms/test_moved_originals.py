@@ -39,7 +39,7 @@ async def move_with_stalled_restore(nodes):
 
 
 @pytest.mark.parametrize("lost", ["every disk", "a volume"])
-async def test_originals_stay_if_the_target_runs_the_vm_without_the_disks_that_it_was_sent(tmp_path, lost):
+async def test_originals_stay_if_the_target_has_lost_the_disks_that_it_was_sent(tmp_path, lost):
     """Without any disk, the target starts from a point that lacks the last writes."""
     async with cluster(tmp_path, voters=2) as nodes:
         vm_id = await copied_vm(nodes, failover_s=0)
@@ -52,8 +52,11 @@ async def test_originals_stay_if_the_target_runs_the_vm_without_the_disks_that_i
         if lost == "every disk":
             del world.disks[vm_id], world.logs[vm_id]
         await nodes.boot_machines(target)
-        await nodes.settle(vm_id)
-        assert nodes.rows(vm_id) == []
+        if lost == "every disk":
+            await nodes.settle(vm_id)
+            assert nodes.rows(vm_id) == []
+        else:
+            await eventually(lambda: "volume data is missing" in nodes.record(vm_id).status.reason)
         await assert_kept(nodes, source, row)
 
 
