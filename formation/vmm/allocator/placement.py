@@ -299,10 +299,8 @@ class Placer:
         if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING and may_begin_elsewhere(record):
             # The holder is healthy, and released the lease.
             return True
-        if self._is_full(placement.node_id):
-            # The holder keeps the lease of a VM that still works.
-            return self.failover_in_s(record) <= 0
-        return not self._is_live(NodeId(placement.node_id)) and self.failover_in_s(record) <= 0
+        # A holder with a full disk keeps renewing the lease of a VM that still works.
+        return not self._can_host(placement.node_id) and self.failover_in_s(record) <= 0
 
     def live_nodes(self) -> list[NodeRecord]:
         """Return the reachable nodes, with this node's current cordon state."""

@@ -80,6 +80,8 @@ SWEEP_S_MAX = 4.0
 # Unplaced VMs per sweep; each costs a pass over all nodes. Half are the oldest, and the rest take turns, because some accounts
 # have hundreds of VMs that fit nowhere.
 SWEEP_UNPLACED_COUNT_MAX = 256
+# Each change of the capacity is published, so ordinary changes of the free space do not count.
+CAPACITY_STEP_FACTOR = 1.25
 
 
 class VmmService:
@@ -379,8 +381,9 @@ class VmmService:
         return msgspec.structs.replace(self._capacity, disk_gib=max(0, self._capacity.disk_gib - used_gib))
 
     def raise_disk_capacity(self, disk_gib: int) -> None:
-        """Offer this much disk space, if it is more than before."""
-        self._capacity = msgspec.structs.replace(self._capacity, disk_gib=max(disk_gib, self._capacity.disk_gib))
+        """Offer this much disk space, if it is clearly more than before."""
+        if disk_gib > self._capacity.disk_gib * CAPACITY_STEP_FACTOR:
+            self._capacity = msgspec.structs.replace(self._capacity, disk_gib=disk_gib)
 
     @property
     def labels(self) -> dict[str, str]:

@@ -28,5 +28,6 @@ MUTATIONS = {
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
     "level-falls": Mutation("level", 0, {"state.view.View.proven_level": lambda _: ""}),
     "never-notified": Mutation("notifies", 18, {"node.owner.notices.Reporter.is_leader": False}),
+    "damage-ignored": Mutation("repairs", 86, {"vmm.copies.stores.Holding.doubt": lambda _: None}),
     "never-unknown": Mutation("reports", 3973, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
 }
