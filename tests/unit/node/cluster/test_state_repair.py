@@ -3,13 +3,14 @@
 import itertools
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
 from formation.core.errors import HostError
-from formation.core.event import CheckpointWanted
+from formation.core.event import CheckpointWanted, NodeAdmitted
 from formation.node.cluster.state_repair import Action, StateRepair
 from formation.state.change_feed import Level
 from formation.state.replica.journal import JournalKind
@@ -66,7 +67,8 @@ class Machine:
     def start(self):
         self.store.check_present()
         self.nodes.disks[self.index] = read_files(self.settings.data_dir, self.nodes.manifest_of(self.index))
-        self.nodes._nursery.start_soon(self.nodes.boot_machines, self.index)
+        self.nodes._nursery.start_soon(partial(self.nodes._run, self.index, task_status=trio.TASK_STATUS_IGNORED))
+        self.nodes.down.remove(self.index)
 
     async def check_back(self, keys=KEYS):
         nodes = self.nodes
@@ -278,6 +280,9 @@ async def test_a_waiting_node_can_follow_a_successor(tmp_path):
         await machine.fail("journal end")
         await trio.sleep(10)
         await nodes.recover(1)
+        await nodes[1].state.append_event(NodeAdmitted(), nodes.keys[0].node_id, level=Level.FINAL)
+        await trio.sleep(6)
+        await nodes[1].state.append_event(CheckpointWanted(), "checkpoint", level=Level.FINAL)
         machine.repair()
         machine.start()
         await eventually(lambda: 0 in nodes.running)
