@@ -58,7 +58,7 @@ class _Run(VolumeRun):
     def run(self, kind: str, location: str) -> None:
         self._repository = f"{location}/restic"
         self._restic("init")
-        systems = {OURS: partial(self._formation, "app", "backup", "shop"), RESTIC: self._back_up_with_restic}
+        systems = {OURS: partial(self._formation, "app", "backup", "shop"), RESTIC: partial(self._back_up_with_restic)}
         self._forget_peaks()
 
         def add_and_back_up() -> None:

@@ -19,6 +19,8 @@ SERVICE_COUNT_MAX = 64
 # Eight for each service, and as many again that earlier releases have left.
 APP_VOLUME_COUNT_MAX = 1024
 REASON_LENGTH_MAX = 1024
+NOT_REVERTED = " (not reverted)"
+"""Ends the reason of a release that had failed when its app was taken down. It is stored, so it never changes."""
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -96,9 +98,21 @@ class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The named volumes that any of its releases created. Only `down --volumes` deletes them."""
 
 
-def release_in_use(releases: Sequence[AppRelease]) -> AppRelease:
-    """Return the newest release that was not reverted. `down` replaces that outcome, but keeps the reason."""
-    for release in reversed(releases):
-        if release.outcome is not Outcome.REVERTED and not (release.outcome is Outcome.REMOVED and release.reason):
-            return release
-    return releases[-1]
+def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = ()) -> AppRelease:
+    """Return the newest release that was not reverted. If it is unfinished, a service that runs an earlier version has that."""
+    kept = [release for release in releases if not _was_reverted(release)] or releases
+    if kept[-1].outcome not in (Outcome.APPLYING, Outcome.FAILED):
+        return kept[-1]
+    versions = set(map(_version_of, running))
+    actual = {each.name: each for release in kept for each in release.services if _version_of(each.spec) in versions}
+    return msgspec.structs.replace(kept[-1], services=tuple(actual.get(each.name, each) for each in kept[-1].services))
+
+
+def _was_reverted(release: AppRelease) -> bool:
+    if release.outcome is Outcome.REMOVED:
+        return bool(release.reason) and not release.reason.endswith(NOT_REVERTED)
+    return release.outcome is Outcome.REVERTED
+
+
+def _version_of(spec: VmSpec) -> tuple[object, ...]:
+    return spec.name, spec.image, spec.secrets, spec.process, frozenset(spec.named_volumes)

@@ -3,9 +3,12 @@
 import pytest
 import trio
 
+from formation.backup.target.entries import TARGETS_VERB
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.node.backups.targets import sources
+from formation.node.backups.targets.api import TargetApi
+from formation.node.http.route import RouteRequest
 from formation.vmm.disks.retained import Origin
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.guest import PORT
@@ -70,7 +73,7 @@ def test_a_new_cluster_needs_only_the_location_and_the_key(tmp_path):
     play(new, seed=2, is_deployed=False)
 
 
-@pytest.mark.parametrize("target", ["none", pytest.param("here", marks=deep), "elsewhere"])
+@pytest.mark.parametrize("target", ["none", pytest.param("here", marks=deep), pytest.param("elsewhere", marks=deep)])
 def test_a_restore_in_place_follows_the_volume_and_can_be_undone(tmp_path, target):
     async def story(world, user, do):
         home = world.processes("db")[0].index
@@ -143,6 +146,13 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         request = sources.SourceRequest("point", vm.owner, vm.vm_id)
         with pytest.raises(DeniedError):
             await world[1 - home].targets._sources._request(world.node_ids[home], request, 60)
+        api = TargetApi(world[0].reads, None, None, world[0].targets)
+        permit = await do(lambda cloud: cloud.backups.targets._permit(TARGETS_VERB, world.node_ids[0]))
+        body = b'{"source": {"location": "/nonexistent"}}'
+        remote = RouteRequest(path={"name": "usb"}, query={}, body=body, is_local=False, chunks=None, permit=permit)
+        for handle in (api.post_backup_target, api.post_backup_read, api.post_backup_fetch):
+            with pytest.raises(DeniedError, match="admins"):
+                await handle(remote)
         origin = Origin(name="loot", owner="did:key:another", volume_id="vol-another")
         folder = await world[home].vmm.disks._retention.open_set("disk-aaaaaaaaaa", origin)
         (folder / "volume-loot.raw").touch()
@@ -153,3 +163,44 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         assert (folder / "volume-loot.raw").exists()
 
     play(story, node_count=2)
+
+
+@deep
+@pytest.mark.parametrize("intent_count", [1, 3, 4, 5])
+def test_a_repeated_restore_keeps_its_backup_and_what_it_has_fetched(tmp_path, intent_count):
+    async def story(world, user, do):
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path), every_s=30))
+        await do(lambda cloud: cloud.apps.backup(APP))
+        mistake = await more_rows(world)
+        assert not await user._run("restore", lambda cloud: restore(world, cloud), intent_count_max=intent_count)
+        await trio.sleep(60)
+        await do(lambda cloud: restore(world, cloud))
+        assert (rows_of(world) & mistake, len(world[0].vmm.disks._retention.origins)) == (set(), 1)
+
+    play(story)
+
+
+@deep
+def test_an_abandoned_update_is_not_backed_up_in_place_of_what_runs(tmp_path):
+    async def story(world, user, do):
+        await user.update("db", intent_count_max=1)
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        await do(lambda cloud: cloud.apps.backup(APP))
+        applied, abandoned = await do(lambda cloud: cloud.apps.history(APP))
+        plan = await do(lambda cloud: cloud.apps.plan_restore(APP))
+        assert abandoned.services != plan.target.services == applied.services
+
+    play(story)
+
+
+@deep
+def test_down_takes_a_last_point_of_a_volume_without_copies():
+    async def story(world, user, do):
+        user._services["db"]["x-formation"] = {"copies": 0}
+        assert await user.up()
+        await do(lambda cloud: cloud.apps.backup(APP))
+        last = await more_rows(world)
+        await do(lambda cloud: cloud.apps.down(APP))
+        assert last <= await do(lambda cloud: restore(world, cloud, at="0s"))
+
+    play(story, is_deployed=False)

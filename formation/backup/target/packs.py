@@ -21,6 +21,8 @@ from formation.backup.target.storage import PARTIAL_SUFFIX, Storage
 from formation.core.errors import NotFoundError
 from formation.core.units import MIB
 
+DAMAGED_SUFFIX = ".damaged"
+"""Marks a pack whose table cannot be trusted, also for a reader without this node's index."""
 UPLOAD_COUNT_MAX = 2
 # Reading this much in vain takes about as long as another request.
 GAP_MAX_BYTES = MIB
@@ -54,18 +56,21 @@ class Packs:
     def refresh(self, *, reads_data: bool = False) -> None:
         """Update the index from the target. With `reads_data`, read everything, and forget the damaged objects."""
         listed, known = self._storage.list(self._folder), self.index.packs()
-        self._partial = [name for name in listed if name.endswith(PARTIAL_SUFFIX) and parse_pack_name(Path(name).stem)]
+        leftovers = (name for name in listed if name.endswith((PARTIAL_SUFFIX, DAMAGED_SUFFIX)))
+        self._partial = [name for name in leftovers if parse_pack_name(stem := name.partition(".")[0]) and stem not in listed]
         for name in known.keys() - listed.keys():
             self.index.drop_pack(name)
 
         def read(pack: Pack) -> None:
             self._check()
-            size_bytes = min(listed[pack.name], pack.size_bytes if reads_data else pack.head_bytes)
-            data = self._storage.read(self._path(pack.name), 0, size_bytes) if size_bytes > 0 else b""
+            stored_bytes, mark = listed[pack.name], pack.name + DAMAGED_SUFFIX
             # A server may have written the parts of an interrupted upload out of order.
-            if 0 < size_bytes < listed[pack.name] < pack.size_bytes:
-                data = self._storage.read(self._path(pack.name), 0, listed[pack.name])
-            self.index.put_pack(pack.name, listed[pack.name], list(decode_pack(pack, data, listed[pack.name])))
+            is_suspect = mark in listed or stored_bytes != pack.size_bytes
+            size_bytes = min(stored_bytes, pack.size_bytes if reads_data or is_suspect else pack.head_bytes)
+            data = self._storage.read(self._path(pack.name), 0, size_bytes) if size_bytes > 0 else b""
+            self.index.put_pack(pack.name, stored_bytes, entries := list(decode_pack(pack, data, stored_bytes)))
+            if reads_data and not is_suspect and len(entries) < pack.object_count:
+                self._storage.write(self._path(mark), [b"\n"])
 
         names = [name for name in sorted(listed) if reads_data or known.get(name) != listed[name]]
         with map_in_threads(read, filter(None, map(parse_pack_name, names))) as results:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Sequence
@@ -17,6 +18,8 @@ FORMAT = 1
 MARKER_FOLDER = "formation-target"
 PARTIAL_SUFFIX = ".partial"
 
+# A failing disk takes seconds for each attempt.
+_SKIPPED_BYTES = 256 * 1024
 _MARKER = re.compile(r"([0-9]{1,4})-[0-9a-f]{32}")
 _MARKER_TEXT = b"These are encrypted backups. To restore one: formation app restore APP --from LOCATION\n"
 
@@ -90,8 +93,7 @@ class Directory:
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """See `Storage`."""
         with storage_errors("read", self._path / path), (self._path / path).open("rb") as file:
-            file.seek(offset)
-            return file.read(size_bytes)
+            return _read_around_errors(file.fileno(), offset, size_bytes)
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
@@ -125,6 +127,22 @@ class Directory:
 
     def close(self) -> None:
         """See `Storage`."""
+
+
+def _read_around_errors(fd: int, offset: int, size_bytes: int) -> bytes:
+    """Return zeros for bad sectors. Every reader verifies what it gets, and so treats them like any other damage."""
+    pieces, end, step = [], offset + size_bytes, size_bytes
+    while offset < end:
+        try:
+            if not (piece := os.pread(fd, min(step, end - offset), offset)):
+                break
+        except OSError as exc:
+            if exc.errno not in (errno.EIO, errno.EBADMSG):
+                raise
+            piece, step = b"" if step > _SKIPPED_BYTES else bytes(min(step, end - offset)), _SKIPPED_BYTES
+        pieces.append(piece)
+        offset += len(piece)
+    return b"".join(pieces)
 
 
 def _not_a_target(location: str) -> UnavailableError:

@@ -17,7 +17,7 @@ from formation.cli.storage.backup import group as backup_group
 from formation.cli.storage.backup_output import shown_progress
 from formation.client.backups.lookup import time_text
 from formation.core.errors import FormationError, NotFoundError
-from formation.core.units import format_duration, format_size, parse_duration_s
+from formation.core.units import format_count, format_duration, format_size, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.backup.target.location import Access
@@ -56,7 +56,7 @@ TARGET_COLUMNS = (
 CHECK_COLUMNS = (
     Column("TARGET", lambda row: str(row["target"])),
     Column("APP", lambda row: str(row["app"])),
-    Column("WHOLE", lambda row: str(row["whole_count"])),
+    Column("WHOLE", lambda row: str(row["whole_count"] or 0)),
     Column("SIZE", lambda row: format_size(row["size_bytes"])),
     Column("DAMAGED", lambda row: ", ".join(map(time_text, row["damaged_ms"])) or "none"),
 )
@@ -165,7 +165,10 @@ def check_targets(
             status = exc.exit_status
     cli.out.rows(rows, CHECK_COLUMNS, name="app", empty="There are no backups of this node to check.")
     for row in rows:
-        if not row["whole_count"] or (row["damaged_ms"] and not remove_damaged):
+        if row["unchecked_count"]:
+            what = f"{format_count(row['unchecked_count'], 'backup')} of {row['app']} at {row['target']}"
+            cli.out.warn(f"not checked: {what}, made by another node or with another key")
+        if row["whole_count"] == 0 or (row["damaged_ms"] and not remove_damaged):
             cli.out.warn(f"{row['target']} has lost backups of {row['app']}; make a new one: formation app backup {row['app']}")
             status = 1
     return status

@@ -279,6 +279,7 @@ class Apps:
 
     def restore(
         self,
+        /,
         name: str,
         *,
         yes: bool = False,

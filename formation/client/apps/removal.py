@@ -12,7 +12,7 @@ from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
 from formation.client.volumes import Volumes
-from formation.core.app import Outcome
+from formation.core.app import NOT_REVERTED, REASON_LENGTH_MAX, Outcome
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.apps import AppConcluded, AppRemoved
 from formation.core.model.activity import release_key
@@ -77,5 +77,8 @@ def remove(
 def mark_removed(session: Session, observed: Observed) -> None:
     """Record that an app is down. This comes before its VMs are deleted, because it stops an `up` that is in progress."""
     if observed.releases and (newest := observed.releases[-1]).outcome is not Outcome.REMOVED:
-        event = AppConcluded(name=session.name, number=newest.number, outcome=Outcome.REMOVED, reason=newest.reason)
+        reason = newest.reason
+        if reason and newest.outcome is Outcome.FAILED:
+            reason = reason[: REASON_LENGTH_MAX - len(NOT_REVERTED)] + NOT_REVERTED
+        event = AppConcluded(name=session.name, number=newest.number, outcome=Outcome.REMOVED, reason=reason)
         session.submit(event, session.owner)

@@ -97,6 +97,7 @@ def _vm_of(row: dict[str, Any]) -> ObservedVm:
         reason=row["reason"],
         node=row["node"],
         is_serving=bool(row.get("serving")),
+        has_points=bool((row.get("copies") or {}).get("point_count")),
         is_on_trial=record.spec.trial is not None,
         has_completed=has_completed(record) and record.status.generation >= record.spec.generation,
     )

@@ -15,7 +15,8 @@ from formation.client.backups.jobs import await_line, checked_lines
 from formation.client.intents import network_id_of, put_value, sign_permit
 from formation.client.node import Client, segment
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.ids import check_label
+from formation.core.ids import NetworkId, check_label
+from formation.core.model.activity import restore_key
 
 if TYPE_CHECKING:
     from formation.backup.target.location import Access
@@ -36,12 +37,16 @@ class Targets:
         """The id of the connected node."""
         return str(self._api.get("/v1/status")["node"]["id"])
 
+    @cached_property
+    def _network_id(self) -> NetworkId:
+        return network_id_of(self._api)
+
     def list(self) -> Rows:
         """List the targets on all nodes. Only those of the connected node have a `location`, a `schedule` and `apps`."""
         permit = self._permit(TARGETS_VERB, self.node_id)
         return tuple(json.loads(b"".join(self._api.stream("/v1/backup-targets", permit=permit)))["targets"])
 
-    def add(self, name: str, location: str | Access, **schedule: int) -> dict[str, Any]:
+    def add(self, /, name: str, location: str | Access, **schedule: int) -> dict[str, Any]:
         """Add a target, or change its credentials or schedule.
 
         Args:
@@ -88,6 +93,8 @@ class Targets:
 
     def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> Rows:
         """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""
+        # The next restore means this backup, even if an earlier restore was left unfinished.
+        put_value(self._api, self._find_signer(), self._network_id, restore_key(app), None)
         lines = self._api.post_stream(f"/v1/apps/{segment(app)}/backups", {}, (), permit=self._permit(APP_VERB, app))
         return tuple(await_line(lines, "result", on_progress))
 
@@ -101,7 +108,7 @@ class Targets:
         return self._api.post_stream(path, {}, [msgspec.json.encode(body)], permit=self._permit(TARGETS_VERB, self.node_id))
 
     def _put(self, node_id: str, name: str, value: bytes | None) -> None:
-        put_value(self._api, self._find_signer(), network_id_of(self._api), target_key(node_id, name), value)
+        put_value(self._api, self._find_signer(), self._network_id, target_key(node_id, name), value)
 
     def _permit(self, verb: str, object_id: str) -> bytes:
-        return sign_permit(self._find_signer(), network_id_of(self._api), verb, object_id)
+        return sign_permit(self._find_signer(), self._network_id, verb, object_id)

@@ -32,6 +32,11 @@ def release_key(app: str) -> str:
     return f"{KEY_PREFIX}release/{app}"
 
 
+def restore_key(app: str) -> str:
+    """Return the key under which an unfinished restore of an app keeps its choice."""
+    return f"{KEY_PREFIX}restore/{app}"
+
+
 def rollout_key(service: str) -> str:
     """Return the key of a service's rolling update, during which the nodes run at least two replicas."""
     return f"{KEY_PREFIX}rollout/{service}"

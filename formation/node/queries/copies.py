@@ -61,6 +61,8 @@ def summarise_copies(
     elif not has_other_node:
         state, cause = CopyState.ALONE, "the cluster has no other node"
         fix = f"add a node with formation cluster invite, or accept it: formation vm update {name} --copies 0"
+        if vm.spec.app is not None:
+            fix = f"keep backups elsewhere (formation backup target list); for a copy, {fix}"
     elif policy is None:
         state, cause = CopyState.UNSET, "copies were never turned on"
         fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"

@@ -205,8 +205,10 @@ class DiskSets:
     ) -> tuple[str, int]:
         """Let `write` restore a named volume as a retained set, unless an earlier call has. Return its id and used bytes."""
         volume = self._state.view.volume(owner, name)
-        # The set that the volume has now is about to be used, so it cannot be staged again.
-        disk_id = disk_id_of(owner, name, root, volume and volume.disk_id)
+        # A VM may still take these sets, which an earlier restore of the same backup has made.
+        busy = [volume.vm_id and volume.disk_id, *(each.previous_disk_id for each in volume.releases)] if volume else []
+        ids = (disk_id_of(owner, name, root, number) for number in range(len(busy) + 1))
+        disk_id = max((each for each in ids if each not in busy), key=lambda each: each in self._retention.origins)
         origin = Origin(name=name, owner=owner, reason=FROM_BACKUP, volume_id=volume.volume_id if volume else NEW_VOLUME_ID)
         path = await self._retention.open_set(disk_id, origin) / disk_file(name)
         try:

@@ -1,5 +1,6 @@
 """The format of targets: interruptions, damage, retention and locations."""
 
+import errno
 import os
 import shutil
 from contextlib import closing, contextmanager, suppress
@@ -167,7 +168,21 @@ def test_a_check_finds_damage_and_the_next_backup_repairs_it(site, damage):
         site.restorable()
     with site.opened(reads_data=True) as repository:
         assert len(repository.damaged(repository.backups())) == 1
-    assert site.back_up(1)[1] == []
+    assert site.back_up(1, cache="lost")[1] == []
+    assert site.restorable() == [1, 1]
+
+
+def test_a_bad_sector_is_repaired_like_other_damage(site, monkeypatch):
+    site.back_up(1)
+    bad = max(site.files(), key=site.files().get).stat()
+
+    def pread(fd, size_bytes, offset, read=os.pread):
+        if os.path.samestat(os.fstat(fd), bad) and offset <= 9000 < offset + size_bytes:
+            raise OSError(errno.EIO, "a bad sector")
+        return read(fd, size_bytes, offset)
+
+    monkeypatch.setattr(os, "pread", pread)
+    assert site.back_up(1, reads_data=True)[0] > 0
     assert site.restorable() == [1, 1]
 
 

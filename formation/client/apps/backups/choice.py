@@ -31,11 +31,13 @@ class Found:
     """A decrypted backup. One from the cluster has only `backup`."""
 
     backup: AppBackup = field(repr=False)
+    until_ms: int
+    """The time that finds it again."""
     source: Source | None = None
     name: str = ""
     keyring: Keyring | None = None
     is_authentic: bool = True
-    """Whether a key of this account, or the one that opened it, has vouched for its writer."""
+    """Whether the account's current key, or the one that opened it, has vouched for its writer."""
 
 
 def source_text(source: Source | None) -> str:
@@ -74,8 +76,9 @@ class Finder:
         """
         found = [each for source in self._names if (each := self._open_best(source, until_ms))]
         if self._cluster is not None and (until_ms is not None or not (found or self.doubts)):
-            backup = self._cluster.find(self._cluster.last_requested_ms() if until_ms is None else until_ms)
-            found += [Found(backup=backup)] if backup else []
+            at_ms = self._cluster.last_requested_ms() if until_ms is None else until_ms
+            if backup := self._cluster.find(at_ms):
+                found.append(Found(backup=backup, until_ms=now_ms() if at_ms is None else at_ms))
         if found:
             return max(found, key=lambda each: each.backup.taken_ms)
         app, when = self._session.name, "" if until_ms is None else f" from {time_text(max(until_ms, 0))} or earlier"
@@ -105,9 +108,15 @@ class Finder:
                 self.doubts.append(UsageError(f"cannot read {what}: {exc.message}", hint=hint))
                 return None
             else:
-                signer = self._session.signer
-                is_authentic = envelope.signer in (self._key.public_key, signer.key.public_key, signer.account_key)
-                return Found(backup=backup, source=source, name=str(name), keyring=keyring, is_authentic=is_authentic)
+                is_authentic = envelope.signer in (self._key.public_key, self._session.signer.key.public_key)
+                return Found(
+                    backup=backup,
+                    until_ms=name.taken_ms,
+                    source=source,
+                    name=str(name),
+                    keyring=keyring,
+                    is_authentic=is_authentic,
+                )
         return None
 
     def _of_app(self, source: Source) -> list[BackupName]:

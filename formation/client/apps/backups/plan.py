@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from formation.client.apps.backups.choice import Finder, Found, Source, source_text
+from formation.client.apps.backups.resumption import Attempt, resumed_ms
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
@@ -44,6 +45,7 @@ class RestorePlan:
     """What would be replaced or differ. Such a plan is applied only with `yes`."""
     homes: Mapping[str, str]
     """The id of the node for each volume that is restored."""
+    attempt: Attempt = field(repr=False)
     found: Found = field(repr=False)
     key: KeyPair = field(repr=False)
     target: Target = field(repr=False)
@@ -57,7 +59,8 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
     if at is not None and until_ms is None:
         raise UsageError(f"{at[:80]!r} is not a time", hint="write 2h, 2026-01-31 or 2026-01-31T12:00")
     finder, here = Finder(session, source, key), Targets(session.api, lambda: session.signer).node_id
-    found, observed = finder.find(until_ms), session.observe()
+    request = digest_of(repr((at, source_text(source))).encode())
+    found, observed = finder.find(resumed_ms(session, request) or until_ms), session.observe()
     backup, secrets = found.backup, dict[str, bytes]()
     questions = [f"a newer backup may exist, but {doubt.message}" for doubt in finder.doubts]
     if not found.is_authentic:
@@ -85,6 +88,8 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
     elif observed.members():
         questions.append(f"the services of {session.name} would be replaced")
+    newer = (name for name, volume in observed.volumes.items() if volume.node_id and name in used - volumes.keys())
+    questions += [f"volume {name} was unused at that time, and would keep its present data" for name in sorted(newer)]
     homes = _choose_nodes(session, target, observed, here)
     return RestorePlan(
         name=session.name,
@@ -92,6 +97,7 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
         source=source_text(found.source),
         questions=tuple(questions),
         homes={name: homes.get(name, here) for name in volumes},
+        attempt=Attempt(request=request, until_ms=found.until_ms, started_ms=now_ms()),
         found=found,
         key=key,
         target=target,

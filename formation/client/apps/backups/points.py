@@ -15,6 +15,7 @@ from formation.client.backups.lookup import Record
 from formation.client.intents import now_ms
 from formation.core.app import release_in_use
 from formation.core.crypto.keys import KeyPair
+from formation.core.errors import ConflictError
 from formation.core.event import PointNamed
 
 if TYPE_CHECKING:
@@ -28,6 +29,10 @@ _POINT_NAME = re.compile(r"app-backup-([0-9]{1,14})")
 def take_points(session: Session, on_progress: OnProgress | None) -> int:
     """Take and name a point of each of an app's VMs that has volumes, and return the time of that backup."""
     backups, members = Backups(session.api, lambda: session.signer), {vm.record.vm_id for vm in session.observe().members()}
+    if not members:
+        raise ConflictError(
+            f"{session.name} is down, and there is no backup target", hint="formation backup target add NAME LOCATION"
+        )
     vm_ids = sorted({row["vm_id"] for row in session.volumes() if row["state"] == "attached"} & members)
     for vm_id in vm_ids:
         # The first pass may take hours. The second one brings the points close together.

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
 from formation.client.apps.backups.plan import RestorePlan
+from formation.client.apps.backups.resumption import remember
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan
@@ -29,7 +30,7 @@ from formation.client.backups.targets import Targets
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
 from formation.core.codec import decode
-from formation.core.errors import ConflictError, NotFoundError
+from formation.core.errors import ConflictError, DecodeError, NotFoundError
 from formation.core.event.copies import BackupImported, PointNamed, Receipt, import_set_id
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
@@ -46,6 +47,17 @@ class Restore:
 
     def run(self) -> int:
         """Return the number of the release that runs."""
+        remember(self._session, self._plan.attempt)
+        try:
+            number = self._apply()
+        except (NotFoundError, DecodeError):
+            # This backup is damaged or gone.
+            remember(self._session, None)
+            raise
+        remember(self._session, None)
+        return number
+
+    def _apply(self) -> int:
         session, plan = self._session, self._plan
         with ExitStack() as kept:
             restored = self._fetch() if plan.found.source is not None else self._from_cluster(kept)
@@ -111,6 +123,7 @@ class Restore:
             taken_ms=volume.taken_ms,
             size_bytes=volume.size_bytes,
             image=volume.image,
+            only_on=self._restored(volume).only_on,
             receipt=decode(b64decode(receipt), Receipt),
         )
         set_id = session.submit(event, import_set_id(session.owner, volume.root))

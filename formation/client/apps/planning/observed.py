@@ -25,6 +25,8 @@ class ObservedVm:
     is_serving: bool = False
     is_on_trial: bool = False
     """Its node may still revert the newest definition."""
+    has_points: bool = False
+    """It has backups, which it may have without copies."""
     has_completed: bool = False
     """Its service has ended with status 0 under the current definition."""
 
@@ -92,10 +94,17 @@ class ObservedVm:
     @property
     def has_copies(self) -> bool:
         """Whether it has named volumes that are copied, and disks to take a point of."""
-        is_copied = self.spec.copies is not None and self.spec.copies.count > 0
+        return self.spec.copies is not None and self.spec.copies.count > 0 and self._has_named_disks
+
+    @property
+    def needs_last_point(self) -> bool:
+        """Whether the backups of its named volumes would lack their last writes if it were simply deleted."""
+        return self.has_copies or (self.has_points and self._has_named_disks)
+
+    @property
+    def _has_named_disks(self) -> bool:
         has = self.record.status.has
-        has_disks = has is not None and has.disk_gib > 0 and self.phase is not VmPhase.UNKNOWN
-        return is_copied and has_disks and bool(self.spec.named_volumes)
+        return has is not None and has.disk_gib > 0 and self.phase is not VmPhase.UNKNOWN and bool(self.spec.named_volumes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -395,8 +395,9 @@ class ServicePlanner:
 def retire(vm: ObservedVm, *, stops_first: bool = False, has_successor: bool = False) -> list[Step]:
     """Return the steps that delete a VM. Its last writes are copied first, which no node can do once it is deleted."""
     name = vm.spec.name
-    steps: list[Step] = [StopVm(name)] if vm.has_copies or (stops_first and vm.node_id) else []
-    return [*steps, *([TakePoint(name, is_kept=False, is_required=has_successor)] if vm.has_copies else []), DeleteVm(name)]
+    if vm.needs_last_point:
+        return [StopVm(name), TakePoint(name, is_kept=False, is_required=has_successor and vm.has_copies), DeleteVm(name)]
+    return [StopVm(name), DeleteVm(name)] if stops_first and vm.node_id else [DeleteVm(name)]
 
 
 def lost_with(vm: ObservedVm) -> list[str]:

@@ -118,14 +118,15 @@ class BackupTargets:
             if old is None and len(self._entries) >= TARGET_COUNT_MAX:
                 raise ConflictError(f"a node can have {TARGET_COUNT_MAX} targets", hint="formation backup target remove NAME")
             with closing(Connection(settings.access)) as connection:
-                marker = await connection.run(read_marker, connection.storage, may_create=True)
+                # An existing target without its marker is an unmounted disk.
+                marker = await connection.run(read_marker, connection.storage, may_create=old is None)
                 await connection.run(check_writable, connection.storage)
             for other in (each.target for each in self._entries.values() if each is not old and each.target.account == account):
                 if marker == other.marker or location == other.access.location:
                     raise ConflictError(f"{location} is already the target {other.name}", hint="formation backup target list")
             entry = old or _Entry(Target(**asdict(settings), account=account, name=name, marker=marker))
             async with self._seized(entry):
-                known = entry.target.apps if marker == entry.target.marker else {}
+                known = entry.target.apps if (marker, settings.key) == (entry.target.marker, entry.target.key) else {}
                 apps = {app: replace(result, tried_ms=0) for app, result in known.items()}
                 await self._save(target := replace(entry.target, **asdict(settings), marker=marker, apps=apps))
                 entry.target, self._entries[target.id] = target, entry
@@ -152,7 +153,7 @@ class BackupTargets:
         """See `check_target`. A finding makes a backup due."""
         async with self._using(entry := self._entry(account, name)):
             rows = await check_target(entry.target, self._folder / entry.target.id, options, entry.status)
-            for row in (row for row in rows if row["damaged_ms"] or not row["whole_count"]):
+            for row in (row for row in rows if row["damaged_ms"] or row["whole_count"] == 0):
                 error = damage_error(entry.target, max(1, len(row["damaged_ms"])))
                 await self._note(entry, row["app"], tried_ms=0, error=error.message, hint=error.hint)
             return rows
@@ -199,12 +200,14 @@ class BackupTargets:
         for app in self.apps_of(entry.target.account):
             with suppress(FormationError):
                 async with self._using(entry):
-                    if is_due(entry.target, current := self.find_app(app.owner, app.name), self._now_ms()):
+                    current, keys = self.find_app(app.owner, app.name), self._reads.state.view.account_keys(app.owner)
+                    if is_due(entry.target, current, keys, self._now_ms()):
                         await self._upload(entry, current)
         entry.is_scheduled = False
 
     async def _upload(self, entry: _Entry, app: AppRecord) -> tuple[int, int]:
         target, tried_ms, failure = entry.target, self._now_ms(), None
+        keys = self._reads.state.view.account_keys(app.owner)
         is_down = all(
             vm.owner != app.owner or not vm.spec.app or vm.spec.app.app != app.name for vm in self._reads.state.view.vms()
         )
@@ -227,7 +230,7 @@ class BackupTargets:
         changes: dict[str, Any] = {"error": failure.message if failure else "", "hint": failure.hint if failure else ""}
         if upload.done is not None:
             changes |= {"done_ms": upload.done.taken_ms, "removed_release_ms": removed_release_ms(app) if is_down else 0}
-        await self._note(entry, app.name, tried_ms=tried_ms, **changes)
+        await self._note(entry, app.name, tried_ms=tried_ms, keys=keys, **changes)
         if failure is not None:
             log.warning("backup.failed", target=target.name, app=app.name, error=failure.message)
             raise failure
@@ -281,6 +284,10 @@ class BackupTargets:
     def _problems(self) -> Iterator[Problem]:
         yield from (*self._unreadable.values(), *self._orphans)
         for target in (entry.target for entry in self._entries.values()):
+            if target.key.signer not in self._reads.state.view.account_keys(target.account):
+                text = f"your former key still opens the images and definitions in new backups at {target.name}"
+                hint = f"{_FIX}; keep the former key for the earlier backups"
+                yield Problem(kind="backup", subject=target.id, text=text, hint=hint, account=target.account)
             yield from filter(None, (problem_of(target, app, self._now_ms()) for app in self.apps_of(target.account)))
 
     def _find_orphans(self) -> Iterator[Problem]:

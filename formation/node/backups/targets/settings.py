@@ -23,6 +23,8 @@ class AppResult(msgspec.Struct, frozen=True, kw_only=True):
     removed_release_ms: int = 0
     """If the app was down during that backup, the time of its last release. Its data cannot change until the next one."""
     tried_ms: int = 0
+    keys: tuple[bytes, ...] = ()
+    """The owner's public keys at that attempt."""
     error: str = ""
     hint: str = ""
 
@@ -51,9 +53,11 @@ def removed_release_ms(app: AppRecord) -> int:
     return app.releases[-1].created_ms if app.releases[-1].outcome is Outcome.REMOVED else 0
 
 
-def is_due(target: Target, app: AppRecord, now_ms: int) -> bool:
-    """Whether to back up an app now. A clock that was set back makes it due, too."""
+def is_due(target: Target, app: AppRecord, keys: tuple[bytes, ...], now_ms: int) -> bool:
+    """Whether to back up an app now. A new key of its owner, or a clock that was set back, makes it due, too."""
     result, newest, every_s = target.apps.get(app.name, AppResult()), app.releases[-1], target.schedule.every_s
+    if result.keys not in ((), keys):
+        return True
     if _is_final(result, app) or (newest.outcome is Outcome.APPLYING and abs(now_ms - newest.created_ms) < RELEASE_WAIT_MS):
         return False
     return abs(now_ms - result.tried_ms) >= 1000 * (min(every_s, RETRY_S) if result.error else every_s)

@@ -36,6 +36,8 @@ QUERIED_COUNT_MAX = 32
 # Enough for the first copy of a large volume. After that, the account's other apps get their turn.
 POINT_TIMEOUT_S = 6 * 3600.0
 SECRETS_TIMEOUT_S = 60.0
+# A file's time and a point's come from clocks that may differ slightly.
+STALE_AFTER_MS = 5000
 
 
 class SourceRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -76,10 +78,13 @@ class Sources:
         for volume in volumes:
             backups = state.view.backup_set(volume.vm_id) if volume.taken_ms else None
             is_new = backups is not None and volume.name in backups.newest_disks
-            if found := self._saved(volume, taken[volume.vm_id] if is_new else volume.point):
-                saved.append(found)
-            elif volume.name in used and (volume.disk_id or volume.taken_ms):
-                raise ConflictError(f"no point has the data of volume {volume.name}", hint="start the app, then try again")
+            found = self._saved(volume, taken[volume.vm_id] if is_new else volume.point)
+            is_stale = found is None or (not is_new and volume.written_ms > found.taken_ms + STALE_AFTER_MS)
+            if is_stale and volume.name in used and (volume.disk_id or volume.taken_ms):
+                raise ConflictError(
+                    f"no point has the last writes to volume {volume.name}", hint="start the app, then try again"
+                )
+            saved += [found] if found else []
         return tuple(saved)
 
     def _saved(self, volume: VolumeRecord, ref: PointRef | None) -> SavedVolume | None:

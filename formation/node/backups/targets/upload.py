@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,7 +71,8 @@ class Upload:
 
     async def _send(self, connection: Connection, repository: Repository) -> AppBackup:
         app = self.app = self.reads.state.view.app(self.app.owner, self.app.name) or self.app
-        release, packs = release_in_use(app.releases), repository.packs
+        running = [vm.spec for vm in self.reads.state.view.vms() if vm.owner == app.owner]
+        release, packs = release_in_use(app.releases, running), repository.packs
         if not release.services:
             raise ConflictError("this node cannot read its release", hint="upgrade this node, or run formation up")
         secrets = {
@@ -114,7 +116,7 @@ class Upload:
 
 async def check_target(target: Target, cache: Path, options: CheckTarget, status: dict[str, Any]) -> list[dict[str, Any]]:
     """Check this node's backups at a target, and return a row for each app. The next backup replaces damaged objects."""
-    rows = []
+    rows: list[dict[str, Any]] = []
     with closing(Connection(target.access)) as connection:
         names = await connection.run(list_backups, connection.storage)
         await connection.run(check_writable, connection.storage)
@@ -129,7 +131,10 @@ async def check_target(target: Target, cache: Path, options: CheckTarget, status
                 size_bytes = sum((await connection.run(packs.index.packs)).values())
             row = {"target": target.name, "app": app, "whole_count": len(backups) - len(damaged), "size_bytes": size_bytes}
             rows.append(row | {"damaged_ms": [name.taken_ms for name in damaged]})
-    return rows
+    others = Counter(name.app for name in names if name.writer != target.key.writer)
+    empty: dict[str, Any] = {"target": target.name, "whole_count": None, "size_bytes": 0, "damaged_ms": []}
+    rows += [empty | {"app": app} for app in sorted(others.keys() - {row["app"] for row in rows})]
+    return [row | {"unchecked_count": others[row["app"]]} for row in rows]
 
 
 def damage_error(target: Target, count: int) -> ConflictError:

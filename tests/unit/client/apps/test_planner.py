@@ -396,3 +396,15 @@ def test_a_resumed_release_waits_for_a_new_service_that_keeps_ending():
     world.add_vm(service("web").spec)
     world.set("shop-web", phase=VmPhase.RUNNING, reason="crash loop: the service ended 5 times")
     assert "AwaitVm" in kinds(world.plan(service("db"), service("web")))
+
+
+@pytest.mark.parametrize("path", ["/data", "/elsewhere"])
+def test_a_restored_vm_is_taken_over_only_if_it_has_the_services_volumes(path):
+    world = World(service("db", volumes={"data": path}))
+    world.set("shop-db", replace(world.vms["shop-db"].spec, app=None, named_volumes=()))
+    world.volumes.clear()
+    plan = world.plan(service("db", volumes=DATA))
+    is_taken = path == "/data"
+    assert ("AdoptVolumes" in kinds(plan), "CreateVolume" not in kinds(plan), len(plan.losses), not plan.problems) == 4 * (
+        is_taken,
+    )
