@@ -120,7 +120,9 @@ def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
     if names := [vm.spec.name for vm in vms if any(map(reports_unusable_disk, (vm.status.reason, vm.status.copy.problem)))]:
         fix = f"formation vm show {names[0]} names the disk; formation vm recover {names[0]} restores the newest backup"
         return Finding(mark=Mark.WARN, text=f"a disk is missing or damaged: {_some(names)}", fix=fix)
-    names = [vm.spec.name for vm in vms if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
+    # Each update gives an app's service a new root disk, so only its volumes and snapshots are data.
+    stateful = (vm for vm in vms if vm.spec.app is None or vm.spec.volumes or vm.spec.snapshots)
+    names = [vm.spec.name for vm in stateful if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
     if not names:
         return ok("no VM has lost its disks")
     fix = f"formation disk list, then formation vm recover {names[0]} --disk ID; to accept it: formation vm restart {names[0]}"

@@ -1,0 +1,89 @@
+"""Two machines are set up as in the README, and the first is destroyed with two apps that are older than the second."""
+
+import json
+import re
+import shutil
+import time
+from contextlib import closing
+
+import pytest
+
+from formation.cli.demo.local_network import LocalCluster, end_processes_of, environment_for
+from formation.cli.demo.machines import Machines
+from tests.e2e.conftest import ROOT, Commands, wait_for
+
+pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+PATIENCE_S = 600
+SIZES = {"memory": "192MiB", "disk": "1GiB"}
+SHOP = {
+    "db": {"image": "hello", "volumes": ["data:/data", "./site:/uploads"], "x-formation": SIZES | {"volume_size": "1GiB"}},
+    "report": {
+        "image": "hello",
+        "entrypoint": ["sh", "-c", "echo $$TOKEN; cat /script"],
+        "environment": {"TOKEN": "job-secret"},
+        "volumes": ["./script:/script:ro"],
+        "x-formation": SIZES | {"schedule": "@yearly"},
+    },
+}
+BLOG = {"web": {"image": "hello", "volumes": ["./site:/site:ro"], "secrets": ["password"], "x-formation": SIZES}}
+
+
+def deploy(formation, directory):
+    """Return what each `up` has printed on stderr."""
+    (directory / "site").mkdir(parents=True)
+    for name in ("site/page", "script", "password"):
+        (directory / name).write_text(f"{name}\n")
+    file, shared = directory / "compose.yaml", {"volumes": {"data": {}}, "secrets": {"password": {"file": "password"}}}
+    formation("image", "build", str(ROOT / "examples" / "hello"), timeout_s=PATIENCE_S)
+    for name, services in (("shop", SHOP), ("blog", BLOG)):
+        file.write_text(json.dumps({"name": name, "services": services, **shared}))
+        yield formation("up", "-f", str(file), timeout_s=PATIENCE_S).stderr
+    shutil.rmtree(directory)
+
+
+def has_everything(node, written_ms):
+    images = {row["digest"] for row in node.client.rows("/v1/images", "images") if node.key.node_id in row["holders"]}
+    secrets = {"", *(f"sha256:{path.name}" for path in node.folder.glob("vms/secrets/*"))}
+    return [
+        vm["spec"]["image"] in images
+        and vm["spec"].get("secrets", "") in secrets
+        and (not vm["spec"]["volumes"] or vm["copies"]["taken_ms"] > written_ms)
+        for vm in node.client.rows("/v1/vms", "vms")
+    ] == [True] * 3
+
+
+@pytest.mark.parametrize("is_voter", [False, True], ids=["member", "voter"])
+def test_two_commands_bring_every_app_back(tmp_path, is_voter):
+    with closing(Machines(node_settings=('registry_mirrors = ["docker.io=none"]',))) as machines:
+        first = machines.found("home", "attic")
+        cluster, attic = machines.cluster, Commands(machines.cluster)
+        assert ["formation key backup" in text for text in deploy(attic, tmp_path / "apps")] == [True, False]
+        attic("exec", "shop-db", "--", "sh", "-c", "echo row >/data/rows; echo photo >/uploads/photo; sync")
+        written_ms = time.time() * 1000
+        second = machines.join("cellar", is_voter=is_voter, is_same_owner=True)
+        machines.wait_joined(second, is_voter=is_voter)
+        cellar = Commands(
+            LocalCluster(cluster.folder, cluster.manifest, [second], environment_for(second.folder / "config.toml"))
+        )
+        wait_for(
+            lambda: has_everything(second, written_ms), what="cellar has the copies, images and secrets", timeout_s=PATIENCE_S
+        )
+
+        cluster.kill(first)
+        end_processes_of(first.folder)
+        shutil.rmtree(first.folder)
+        wait_for(lambda: "recover && " in cellar("status").stderr, what="status names the commands")
+        found, recover = re.search("formation (.*) && formation (.*)", cellar("status").stderr).groups()
+        cellar(*found.split(), "--yes", timeout_s=PATIENCE_S)
+        assert "from a copy" in cellar(*recover.split(), status=2).stdout
+        cellar(*recover.split(), "--yes", timeout_s=PATIENCE_S)
+
+        assert {app["name"]: app["state"] for app in cellar.json("app", "list")} == {"blog": "running", "shop": "running"}
+        files = cellar("exec", "shop-db", "--", "cat", "/data/rows", "/uploads/photo", "/uploads/page")
+        assert files.stdout.split() == ["row", "photo", "site/page"]
+        files = cellar("exec", "blog-web", "--", "cat", "/site/page", "/run/secrets/password")
+        assert files.stdout.split() == ["site/page", "password"]
+        assert {"job-secret", "script"} <= set(cellar("job", "run", "shop-report", timeout_s=PATIENCE_S).stdout.split())
+        assert cellar.json(*recover.split()) == []
+        assert "no VM has lost its disks" in cellar("doctor", status=None).stdout
