@@ -19,6 +19,8 @@ from formation.node.owner.problem import Problem
 
 # Leaves space for the problems of nodes, however many VMs fail. Further problems wait for a free notice.
 ACCOUNT_NOTICE_COUNT_MAX = 100
+# The notice of a failover stays until the VM moves again, so events must leave space for other problems.
+EVENT_NOTICE_COUNT_MAX = 64
 # With these sizes, a notice has less than 1 KiB.
 TEXT_SIZE_MAX_BYTES, HINT_SIZE_MAX_BYTES, KEY_SIZE_MAX_BYTES = 350, 220, 180
 TITLE_SIZE_MAX_BYTES = 100
@@ -66,6 +68,7 @@ class Reporter:
         result = dict(notices)
         for problem in problems:
             key, count_max = self.key_of(problem), ACCOUNT_NOTICE_COUNT_MAX if problem.account else ENTRY_COUNT_MAX
+            count_max = EVENT_NOTICE_COUNT_MAX if problem.is_event else count_max
             is_new = result[key].has_ended if key in result else len(result) < count_max
             if is_new and (self.is_leader or not problem.is_shared):
                 result[key] = Notice(

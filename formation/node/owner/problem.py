@@ -36,6 +36,8 @@ class Problem:
     """It is normal for up to `delay_s`, as a boot is, and is not shown before that."""
     is_event: bool = False
     """It has happened once, so its end is not reported."""
+    is_past: bool = False
+    """It is no longer shown or reported, but is remembered so that it cannot be reported again."""
 
     @property
     def key(self) -> str:
@@ -72,11 +74,12 @@ class Problems:
     def shown(self) -> list[Problem]:
         """Return what is wrong at this moment."""
         begun = {key for key, episode in self._episodes.items() if episode.has_begun}
-        return [problem for problem in self._present() if not problem.is_expected or problem.key in begun]
+        return [one for one in self._present() if not one.is_past and (not one.is_expected or one.key in begun)]
 
     def ongoing(self) -> list[Problem]:
         """Return the problems that have begun, and were present in the latest sample."""
-        return [one.problem for one in self._episodes.values() if one.has_begun and one.seen_s == self._sampled_s]
+        present = (one for one in self._episodes.values() if one.seen_s == self._sampled_s)
+        return [one.problem for one in present if one.has_begun and not one.problem.is_past]
 
     def recent(self) -> list[Problem]:
         """Return the problems that have not ended, including those that have yet to begin."""
@@ -91,7 +94,7 @@ class Problems:
             episode = self._episodes.setdefault(key, _Episode(problem, now_s))
             episode.problem, episode.seen_s = problem, now_s
             episode.progress += elapsed_s / problem.delay_s if problem.delay_s else 1.0
-            if episode.progress >= 1.0 and not episode.has_begun:
+            if episode.progress >= 1.0 and not episode.has_begun and not problem.is_past:
                 episode.has_begun = True
                 beginning.append(problem)
         for key, episode in list(self._episodes.items()):

@@ -81,18 +81,18 @@ def _job(vm: VmRecord, now_ms: int) -> Problem | None:
 
 def _failover(vm: VmRecord, node_name: str, now_ms: int) -> Problem | None:
     placement, name = vm.placement, vm.spec.name
-    if placement is None or not vm.spec.failover_s or abs(now_ms - (placement.hlc >> COUNTER_BITS)) >= EVENT_MS:
-        return None
-    if not (source := failover_source(placement)):
+    if placement is None or not vm.spec.failover_s or not (source := failover_source(placement)):
         return None
     disks = f", and {EMPTY_DISKS}" if reports_empty_disks(vm.status.reason) else ""
     return Problem(
         kind="failover",
-        subject=f"/{placement.fence[0]}",
+        # The fence and the time change whenever the same node claims an expired lease again.
+        subject=f"/{placement.node_id}",
         text=f"{name} failed over from {source} to {node_name}{disks}",
         hint=f"its latest writes may be missing; see formation vm show {name}",
         delay_s=0,
         is_event=True,
+        is_past=abs(now_ms - (placement.hlc >> COUNTER_BITS)) >= EVENT_MS,
     )
 
 

@@ -5,15 +5,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from formation.core.clock import COUNTER_BITS
 from formation.core.codec import encode
 from formation.core.model.copies import CopyState
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.runs import JobRun, JobStatus, RunOutcome
-from formation.core.spec import VmPhase, VmRecord, VmSpec, VmStatus
+from formation.core.spec import Placement, VmPhase, VmRecord, VmSpec, VmStatus
 from formation.node.owner.entries import REMOVAL_COUNT_MAX, Entry, merged, values_of, written
 from formation.node.owner.notices import Reporter, compose
 from formation.node.owner.problem import Problem, Problems
-from formation.node.queries.problems import certificate_problem, vm_problems
+from formation.node.queries.problems import EVENT_MS, certificate_problem, vm_problems
 
 
 @pytest.mark.parametrize(
@@ -50,6 +51,20 @@ def test_a_service_is_a_problem_only_when_it_fails():
     assert shown("running") == shown("booting") == shown("standby") == shown("stopped", exit_status=0) == []
     assert shown("failed") == shown("unknown") == shown("stopped", exit_status=1) == ["service"]
     assert shown("running", "crash loop: x") == shown("booting", "x; restarting in 4s, for the 3rd time") == ["service"]
+
+
+def test_a_new_lease_on_the_same_node_is_not_another_failover():
+    spec = VmSpec(name="db", image="", image_name="", vcpus=1, memory_mib=128, disk_gib=1)
+    status, problems, present, counts = VmStatus(phase=VmPhase.RUNNING), Problems(), [], []
+    problems.add_source(lambda: present)
+    for claimed_ms, now_ms in ((0, 0), (0, 2 * EVENT_MS), (3 * EVENT_MS, 3 * EVENT_MS)):
+        placed = Placement(
+            node_id="b", why="failover from a;", hlc=claimed_ms << COUNTER_BITS, fence=(claimed_ms, 0), expires_ms=0
+        )
+        vm = VmRecord(vm_id="vm", owner="me", trace_id="", created_ms=0, spec=spec, placement=placed, status=status)
+        present[:] = vm_problems(vm, status.phase, "", SimpleNamespace(state=CopyState.OFF), node_name="b", now_ms=now_ms)
+        counts.append((len(problems.sample(now_ms / 1000)[0]), len(problems.shown()), len(problems.recent())))
+    assert counts == [(1, 1, 1), (0, 0, 1), (0, 1, 1)]
 
 
 def test_only_copies_that_were_requested_can_be_a_problem():
