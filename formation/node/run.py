@@ -45,9 +45,9 @@ from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.host.resolver import machine_resolvers
 from formation.net.ingress.haproxy.process import stop_all
 from formation.net.linux.namespace import serve_in
-from formation.node.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.api.app import ApiParts, make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
+from formation.node.cluster.advertise import advertise_capacity, propose_ipv4_range
 from formation.node.cluster.owner_keys import OwnerKeys
 from formation.node.cluster.proposer import Proposer
 from formation.node.cluster.restart import list_children, reap, restore_socket_access, stop_for_restart

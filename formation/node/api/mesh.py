@@ -17,7 +17,7 @@ from formation.core.units import format_duration
 from formation.net.config.plan import MTU, SILENT_MS
 from formation.net.nat.peer import PathReport
 from formation.net.wireguard.device import Peer
-from formation.node.advertise import publish_change
+from formation.node.cluster.advertise import publish_change
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
 from formation.node.queries.node import NodeQueries

@@ -11,7 +11,7 @@ from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
-from formation.node.advertise import publish_change
+from formation.node.cluster.advertise import publish_change
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
 from formation.node.queries.node import NodeQueries
 

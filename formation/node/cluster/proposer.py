@@ -19,7 +19,7 @@ from formation.core.event.base import release_of
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import NodeId, public_key_of_node
-from formation.node.advertise import UNKNOWN_MEMBER_WAIT_S
+from formation.node.cluster.advertise import UNKNOWN_MEMBER_WAIT_S
 from formation.node.cluster.approvals import PendingChange, admins_decisions, in_turn, open_invitations, pending_changes
 from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstacle, online_voters, serve_reports
 from formation.node.queries.node import NodeQueries

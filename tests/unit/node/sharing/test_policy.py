@@ -31,7 +31,7 @@ from formation.core.event import (
 )
 from formation.core.spec import ROOT_DISK, Cordon, Desired, VmRecord, VolumeSpec
 from formation.core.units import GIB
-from formation.node.advertise import advertise_capacity
+from formation.node.cluster.advertise import advertise_capacity
 from formation.node.submit import level_of
 from formation.node.wiring import Node
 from formation.vmm.hypervisor.process.layout import disk_file
