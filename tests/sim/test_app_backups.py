@@ -204,3 +204,16 @@ def test_down_takes_a_last_point_of_a_volume_without_copies():
         assert last <= await do(lambda cloud: restore(world, cloud, at="0s"))
 
     play(story, is_deployed=False)
+
+
+@deep
+def test_the_only_machine_reports_that_it_cannot_keep_points():
+    def refuse(*_, **__):
+        raise ConflictError("no space")
+
+    async def story(world, user, _):
+        world[0].vmm.copies.holder.check_room = refuse
+        assert await user.up()
+        await eventually(lambda: any("gets no new backups" in each.text for each in world[0].reads.problems.shown()), 120)
+
+    play(story, is_deployed=False)

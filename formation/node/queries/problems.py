@@ -13,6 +13,7 @@ from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
 from formation.node.owner.problem import DELAY_S, Problem
+from formation.vmm.copies.runner.progress import NO_OTHER_NODE
 
 # Allows for an image transfer and a database's first start on a small machine.
 START_DELAY_S = 900.0
@@ -106,6 +107,9 @@ def _copies(vm: VmRecord, copies: CopySummary) -> Problem | None:
             return problem("no current copy")
         case CopyState.DEGRADED:
             return replace(problem("fewer copies than requested"), delay_s=MINOR_DELAY_S)
+        case CopyState.ALONE if (cause := vm.status.copy.problem) not in ("", NO_OTHER_NODE):
+            text = f"{vm.spec.name} gets no new backups: {cause}"
+            return Problem(kind="copy", text=text, hint="formation doctor", delay_s=MINOR_DELAY_S)
         case CopyState.STARTING:
             return replace(problem("no copy yet"), delay_s=FIRST_COPY_DELAY_S, is_expected=True)
     return None

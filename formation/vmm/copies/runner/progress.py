@@ -114,6 +114,8 @@ class CopyReporter:
         phrases = sorted(f"{self._name(one)} {trouble}" for one, trouble in troubles.items() if trouble)
         if phrases:
             return "; ".join(phrases)
+        if not holders and (trouble := job.candidates.trouble(self._context.node_id)):
+            return f"its own node {trouble}"
         if not holders:
             return NO_OTHER_NODE
         return f"the cluster has only {len(holders)} other node{'s' * (len(holders) > 1)} for {policy.count} copies"
