@@ -37,6 +37,7 @@ STATE_IO = (
     "state/sync/rejoin",
     "state/sync/service",
     "state/driver/broadcast",
+    "state/driver/clocks",
     "state/driver/store_writer",
     "state/driver/waiting",
 )

@@ -156,6 +156,15 @@ async def test_an_idle_cluster_expires_backups_but_not_for_the_month_that_it_was
         assert state.backups.is_removed("vm")
 
 
+@pytest.mark.parametrize("hlc", [(1 << 64) - 1, pytest.param((1 << 63) - 1, marks=DEEP)])
+async def test_a_member_that_dates_a_block_at_the_end_of_time_stops_nobody(tmp_path, hlc):
+    async with members(tmp_path, 1, 1) as nodes:
+        nodes[1].state.replica.lanes.next_hlc = lambda _: hlc
+        await advertise(nodes)
+        await set_clocks(nodes, (0,), 0, restarts=True)
+        await put(nodes, 0, b"after")
+
+
 async def test_doctor_and_status_name_the_voter_whose_clock_differs(tmp_path):
     async with members(tmp_path, 2) as nodes:
         await set_clocks(nodes, (1,), 3 * HOUR_S + 30)

@@ -479,8 +479,10 @@ class Intents:
     """Final-state section that prevents replay: the intents that took effect, by hex digest.
 
     An intent is remembered until spine time passes `expires_ms + INTENT_FINAL_MS_MAX`, and is rejected as too old after that.
-    So it takes effect at most once, without relying on the block's timestamp, which the author chooses. `now_ms` never
-    decreases. The caller may pass the time of the *previous* height, so that operations certified before a consensus outage are
+    So it takes effect at most once, without relying on the block's timestamp, which the author chooses. If spine time
+    steps back to the lifetime of a forgotten intent, that no longer holds (see `time_steps`).
+
+    The caller may pass the time of the *previous* height, so that operations certified before a consensus outage are
     checked against the time before the outage.
     """
 

@@ -16,6 +16,7 @@ other operation ends the run, because it may change the delegation, and goes thr
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import astuple
 from functools import partial
 from itertools import groupby
 from operator import gt
@@ -102,7 +103,7 @@ from formation.state.machine.overlay import Overlay
 from formation.state.machine.placement_rules import void_clone
 from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
-from formation.state.machine.time_steps import GAP_MS_MAX, redated, rewind
+from formation.state.machine.time_steps import GAP_MS_MAX, Steps, redated, rewind
 from formation.state.machine.vms import VmRules
 from formation.state.machine.volumes import VolumeRules, Volumes
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, BANNED_VOID, Writers
@@ -173,6 +174,7 @@ class State:
         self.quotas = Quotas()
         self.network_cells = NetworkCells()
         self.root_link = RootLink()
+        self._steps = Steps()
         self._intent_ms = 0
         """Time of the previous height. Intents expire by it, so those that waited through a consensus outage stay valid."""
         self.lanes: dict[LaneId, FinalBlock] = {}
@@ -661,7 +663,7 @@ class State:
         """Start applying the next final proposal. Its time is the time of every operation that it covers."""
         assert height == self.height + 1
         assert time_ms >= self.time_ms or self.follows_clocks
-        if self.follows_clocks and not 0 <= time_ms - self.time_ms <= GAP_MS_MAX:
+        if self.follows_clocks:
             self._follow_step(time_ms)
         self._intent_ms = min(self.time_ms, time_ms)
         self.is_checkpoint_wanted = False
@@ -670,16 +672,18 @@ class State:
             self.checkpoint_time_ms = self._intent_ms = time_ms
         self.height, self.hash, self.time_ms, self.view, self.epoch = height, hash_, time_ms, view, epoch
         self.claims.expire(time_ms, EXPIRE_COUNT_MAX)
-        self.intents.forget(self._intent_ms, EXPIRE_COUNT_MAX)
+        self.intents.forget(self._steps.forgetting_ms(self._intent_ms), EXPIRE_COUNT_MAX)
         self._dirty.add((_SPINE, ""))
 
     def _follow_step(self, time_ms: int) -> None:
         step_ms = time_ms - self.time_ms
-        self.backups.follow_step(time_ms, step_ms=step_ms)
+        if not 0 <= step_ms <= GAP_MS_MAX:
+            self.backups.follow_step(time_ms, step_ms=step_ms)
+        if shift_ms := self._steps.follow(before_ms=self.time_ms, time_ms=time_ms):
+            self.claims.shift(time_ms, step_ms=shift_ms)
         self._dirty.add(("step", ""))
         if step_ms < 0:
             self.checkpoint_time_ms = min(self.checkpoint_time_ms, time_ms)
-            self.claims.rewind(time_ms, step_ms=step_ms)
             self.approvals.rewind(time_ms)
             rewind(self.objects, self.volumes, time_ms)
 
@@ -777,7 +781,8 @@ class State:
                     self.epoch,
                 ]
             case "step":
-                value = self.backups.stepped_ms or None
+                times_ms = [self.backups.stepped_ms, *astuple(self._steps)]
+                value = times_ms if any(times_ms) else None
             case "lane":
                 ended = self.lanes.get(LaneId(bytes.fromhex(identity)))
                 value = None if ended is None else [ended.seq, ended.hash, ended.hlc]
@@ -821,7 +826,7 @@ class State:
                 self.height, self.hash, self.time_ms, self.op_count = value[:4]
                 self.checkpoint_op_count, self.checkpoint_time_ms, self._intent_ms, self.view, self.epoch = value[4:]
             case "step":
-                self.backups.stepped_ms = value
+                self.backups.stepped_ms, self._steps = value[0], Steps(*value[1:])
             case "lane":
                 self.lanes[LaneId(bytes.fromhex(identity))] = FinalBlock(*value)
             case "key":

@@ -30,6 +30,7 @@ voter notarises h only if T(h) <= its clock + 500 ms. The holder therefore start
   bounds how far T(g) lags that clock; T(h) - T(g) >= TTL; and g came after the sending. This assumes only that clocks run at
   the right rate and that a voter's is not stepped forwards. The spine must enforce B, or a Byzantine leader could grant a
   lease that has already expired. Across a committee change the two quorums may share no voter, so voter skew counts again.
+  Expiries move with a step back of spine time, and with the step that undoes it (`shift`), so neither counts in T(h) - T(g).
 
 The holder restarts the count only when a renewal is *final*, from the time it sent that renewal.
 
@@ -241,8 +242,8 @@ class Claims:
             self._drop(*_split(identity))
         return tuple(ended)
 
-    def rewind(self, now_ms: int, *, step_ms: int) -> None:
-        """Move all expiries by the negative step that spine time has made, so that each lease keeps its remaining time."""
+    def shift(self, now_ms: int, *, step_ms: int) -> None:
+        """Move all expiries by a step that spine time has made, so that each lease keeps its remaining time."""
         self._forget_known(now_ms)
         for identity, lease in list(self._leases.items()):
             if lease.expires_ms:

@@ -7,18 +7,20 @@ clocks in both directions, and these rules make each step harmless:
 2. When spine time steps back, whatever would block later writes, leases or ticks moves back with it. Dates that only record
    history stay, because the new time may be the wrong one.
 3. A step in either direction does not count towards the retention of backups (`BackupSets.follow_step`).
+4. An error that is corrected ends no lease early if the clock was behind, and allows no replay if it was ahead (`Steps`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from formation.core.clock import COUNTER_BITS, STEP_MS_MIN, hlc_ms
 from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.volumes import VolumeTaken
-from formation.core.intent import FUTURE_MS_MAX
+from formation.core.intent import FUTURE_MS_MAX, LIFETIME_MS
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.object_table import VALUE, VM, ObjectTable
 from formation.state.machine.objects import ObjectState
@@ -29,6 +31,36 @@ GAP_MS_MAX = 30 * 60_000
 # A schedule waits for up to this long after a step back, so that it repeats no tick.
 SCHEDULE_WAIT_MS_MAX = 10 * 60_000
 FUTURE_VOID = "the intent is dated in the future: the clock of its sender or of the voters is wrong"
+
+
+@dataclass(slots=True)
+class Steps:
+    """What the final state remembers in case a step of spine time is undone."""
+
+    back_ms: int = 0
+    """The size of the last step back; 0 once a gap of that size has followed."""
+    left_ms: int = 0
+    """Spine time before the last long gap."""
+    doubted_until_ms: int = 0
+    """When the intents from before that gap are too old even if the gap was an error."""
+
+    def follow(self, *, before_ms: int, time_ms: int) -> int:
+        """Note the times of two consecutive heights, and return by how much leases move."""
+        step_ms = time_ms - before_ms
+        if step_ms < 0:
+            self.back_ms, self.doubted_until_ms = -step_ms, 0
+            return step_ms
+        if step_ms > LIFETIME_MS and time_ms >= self.doubted_until_ms:
+            self.left_ms, self.doubted_until_ms = before_ms, time_ms + 2 * LIFETIME_MS
+        if step_ms < self.back_ms:
+            return 0
+        # The step back understates the error by the time that really passed before it, so all of this step is skipped.
+        is_undone, self.back_ms = self.back_ms > 0, 0
+        return step_ms if is_undone else 0
+
+    def forgetting_ms(self, time_ms: int) -> int:
+        """Return the time by which intents may be forgotten."""
+        return min(self.left_ms, time_ms) if time_ms < self.doubted_until_ms else time_ms
 
 
 def redated(ops: Sequence[ValidatedOp], time_ms: int) -> Sequence[ValidatedOp]:

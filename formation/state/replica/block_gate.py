@@ -24,6 +24,8 @@ from formation.state.replica.sync_wire import Range
 
 # Below feature level 0.3.0, a block dated further ahead is held until it is within this limit, and never rejected.
 AHEAD_MS_MAX = 500
+# The year 6429. Later blocks never join, because date libraries cannot represent all of them.
+HLC_LIMIT = 1 << 63
 
 
 class BlockGate:
@@ -70,6 +72,8 @@ class BlockGate:
             return False
         if lane.tally.is_claimed(block.seq):
             return True
+        if block.hlc >= HLC_LIMIT:
+            return False
         due_ns = (hlc_ms(block.hlc) - AHEAD_MS_MAX) * NS_PER_MS
         if due_ns > now_ns and not self.admits_future:
             self.held[lane.id] = due_ns

@@ -54,7 +54,7 @@ from formation.state.log.committee import Committee
 from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK
 from formation.state.log.op import PlainOp
 from formation.state.replica.acks import Acks
-from formation.state.replica.block_gate import BlockGate, is_backdated
+from formation.state.replica.block_gate import HLC_LIMIT, BlockGate, is_backdated
 from formation.state.replica.effects import Effect, Send, SyncWanted, WakeAt
 from formation.state.replica.forks import Forks
 from formation.state.replica.lane_table import LaneTable, Order
@@ -178,7 +178,8 @@ class Lanes:
         """Return an incarnation that is newer than all known ones of this node, even if the clock went back."""
         newest = max(self.table.newest.get(self._public_key, b""), self._order.closed_incarnation(self._public_key))
         last_hlc = int.from_bytes(newest[:8], "big")
-        self.hlc = hlc_tick(max(self.hlc, last_hlc + (LANE_OPEN_INTERVAL_MS << 16)), now_ns)
+        seen_hlc = 0 if self._order.follows_clocks() else self.hlc
+        self.hlc = hlc_tick(max(seen_hlc, last_hlc + (LANE_OPEN_INTERVAL_MS << 16)), now_ns)
         return make_incarnation(self.hlc, random_bits)
 
     def open_own(self, incarnation: bytes) -> LaneId:
@@ -328,8 +329,13 @@ class Lanes:
 
     def _accept(self, lane: Lane, entry: Entry) -> None:
         self.table.append(lane, entry)
-        self.hlc = max(self.hlc, entry.block.hlc)
+        self._note_hlc(entry.block.hlc)
         self.acks.schedule(lane.id)
+
+    def _note_hlc(self, hlc: int) -> None:
+        # No peer may push this node's own timestamps towards the limit.
+        if self.hlc < hlc < HLC_LIMIT // 2:
+            self.hlc = hlc
 
     def _certify(self, lane: Lane) -> None:
         if lane.chain and lane.tally.certified_seq() > lane.certified_seq:
@@ -442,7 +448,7 @@ class Lanes:
         lane = self._lanes.get(lane_id_) or self._make_lane(lane_id_)
         lane.recover_final(seq, hash_, hlc)
         self.table.note_newest(lane)
-        self.hlc = max(self.hlc, hlc)
+        self._note_hlc(hlc)
         self.table.update_frontier(lane)
 
     # ── acks ────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -565,7 +571,7 @@ class Lanes:
         """
         entry = parse_block(raw, network_id=self._network_id)
         block = entry.block
-        self.hlc = max(self.hlc, block.hlc)
+        self._note_hlc(block.hlc)
         if self._order.is_lane_closed(LaneId(block.lane)):
             return
         lane = self._lane_or_new(LaneId(block.lane))

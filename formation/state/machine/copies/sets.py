@@ -36,7 +36,7 @@ class BackupSets:
         self.pins: list[Callable[[str], Iterable[int]]] = []
         """Other sections that refer to points. Each returns the numbers that it needs of the set with the given id."""
         self.stepped_ms = 0
-        """Spine time after its last step; 0 if there was none. `State` stores it as an item of its own."""
+        """Spine time after its last step; 0 if there was none. `State` stores it in the item `step`."""
         self._quotas = quotas
         self._sets: dict[str, BackupSet] = {}
         self._borrowers: dict[str, set[str]] = {}

@@ -103,7 +103,8 @@ class Invitations:
             return Status.USED
         if invitation.is_revoked:
             return Status.REVOKED
-        if now_ms >= invitation.expires_ms:
+        # One that was issued while the clock was ahead must not stay open for longer than any other can.
+        if not 0 < invitation.expires_ms - now_ms <= LIFETIME_MAX_MS + FUTURE_MS_MAX:
             return Status.EXPIRED
         return Status.OPEN if self._writers.may_vote(public_key_of_node(invitation.issuer)) else Status.ORPHANED
 

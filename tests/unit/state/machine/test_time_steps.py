@@ -48,8 +48,20 @@ def test_points_with_a_wrong_date_displace_no_history(vm, step_s):
 
 def test_a_lease_keeps_its_remaining_time_across_a_step_back(vm):
     left_ms = vm.state.placement(vm.vm_id).expires_ms - vm.state.time_ms
-    vm.wait(-DAY_S)
-    assert vm.state.placement(vm.vm_id).expires_ms - vm.state.time_ms == left_ms
+    for step_s in (-DAY_S, DAY_S + 5):
+        vm.wait(step_s)
+        assert vm.state.placement(vm.vm_id).expires_ms - vm.state.time_ms == left_ms
+    vm.wait(DAY_S)
+    assert vm.state.placement(vm.vm_id) is None
+
+
+def test_a_step_forward_forgets_no_intent_that_its_correction_would_revive(vm):
+    seen = set(vm.state.intents.ids())
+    for step_s in (DAY_S, 1, 1, -DAY_S):
+        vm.wait(step_s)
+    assert set(vm.state.intents.ids()) == seen != set()
+    run_for(vm, 3600)
+    assert not set(vm.state.intents.ids())
 
 
 def test_a_checkpoint_remembers_the_last_step(vm):
