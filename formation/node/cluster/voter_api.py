@@ -338,7 +338,12 @@ class VoterApi:
                 # The admitting voter may not be the last to propose. The seat keeps the node a member until the change.
                 is_due = is_made or (state.host_of(key) == reads.node_id and self._is_direct([motion]))
                 if is_due and key in state.admitted and reads.state.status().is_voter:
-                    await self._admit_or_dismiss(VoterRequest(action="dismiss", node=node_id_of(key)))
+                    try:
+                        await self._admit_or_dismiss(VoterRequest(action="dismiss", node=node_id_of(key)))
+                    except ConflictError:
+                        # Another voter may have been faster.
+                        if key in reads.state.replica.state.admitted:
+                            raise
 
     def _is_made(self, motion: Motion) -> bool:
         """Whether other voters completed the change while this one approved it."""
