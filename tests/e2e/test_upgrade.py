@@ -11,9 +11,11 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 
@@ -24,6 +26,7 @@ from formation.state.machine.members.features import NEWEST_LEVEL
 from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+from tests.e2e.test_join import Machine
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -68,11 +71,42 @@ def old(new: Commands, tmp_path: Path) -> Commands:
 
 def checked_out(commit: str, network: LocalCluster, directory: Path) -> Commands:
     """Unpack a commit's package, and return commands that use it."""
+    return Commands(replace(network, env=network.env | unpack(commit, directory)))
+
+
+def unpack(commit: str, directory: Path) -> dict[str, str]:
+    """Unpack a commit's package, and return the environment variables that select it."""
     if not (ROOT / ".git").exists() or (ROOT / ".git" / "shallow").exists():
         pytest.skip(NO_HISTORY)
     archive = subprocess.check_output(("git", "archive", commit, "formation"), cwd=ROOT)
     subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
-    return Commands(replace(network, env=network.env | {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}))
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
+
+
+@pytest.mark.deep("clusters")
+def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path) -> None:
+    older = patch.dict(os.environ, unpack(RELEASES_WITH_APPS["0.2.0"], tmp_path))
+    with TemporaryDirectory() as directory, ExitStack() as stack:
+        first, second, third = (Machine(Path(directory), name) for name in "abc")
+        stack.callback(first.stop)
+        stack.callback(second.stop)
+        with older:
+            first("init")
+            first.start()
+        second("join", first.invite())
+        second.start()
+        wait_for(lambda: first.sees("b"), what="the newer node has joined", timeout_s=PATIENCE_S)
+        first.stop()
+        first.start()
+        wait_for(
+            lambda: second.json("node", "list")[0]["feature_level"] == NEWEST_LEVEL,
+            what="the level is recorded",
+            timeout_s=PATIENCE_S,
+        )
+        token = first.invite()
+        with older:
+            third.refuses(token, saying="upgrade Formation on this machine")
+        third("join", token)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
