@@ -32,6 +32,10 @@ _HARMLESS = re.compile(
 )
 # These rebuild what follows from other metadata. The other repairs clear, truncate or move files.
 _LOSSLESS = re.compile(rb"(Fix|Create|Recreate|Optimize|Run journal anyway|Clear HTree index)\? yes")
+# Such a file had no name before the repair either. A directory does not count, because it may hold all of a service's data.
+_NAMELESS = re.compile(rb"Unattached (inode \d+\s+Connect to /lost\+found|zero-length inode \d+\.\s+Clear)\? yes")
+# The offsets and signatures of LUKS, XFS, LVM, swap and Btrfs.
+_OTHER_FORMATS = ((0, b"LUKS\xba\xbe"), (0, b"XFSB"), (512, b"LABELONE"), (4086, b"SWAPSPACE2"), (0x1_0040, b"_BHRfS_M"))
 _NEW_JOURNAL = re.compile(rb"^(Superblock has.*journal|Journal inode).*\s+Clear\? yes|Recreate journal\? yes", re.MULTILINE)
 
 
@@ -96,7 +100,8 @@ def find_damage(fd: int, poll: Poll = keep_running) -> str:
     if is_truncated(fd):
         return "its file is truncated"
     if (superblock := read_superblock(fd)) is None:
-        return "its superblock is invalid"
+        is_reformatted = any(os.pread(fd, len(signature), offset) == signature for offset, signature in _OTHER_FORMATS)
+        return "" if is_reformatted else "its superblock is invalid"
     if superblock.has_errors:
         return "its guest found file system errors"
     if superblock.needs_replay:
@@ -109,6 +114,7 @@ def repair(fd: int, poll: Poll = keep_running) -> bool:
     """Repair a copy of a damaged image. Returns whether it is now intact, with every file in its place."""
     superblock = read_superblock(fd)
     status, report = _e2fsck(fd, "-fy", *(() if superblock else _FROM_BACKUP), poll=poll)
+    report = _NAMELESS.sub(b"", report)
     if superblock is not None and not superblock.needs_replay:
         report = _NEW_JOURNAL.sub(b"", report)
     return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll)

@@ -16,6 +16,7 @@ from formation.cli.framework.output import Column, Row
 from formation.core.errors import ConflictError, HostError, NotFoundError, UnavailableError, UsageError
 from formation.core.files.atomic_write import write_stream
 from formation.core.ids import pick_by_name_or_prefix
+from formation.core.model.workload.reasons import BEFORE_REPAIR
 from formation.core.units import format_size
 
 group = root_group("disk")
@@ -59,7 +60,7 @@ def list_disks(cli: Cli) -> None:
     cli.out.rows(rows, DISK_COLUMNS, name="id", empty="No retained disks.")
     if unreachable:
         cli.out.remark(f"No response from: {', '.join(unreachable)}. Their disks are not listed.")
-    of_vms = [row for row in rows if "root" in row["disks"]]
+    of_vms = [row for row in rows if "root" in row["disks"] and row["reason"] != BEFORE_REPAIR]
     if of_vms and cli.out.is_for_people:
         cli.out.hint(f"Start a VM from them: formation vm recover {of_vms[0]['name'] or 'NAME'} --disk {of_vms[0]['id']}")
 

@@ -14,8 +14,9 @@ from pathlib import Path
 import structlog
 
 from formation.core.errors import HostError
+from formation.core.failover import has_disposable_root
 from formation.core.ids import NodeId
-from formation.core.model.workload.reasons import DAMAGED_ON, MISSING_ON
+from formation.core.model.workload.reasons import BEFORE_REPAIR, DAMAGED_ON, MISSING_ON
 from formation.core.spec import ROOT_DISK, VmRecord
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.retention import Retention
@@ -24,8 +25,6 @@ from formation.vmm.hypervisor.process.layout import disk_file
 
 log = structlog.get_logger(__name__)
 
-BEFORE_REPAIR = "the damaged original of a repaired disk"
-"""An `Origin.reason`. It is stored and compared, so it never changes."""
 # A guest that damages its disk at every boot must not fill the node with originals.
 ORIGINAL_COUNT_MAX = 8
 
@@ -47,7 +46,8 @@ class DiskIntegrity:
             raise HostError(f"{self._subject(name, MISSING_ON)}; {self._fix(record, name)}; or put {_path(record, name)} back")
 
     async def check(self, record: VmRecord, names: Collection[str]) -> None:
-        """Check disks that a guest may be using."""
+        """Check disks that a guest may be using. A disposable root does not keep the volumes from being copied."""
+        names = set(names) - {ROOT_DISK} if has_disposable_root(record.spec) else names
         self.check_present(record, names)
         for name in sorted(self.retention.disk_names(record.vm_id).intersection(names)):
             if damage := await self.hypervisor.find_damage(record.vm_id, name, replays=False):
@@ -73,12 +73,17 @@ class DiskIntegrity:
         ):
             return "earlier originals must be removed before another repair (formation disk list)"
         try:
-            if not await self.hypervisor.repair_disk(vm_id, name, keep=partial(self._open_set, vm_id)):
+            if await self.hypervisor.repair_disk(vm_id, name, keep=partial(self._open_set, vm_id)):
+                result = "repaired (any nameless files are in lost+found)"
+            elif name == ROOT_DISK and has_disposable_root(record.spec):
+                await self.hypervisor.move_volume_out(vm_id, name, await self._open_set(vm_id) / disk_file(name))
+                result = "replaced"
+            else:
                 return "a repair could lose files"
         except HostError as exc:
             return f"the repair failed ({exc.message})"
         log.warning("vm.disk_repaired", vm_id=vm_id, disk=name)
-        await self.retention.add_notice(record, f"{_title(name)} was repaired; formation disk list has its damaged original")
+        await self.retention.add_notice(record, f"{_title(name)} was {result}; formation disk list has its damaged original")
         await self.on_retained()
         return ""
 
@@ -97,7 +102,14 @@ class DiskIntegrity:
             volume and view.volume_point(volume)
         ):
             return f"restore the newest backup with: {command}"
-        return f"it has no backup; start again without data with: {command} --empty"
+        present, vm = self.retention.disk_names(record.vm_id), record.spec.name
+        if name == ROOT_DISK or not present:
+            return f"it has no backup; start again with all disks empty with: {command} --empty"
+        if volume is None:
+            command = f"formation vm volume remove {vm} {name}"
+        else:
+            command = f"formation volume detach {name}" if name in present else f"formation volume recover {name} --empty"
+        return f"it has no backup; continue without its data with: {command}"
 
 
 def _title(name: str) -> str:

@@ -26,7 +26,7 @@ import structlog
 import trio
 
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.failover import EMPTY_DISKS, failover_source, is_disposable, is_handed_over
+from formation.core.failover import EMPTY_DISKS, failover_source, has_disposable_root, is_disposable, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
@@ -123,8 +123,7 @@ class Retention:
             had = disks_of(spec)
         if backups is not None and backups.head == PointRef(vm_id, backups.last_number):
             had.update(name for name in backups.newest_disks if not backups.volumes_added.get(name))
-        if spec.app is not None or spec.job is not None or is_disposable(spec):
-            # An update or the next run discards this root too.
+        if has_disposable_root(spec):
             had.discard(ROOT_DISK)
         lost = had.intersection(self._taken_disks(record)) - present
         return {name for name in lost if not ((volume := self.named_volume(record, name)) and volume.is_given_up)}

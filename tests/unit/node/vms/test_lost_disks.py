@@ -69,6 +69,23 @@ async def test_a_plain_recovery_of_a_vm_without_a_head_uses_its_newest_point(tmp
         assert find_point(api, {"vm_id": vm_id, "spec": {"name": "first"}})[1].number == point.number
 
 
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_giving_up_a_volume_without_a_backup_keeps_the_other_disks(tmp_path, is_named):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id, row = await first_user(nodes, on=0, copies=NO_COPIES, named_volumes=("data",) * is_named)
+        await nodes.cut_power(0)
+        del nodes.worlds[0].disks[vm_id]["data"]
+        await nodes.boot_machines(0)
+        command = "formation volume recover data --empty" if is_named else "formation vm volume remove first data"
+        await eventually(lambda: command in reason(nodes, vm_id))
+        if is_named:
+            await nodes.submit(VolumeRecovered(volume_id=volume(nodes).volume_id, node_id=""), USER.account_id)
+        else:
+            await nodes.submit(VolumeRemoved(name="data"), vm_id)
+        await nodes.settle(vm_id)
+        assert nodes.rows(vm_id) == [row]
+
+
 async def test_a_lost_named_volume_is_not_new_for_the_next_vm(tmp_path):
     async with cluster(tmp_path, voters=1) as nodes:
         first, _ = await first_user(nodes, on=0, copies=NO_COPIES)

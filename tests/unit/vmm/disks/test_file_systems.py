@@ -21,6 +21,7 @@ DAMAGE = {
     "group descriptors": (True, lambda image: overwrite(image, BLOCK_SIZE, bytes(512))),
     "journal header": (True, lambda image: debugfs(image, "zap_block -f <8> 0")),
     "error flag": (True, lambda image: debugfs(image, "ssv state 3")),
+    "nameless file": (True, lambda image: debugfs(image, f"write {__file__} other", "unlink other")),
     "root directory": (False, lambda image: debugfs(image, "zap_block -f / 0")),
     "inode": (False, lambda image: debugfs(image, "clri rows")),
     "first megabytes": (False, lambda image: overwrite(image, 0, bytes(4 << 20))),
@@ -54,7 +55,7 @@ async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouche
     damage(image)
     original = identity(image)
     assert await checker.find_damage("data", replays=True)
-    if is_unclean and name in ("error flag", "root directory", "inode"):
+    if is_unclean and name in ("error flag", "nameless file", "root directory", "inode"):
         # The journal is intact, and has been replayed as any mount would.
         original = identity(image)
     assert await checker.repair("data", keep) == is_repairable
@@ -65,6 +66,11 @@ async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouche
             "",
             "new" if is_unclean else "old",
         )
+
+
+async def test_a_volume_that_its_guest_has_reformatted_is_not_damaged(tmp_path, image):
+    overwrite(image, 0, b"SWAPSPACE2".rjust(BLOCK_SIZE, b"\0"))
+    assert not await DiskChecker(VmDirectory(tmp_path, VM)).find_damage("data", replays=True)
 
 
 async def test_a_journal_is_replayed_for_a_boot_and_an_export_but_not_for_a_check(tmp_path, image):
