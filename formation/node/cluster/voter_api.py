@@ -40,7 +40,7 @@ from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, che
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, command_of
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.members.features import NEWEST_LEVEL, describe_names
 
 # A node that has just started connects and catches up within seconds, so wait that long before refusing it.
 READY_WAIT_S = 8.0
@@ -227,7 +227,8 @@ class VoterApi:
         if (void := self._version_void(motion)) and not self._raises_level(motion):
             hint = "upgrade those nodes (formation node list shows versions), or replace or dismiss them"
             if self._raises_level(msgspec.structs.replace(motion, is_forced=True)):
-                hint = "upgrade those nodes, or add --force; a node that really is older then stops until it is upgraded"
+                older = describe_names(self._reads.state.replica.state.features.older_than(NEWEST_LEVEL).values())
+                hint = f"upgrade {older}, or add --force; those that really are older then stop until they are upgraded"
             raise ConflictError(f"cannot change to committee size {len(seats_after(self._seats, motion))}: {void}", hint=hint)
 
     def _version_void(self, motion: Motion) -> str:
@@ -239,7 +240,9 @@ class VoterApi:
         features = self._reads.state.replica.state.features
         if not motion.is_forced or motion.add or motion.is_withdrawn or features.recorded:
             return False
-        is_needed = motion.is_dismissal or bool(self._version_void(motion))
+        # Unless a version blocks the removal, no node but the dismissed voters may be left behind.
+        is_harmless = motion.is_dismissal and features.older_than(NEWEST_LEVEL).keys() <= set(motion.remove)
+        is_needed = is_harmless or bool(self._version_void(motion))
         return is_needed and not features.void_raise(NEWEST_LEVEL, without=motion.remove)
 
     async def _check_safe(self, motion: Motion) -> None:

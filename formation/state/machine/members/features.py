@@ -7,7 +7,7 @@ therefore declares the release that introduced it (`Event.since`), and each chan
    voters advertises the release, and no member advertises an older one. A member that never started blocks nothing.
 2. The level never falls, whatever a member advertises afterwards. A recovered cluster inherits it.
 3. `level.raised` can disregard voters that are to be removed, and the nodes that they admitted, so that none of them gates its
-   own removal. If they really are older, they stop until they are upgraded.
+   own removal. The other voters must be a quorum. Disregarded nodes that really are older stop until they are upgraded.
 4. Release 0.2.0 recorded no level. Until one is recorded, its rules apply whenever no member advertises an older version.
 """
 
@@ -87,7 +87,9 @@ class Features:
 
         if names := [name for key, name in older.items() if not is_leaving(key)]:
             return needs_version("the feature level", level, names)
-        ready = [key for key in committee.voters if self._writers.may_vote(key) and key not in older and self.advertised(key)]
+        ready = [
+            key for key in committee.voters if self._writers.may_vote(key) and not is_leaving(key) and self.advertised(key)
+        ]
         return "" if len(ready) >= committee.quorum_size else f"no quorum of voters advertises version {level}"
 
     def require(self, event: Event, object_id: str) -> str:

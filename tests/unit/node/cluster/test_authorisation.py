@@ -65,6 +65,15 @@ async def test_a_voter_that_has_always_claimed_to_be_older_can_be_dismissed(tmp_
         assert set(nodes[0].state.view.member_ids()) == set(map(nodes.id, range(3)))
 
 
+async def test_a_forced_dismissal_leaves_no_older_worker_behind(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 3, 1, version="0.2.0") as nodes:
+        await nodes.admit(3)
+        for index in (1, 2):
+            await nodes.advertise(index, version=__version__)
+        await nodes.do(1, action="propose", remove=["n0"], dismiss=True, force=True)
+        assert not nodes[1].state.view.has_level(NEWEST_LEVEL)
+
+
 @pytest.mark.parametrize("host", [0, 3])
 async def test_a_direct_proposal_dismisses_too(tmp_path: Path, host: int) -> None:
     async with cluster(tmp_path, 4, 1, version="0.2.0") as nodes:

@@ -15,7 +15,7 @@ import trio
 from formation import __version__
 from formation.core.codec import encode
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, UnavailableError
 from formation.core.event import AccountKeyRotated, CommitteeProposed, Event, NodeAdmitted
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, issue_statement, redeem_statement
 from formation.core.event.state import Seat
@@ -61,7 +61,12 @@ class Cluster(Nodes):
 
     async def advertise(self, index: int, **changes: Any) -> None:
         await eventually(lambda: self[index].state.status().may_write)
-        await self.write(index, advertised(self[index], **{"version": self.version} | changes), self.id(index))
+        event = advertised(self[index], **{"version": self.version} | changes)
+        try:
+            await self.write(index, event, self.id(index))
+        except UnavailableError:
+            # A snapshot has interrupted the write. A real node repeats it too.
+            await self.write(index, event, self.id(index))
 
     async def admit(self, *indices: int) -> None:
         for index in indices:

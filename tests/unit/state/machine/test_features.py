@@ -36,7 +36,7 @@ def test_nothing_is_stored_until_the_last_member_is_upgraded(older: str) -> None
 
 
 def test_the_level_never_falls() -> None:
-    cluster = cluster_of(*["0.10.0"] * 4)
+    cluster = cluster_of(*["0.10.0"] * 3)
     assert [raise_level(cluster, "0.10.0"), raise_level(cluster)] == ["", ""]
     cluster.advertise(3, "0.1.0")
     assert cluster.state.features.level == "0.10.0"
@@ -58,6 +58,7 @@ def test_only_a_leaving_voter_and_the_nodes_that_it_admitted_are_disregarded() -
     cluster = cluster_of(NEW, NEW, NEW, "0.1.0", "0.1.0", "0.2.0")
     assert [admit(cluster, 4, by=3), admit(cluster, 5, by=0)] == ["", ""]
     assert raise_level(cluster, without=(3, 5)).endswith("older: n5")
+    assert raise_level(cluster, without=(0, 3)).startswith("no quorum")
     cluster.advertise(5, NEW)
     assert raise_level(cluster, without=(3,)) == ""
 
