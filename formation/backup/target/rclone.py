@@ -22,6 +22,7 @@ from formation.backup.target.location import Access, Location, parse_location
 from formation.backup.target.storage import Directory, Storage
 from formation.core.errors import HostError, UnavailableError
 from formation.core.linux.packages import find_program, install_hint
+from formation.core.linux.syscalls import memfd_create
 from formation.core.units import MIB
 
 START_TIMEOUT_S = 90.0
@@ -43,6 +44,7 @@ _OPTIONS = (
     "--buffer-size=0",
     "--use-server-modtime",
 )
+_PREAMBLE = re.compile(r"^[0-9/]+ [0-9:]+ (Failed to .*?: )?(last error was: )?(error in ListJSON: )?")
 _SERVING = re.compile(r"Serving restic REST API on \W?http://127\.0\.0\.1:([0-9]+)")
 
 
@@ -68,10 +70,11 @@ class Rclone:
         if (program := find_program("rclone")) is None:
             raise HostError(f"{access.location} needs rclone on the node", hint=install_hint("rclone"))
         self.location, self._access, self._program = access.location, access, program
+        self._location = location
         self._password, self._port, self._cause = os.urandom(16).hex(), 0, ""
-        self._process: subprocess.Popen[bytes] | None = None
+        self._processes: list[subprocess.Popen[bytes]] = []
         self._started, self._closed = threading.Event(), threading.Event()
-        threading.Thread(target=self._serve, args=(location,), name="rclone", daemon=True).start()
+        threading.Thread(target=self._serve, name="rclone", daemon=True).start()
 
     def list(self, folder: str) -> dict[str, int]:
         """See `Storage`."""
@@ -96,8 +99,8 @@ class Rclone:
     def close(self) -> None:
         """See `Storage`."""
         self._closed.set()
-        if self._process is not None:
-            self._process.kill()
+        for process in self._processes:
+            process.kill()
 
     def _request(
         self, method: str, path: str, headers: Mapping[str, str], size_max_bytes: int, body: Sequence[bytes] | None = None
@@ -118,6 +121,9 @@ class Rclone:
                 cause = str(exc)
             if self._closed.wait(RETRY_PAUSE_S):
                 break
+        if path.endswith("/") and not self._closed.is_set():
+            # For a listing, the server logs only the error's type.
+            self._run("lsf", f"target:{self._location.path}/{path}")
         raise self._failure(self._cause or cause)
 
     def _failure(self, cause: str) -> UnavailableError:
@@ -128,23 +134,28 @@ class Rclone:
             hint = "if you trust the server, put all keys from ssh-keyscan into ~/.ssh/known_hosts, and add the target again"
         return UnavailableError(f"cannot use {self.location}: {' '.join(cause.split())[-_CAUSE_LENGTH_MAX:]}", hint=hint)
 
-    def _serve(self, location: Location) -> None:
-        """Run rclone and read its log. The kernel kills it when this thread ends, and so also with the node."""
+    def _serve(self) -> None:
+        try:
+            self._run("serve", "restic", "--addr=127.0.0.1:0", f"target:{self._location.path}")
+        finally:
+            self._closed.set()
+            self._started.set()
+
+    def _run(self, *arguments: str) -> None:
+        """Run rclone and read its log. The kernel kills it if this thread ends, and so also with the node."""
         files: list[int] = []
         try:
-            settings = {f"RCLONE_CONFIG_TARGET_{key}": value for key, value in self._settings(location, files).items() if value}
+            settings = {f"RCLONE_CONFIG_TARGET_{key}": value for key, value in self._settings(files).items() if value}
             env = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
-            env |= {**settings, "RCLONE_USER": "formation", "RCLONE_PASS": self._password}
-            command = (self._program, "serve", "restic", "--addr=127.0.0.1:0", *_OPTIONS, f"target:{location.path}")
             with subprocess.Popen(
-                ("setpriv", "--pdeathsig=KILL", *command),
-                env=env,
+                ("setpriv", "--pdeathsig=KILL", self._program, *_OPTIONS, *arguments),
+                env={**env, **settings, "RCLONE_USER": "formation", "RCLONE_PASS": self._password},
                 pass_fds=files,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
             ) as process:
-                self._process = process
+                self._processes.append(process)
                 if self._closed.is_set():
                     process.kill()
                 assert process.stderr is not None
@@ -153,8 +164,6 @@ class Rclone:
         except (OSError, subprocess.SubprocessError) as exc:
             self._cause = f"cannot run rclone: {exc}"
         finally:
-            self._closed.set()
-            self._started.set()
             for fd in files:
                 os.close(fd)
 
@@ -166,10 +175,10 @@ class Rclone:
         try:
             self._cause = msgspec.json.decode(line, type=_LogLine).msg
         except msgspec.DecodeError:
-            self._cause = line.partition('": ')[2] or line
+            self._cause = self._cause[-_CAUSE_LENGTH_MAX:] + line if line[0].isspace() else _PREAMBLE.sub("", line)
 
-    def _settings(self, location: Location, files: MutableSequence[int]) -> dict[str, str]:
-        access = self._access
+    def _settings(self, files: MutableSequence[int]) -> dict[str, str]:
+        access, location = self._access, self._location
         if location.kind == "s3":
             return {
                 "TYPE": "s3",
@@ -181,7 +190,7 @@ class Rclone:
             }
 
         def memory_file(text: str) -> str:
-            files.append(os.memfd_create("credential"))
+            files.append(memfd_create("credential"))
             os.write(files[-1], text.encode())
             return f"/proc/self/fd/{files[-1]}"
 
