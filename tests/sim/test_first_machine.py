@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from formation.client.vms.stranded import StrandedRecovery
 from formation.core.errors import UnavailableError
 from formation.core.event import ImageDropped
 from formation.state.change_feed import Level
@@ -100,6 +101,9 @@ def test_every_service_returns_with_its_data_image_and_secrets(voter_count):
         items = await lose_first(world, user)
         lost_s = trio.current_time()
         assert {item.name for item in items} == {f"{APP}-{name}" for name in SERVICES}
+        late = []
+        await user._run("wait", lambda cloud: late.extend(StrandedRecovery(cloud.api, cloud._find_signer()).wait(items)))
+        assert (bool(late[0]), late[-1]) == (True, {})
         await trio.sleep(65)
         assert rows_of(world) == before
         assert world.checks.served_s["migrate"] < lost_s < world.checks.served_s["cron"]

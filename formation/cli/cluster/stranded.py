@@ -45,7 +45,7 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
     if failed or late:
         raise FormationError(
             "not everything is back: " + ", ".join([*(item.name for item in failed), *(f"{n} ({s})" for n, s in late.items())]),
-            hint="formation ps shows the VMs, whose nodes keep trying; this command can be run again",
+            hint="see the cause with formation vm show VM or formation logs VM; retry one that has ended: formation start VM",
         )
     if no_wait:
         return EXIT_PENDING if items else 0

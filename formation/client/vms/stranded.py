@@ -90,7 +90,7 @@ class StrandedRecovery:
         while True:
             late = [vm for vm in self._vms() if (vm["vm_id"] in ids or _app_of(vm) in apps) and not _is_back(vm)]
             yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
-            if all(vm["phase"] == "failed" for vm in late):
+            if all(vm["phase"] in ("failed", "stopped") for vm in late):
                 return
             time.sleep(POLL_S)
 
@@ -117,19 +117,17 @@ class StrandedRecovery:
         return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
 
     def _with_copy(self, item: Stranded) -> Stranded:
-        """Add the time of the item's copy. Raises ConflictError if it may have data that no reachable node holds."""
-        has_uncopied_data = False
+        """Add the time of its oldest copy. Raises ConflictError if it may have data that no reachable node holds."""
+        has_uncopied_data, point_times_ms = False, []
         if item.kind == "volume":
             volumes = [self._volumes.get(item.id)]
         else:
             vm, volumes = self._api.get(f"/v1/vms/{item.id}"), self._disks_of(item.id)
-            if (source := find_point(self._api, vm)) and all(volume.record["copy"] for volume in volumes):
-                return replace(item, taken_ms=source[1].taken_ms)
-            # Without the placement, the state cannot tell whether the VM has written to its volumes.
-            is_unknown = (
-                not vm["placement"] and tuple((vm["spec"].get("recovery") or {}).get("fence", ())) == UNKNOWN_PLACEMENT.fence
-            )
-            has_uncopied_data = _keeps_root_disk(vm["spec"]) or (is_unknown and bool(vm["spec"]["volumes"]))
+            if source := find_point(self._api, vm):
+                point_times_ms = [source[1].taken_ms]
+                volumes = [volume for volume in volumes if (volume.record["copy"] or {}).get("set_id") != item.id]
+            else:
+                has_uncopied_data = _keeps_root_disk(vm["spec"]) or _has_untracked_volumes(vm)
         copies = [volume.record["copy"] if volume.is_named else None for volume in volumes]
         live = {node["name"] for node in self._api.rows("/v1/nodes", "nodes") if node["live"]}
         times_ms = [copy["taken_ms"] for copy in copies if copy and live.intersection(copy["holders"])]
@@ -139,7 +137,7 @@ class StrandedRecovery:
                 hint=f"start {item.node}, restore a backup, or give the data up: "
                 f"formation {item.kind} recover {item.name} --empty",
             )
-        return replace(item, taken_ms=min(times_ms, default=0))
+        return replace(item, taken_ms=min((*times_ms, *point_times_ms), default=0))
 
     def _recover(self, item: Stranded) -> Stranded:
         """The plan may have waited for an answer, while its node has returned or its VM has failed over."""
@@ -184,9 +182,17 @@ def _keeps_root_disk(spec: Row) -> bool:
     return not spec["failover_s"] or spec["desired"] != "running" or bool((spec.get("copies") or {}).get("count"))
 
 
+def _has_untracked_volumes(vm: Row) -> bool:
+    """If a recovered cluster lacks a VM's placement, it cannot tell whether the VM has written to its volumes."""
+    fence = tuple((vm["spec"].get("recovery") or {}).get("fence", ()))
+    return bool(vm["spec"]["volumes"]) and not vm["placement"] and fence == UNKNOWN_PLACEMENT.fence
+
+
 def _is_back(vm: Row) -> bool:
-    if vm["spec"]["desired"] != "running" or vm["phase"] in ("standby", "stopped"):
+    if vm["spec"]["desired"] != "running" or vm["phase"] == "standby":
         return True
     if vm["spec"].get("job"):
-        return vm["phase"] in ("running", "failed")
+        return vm["phase"] in ("running", "stopped", "failed")
+    if vm["phase"] == "stopped":
+        return bool(vm["status"].get("exit_status") == 0)
     return vm["phase"] == "running" and (vm["serving"] or not is_failing(vm["phase"], vm["reason"]))
