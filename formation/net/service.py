@@ -462,7 +462,7 @@ class NetService:
         data = encode_file({"leases": [leases[vm_id] for vm_id in sorted(leases)]})
         # This must not be cancelled between the rename and the assignment, or memory and file would disagree.
         try:
-            await trio.to_thread.run_sync(replace_durably, self._path, data)
+            await trio.to_thread.run_sync(lambda: replace_durably(self._path, data, kept_count=0))
         except OSError as exc:
             # The file may have been replaced despite the error, and would then be read after a restart.
             self._leases = leases if holds(self._path, data) else self._leases

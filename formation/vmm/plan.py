@@ -30,7 +30,7 @@ class Goal(StrEnum):
     LEAVING = "leaving"
     """This node is draining, and another node can take the VM."""
     STRANDED = "stranded"
-    """This node's full disk has kept the VM down for its failover delay, and another node can take it."""
+    """This node's full disk has kept the VM down or uncopied for its failover delay, and another node can take it."""
     LEFT = "left"
     """This node released the VM, and no other node has claimed it yet."""
     MOVING = "moving"

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import BinaryIO
 
 from formation.core.errors import HostError
-from formation.core.files.reserve import RECORD_SIZE_MAX_BYTES, Reserve, is_out_of_space
+from formation.core.files.reserve import RECORD_SIZE_MAX_BYTES, ROUTINE_KEPT_COUNT, Reserve, is_out_of_space
 
 
-def replace_durably(path: Path, data: bytes, *, mode: int = 0o666, uses_reserve: bool = True) -> None:
+def replace_durably(path: Path, data: bytes, *, mode: int = 0o666, kept_count: int = ROUTINE_KEPT_COUNT) -> None:
     """Replace a file atomically and sync it and its directory, which must exist. `mode` is masked by the umask.
 
-    In a node's data directory, a full disk is no obstacle while the reserve lasts, unless `uses_reserve` is false.
+    In a node's data directory, a full disk is no obstacle while the reserve has more than `kept_count` files.
 
     Raises:
       OSError: the write failed and the old file is intact. If only the directory sync failed, the new file is in place but may
@@ -24,12 +24,12 @@ def replace_durably(path: Path, data: bytes, *, mode: int = 0o666, uses_reserve:
     try:
         _replace(path, data, mode, None)
     except OSError as exc:
-        may_use = uses_reserve and is_out_of_space(exc) and len(data) <= RECORD_SIZE_MAX_BYTES
-        if not may_use or (reserve := Reserve.above(path)) is None:
+        may_use = is_out_of_space(exc) and len(data) <= RECORD_SIZE_MAX_BYTES
+        if not may_use or (reserve := Reserve.above(path)) is None or reserve.file_count <= kept_count:
             raise
         # A step that is retried must not use up the reserve.
         if not holds(path, data):
-            reserve.retry(lambda: _replace(path, data, mode, reserve), is_full=is_out_of_space)
+            reserve.retry(lambda: _replace(path, data, mode, reserve), is_full=is_out_of_space, kept_count=kept_count)
     sync_directory(path.parent)
 
 

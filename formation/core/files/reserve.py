@@ -26,6 +26,8 @@ DIRECTORY_NAME = ".reserve"
 # 16 MiB. Deleting a VM takes about four files.
 FILE_COUNT, FILE_SIZE_BYTES = 128, 128 * KIB
 DIRECTORY_COUNT = 16
+# Records that no deletion needs leave this many files.
+ROUTINE_KEPT_COUNT = 96
 # One write that cannot succeed must not use up the reserve.
 RELEASE_COUNT_MAX = 8
 RECORD_SIZE_MAX_BYTES = 4 * FILE_SIZE_BYTES
@@ -70,6 +72,11 @@ class Reserve:
             finally:
                 os.close(fd)
                 partial.unlink(missing_ok=True)
+
+    @property
+    def file_count(self) -> int:
+        """The number of files that are left."""
+        return len(list(self._directory.glob("file-*")))
 
     def take(self, kind: str, target: Path) -> None:
         """Move a `file` or a `directory` to `target`, if one is left."""

@@ -24,9 +24,9 @@ def storage_problems(reads: NodeQueries) -> Iterator[Problem]:
             yield full_disk(reads, node_id)
     with suppress(OSError):
         usage = shutil.disk_usage(data_dir)
-        if usage.free < min(usage.total * LOW_SHARE, LOW_BYTES_MAX) and not conditions.is_full(reads.node_id):
+        if usage.free < min(usage.total * LOW_SHARE, LOW_BYTES_MAX):
             text = f"the disk is filling on {_where(reads, reads.node_id)}: {format_size(usage.free // MIB * MIB)} are free"
-            yield Problem(kind="disk", subject=reads.node_id, text=text, hint=_HINT)
+            yield Problem(kind="disk", subject="filling", text=text, hint=_HINT)
     if names := ", ".join(sorted(reads.vmm.copies.stores.damaged())):
         yield Problem(
             kind="copy-damage",

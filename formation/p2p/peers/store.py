@@ -12,6 +12,7 @@ import structlog
 import trio
 
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.reserve import FILE_COUNT
 
 # Ten times the size of a full address book.
 FILE_SIZE_MAX_BYTES = 8 * 1024 * 1024
@@ -69,7 +70,7 @@ class FilePeerStore:
 
     def _save(self, data: bytes) -> None:
         try:
-            replace_durably(self._path, data, mode=0o600, uses_reserve=False)
+            replace_durably(self._path, data, mode=0o600, kept_count=FILE_COUNT)
         except OSError as exc:
             _logger.warning("peer book not written", path=str(self._path), error=exc.strerror)
 

@@ -20,6 +20,7 @@ from formation.core.errors import ConflictError
 from formation.core.failover import UNKNOWN_PLACEMENT, failover_source, failover_why, is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
+from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
@@ -50,7 +51,7 @@ LAPSE_MARGIN_MS = 1_000
 # Interval between reachability samples of lease holders; a failover is late by at most twice this.
 ABSENCE_SAMPLE_S = 1.0
 # A full disk is intact, so a VM rather waits for space than starts from a copy that is late by more than this.
-STRANDED_LAG_S_MAX = 3600
+STRANDED_LAG_S_MAX = 120
 OTHER_HYPERVISOR_LABEL = "other-hypervisor"
 """The node label that advertises `Capabilities.other`."""
 _CORDON_FILE = "cordon"
@@ -149,18 +150,19 @@ class Placer:
             await trio.sleep(ABSENCE_SAMPLE_S)
 
     def _is_stalled(self, record: VmRecord) -> bool:
-        """Whether a local VM is paused for lack of space, or does not get a process."""
+        """Whether a local VM is paused for lack of space, cannot be copied, or does not get a process."""
         runtime = self._runtimes.get(record.vm_id)
         if runtime is None or record.placement is None or record.placement.node_id != self._node_id or runtime.must_adopt:
             return False
         if isinstance(guest := runtime.guest, Asleep):
             return guest.must_wake
         if isinstance(guest, Booting | Running):
-            return bool(guest.vm.stall_reason)
+            # No point can be taken here, so waiting for the guest to pause would only let its copy grow old.
+            return bool(guest.vm.stall_reason) or is_automatic(record.spec.copies)
         return record.spec.desired is Desired.RUNNING
 
     def is_stranded(self, record: VmRecord) -> bool:
-        """Whether this node should release a VM that its full disk keeps down, so that it fails over."""
+        """Whether this node should release a VM that its full disk keeps down or uncopied, so that it fails over."""
         if not (self.may_fail_over(record) and self._stalls.absent_s(record.vm_id) >= record.spec.failover_s):
             return False
         stalled_ms = self._clock.now_ns() // NS_PER_MS - self._stalls.absent_s(record.vm_id) * 1000

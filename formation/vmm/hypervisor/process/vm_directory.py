@@ -464,6 +464,7 @@ def vm_ids_in(root: Path) -> tuple[str, ...]:
 def write_durably(path: Path, data: bytes) -> None:
     """Replace a file so that a crash leaves either the old or the new content. Raises `HostError`."""
     try:
-        replace_durably(path, data)
+        # Deleting a VM or a volume needs these records.
+        replace_durably(path, data, kept_count=0)
     except OSError as exc:
         raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the free space on the node's disk") from exc

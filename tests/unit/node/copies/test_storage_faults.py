@@ -41,7 +41,7 @@ def states(nodes, vm_id):
 
 
 @pytest.mark.parametrize("has_reserve", [True, pytest.param(False, marks=deep)])
-async def test_a_vm_stays_copied_on_a_filling_disk_and_moves_on_when_it_stalls(tmp_path, free, has_reserve):
+async def test_a_vm_stays_copied_on_a_filling_disk_and_moves_on_when_that_is_full(tmp_path, free, has_reserve):
     async with cluster(tmp_path, voters=3) as nodes:
         vm_id = await copied_vm(nodes)
         home, other = nodes.holder(vm_id), standby(nodes, vm_id)
@@ -49,11 +49,10 @@ async def test_a_vm_stays_copied_on_a_filling_disk_and_moves_on_when_it_stalls(t
         copied = await commit(nodes, vm_id)
         assert f"filling on n{home}" in warnings(nodes[home])
         free[home] = 0
-        await trio.sleep(35)
+        await trio.sleep(15)
         assert nodes.runs_on(vm_id) == [home]
         assert f"the disk is full on n{home}" in warnings(nodes[other])
         last = nodes.write(vm_id)
-        nodes.worlds[home].processes[vm_id].stall_reason = DISK_FULL_REASON
         nodes.disks[home].is_full = not has_reserve
         await eventually(lambda: nodes.runs_on(vm_id) == [other], 60)
         assert nodes.rows(vm_id) == [copied]
@@ -68,11 +67,14 @@ async def test_a_stalled_vm_waits_for_space(tmp_path, free, monkeypatch, cause):
     async with cluster(tmp_path, voters=3) as nodes:
         vm_id = await copied_vm(nodes, failover_s=0 if cause == "failover off" else 20, every_s=5)
         home = nodes.holder(vm_id)
+        if cause == "old copy":
+            free.update({index: GIB for index in range(3) if index != home})
+            nodes.write(vm_id)
+            await trio.sleep(40)
         free.update(dict.fromkeys(range(3) if cause == "all full" else [home], 0))
         nodes.write(vm_id)
         if cause == "no copy":
             await nodes.cut_power(standby(nodes, vm_id))
-        await trio.sleep(40 if cause == "old copy" else 0)
         process = nodes.worlds[home].processes[vm_id]
         process.stall_reason = DISK_FULL_REASON
         await trio.sleep(50)

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from formation.core.files.atomic_write import replace_durably
-from formation.core.files.reserve import Reserve, make_directory
+from formation.core.files.reserve import FILE_COUNT, ROUTINE_KEPT_COUNT, Reserve, make_directory
 from formation.core.units import MIB
 from formation.state.store.interface import DiskFullError, Record
 from formation.state.store.reserved import ReservedStore
@@ -64,10 +64,13 @@ def test_records_and_directories_need_neither_blocks_nor_inodes(disk):
             (disk / str(number)).touch()
     make_directory(disk / "retained")
     path = disk / "retained" / "record"
+    for number in range(FILE_COUNT - ROUTINE_KEPT_COUNT):
+        replace_durably(path, bytes([number]))
+        fill(disk)
     with pytest.raises(OSError, match="No space"):
-        replace_durably(path, b"optional", uses_reserve=False)
+        replace_durably(path, b"routine")
     for data in (b"a long one", *[b"repeated"] * 200, b"last"):
-        replace_durably(path, data)
+        replace_durably(path, data, kept_count=0)
         fill(disk)
         assert path.read_bytes() == data
 
