@@ -41,6 +41,7 @@ from formation.state.replica.snapshot_join import Snapshot
 from formation.state.store.disk import DiskStore
 from formation.state.store.interface import DamagedStoreError
 from formation.state.store.replacement import is_lost, replace_store
+from formation.state.sync.rejoin import met_peers
 
 
 def remove_mesh_of(node_id: NodeId) -> None:
@@ -98,8 +99,9 @@ def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
     folder, network_id = state_folder(data_dir, found.manifest), found.manifest.network_id
     replica = empty_replica(found.manifest, key)
     with disk_errors(folder):
-        if is_lost(folder, data_dir):
-            replace_store(folder, network_id, meta=b"", buckets={}, records=[Abstention(height=1).record()])
+        members, peers = _members(found, key), met_peers(data_dir, key.node_id)
+        if is_lost(folder, data_dir, has_run=key.node_id in members):
+            replace_store(folder, network_id, meta=b"", buckets={}, records=[Abstention(height=1, peers=peers).record()])
     store = DiskStore(folder)
     store.open(bytes(network_id))
     try:
@@ -119,7 +121,7 @@ def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
         held = [number for number in range(BUCKET_COUNT) if store.read_bucket(number)]
         buckets = dict.fromkeys(held, b"") | dict(found.buckets)
         snapshot = Snapshot(ref=found.ref, offer=found.offer, buckets=buckets)
-        if replica.abstention is not None and _is_only_member(snapshot, found.manifest, key):
+        if replica.abstention is not None and members == {key.node_id} and not peers:
             # Nobody else knows of the later history, which the operator has chosen to give up.
             replica = empty_replica(found.manifest, key)
         meta, records = replica.install_plan(snapshot)
@@ -128,10 +130,13 @@ def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
         store.close()
 
 
-def _is_only_member(snapshot: Snapshot, manifest: Manifest, key: KeyPair) -> bool:
-    replica = empty_replica(manifest, key)
+def _members(found: StateEvidence, key: KeyPair) -> set[str]:
+    replica, snapshot = (
+        empty_replica(found.manifest, key),
+        Snapshot(ref=found.ref, offer=found.offer, buckets=dict(found.buckets)),
+    )
     replica.recover_checkpoint(replica.install_plan(snapshot)[0], snapshot.buckets.items())
-    return set(replica.view.member_ids()) == {key.node_id}
+    return set(replica.view.member_ids())
 
 
 def _state(path: Path, manifest: Path | None) -> StateEvidence:

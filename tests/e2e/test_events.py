@@ -88,6 +88,7 @@ def test_a_cursor_of_another_feed_is_rejected(formation: Commands) -> None:
     assert read_events(formation, "--since", "10m", node=second)
     formation.network.stop([first])
     (first.folder / "state").rename(first.folder / "state.old")
+    formation("state", "repair", "--config", str(first.folder / "config.toml"))
     formation.network.start(first)
     formation.network.wait_until_meshed()
     formation("events", "-f", "--since", cursor, status=6)

@@ -4,6 +4,7 @@ import shutil
 from unittest.mock import patch
 
 from formation.core.model.recovered import state_folder
+from formation.p2p.peers.address_book import PeerBook
 from formation.state.store.disk import DiskStore
 from formation.state.store.spare import spare_of
 from formation.testing.store import MemoryDisk, MemoryStore
@@ -47,6 +48,14 @@ def read_files(data_dir, manifest):
         source.close()
         target.close()
     return disk
+
+
+def write_address_book(data_dir, own_id, node_ids):
+    """The in-memory nodes keep theirs in memory."""
+    book = PeerBook(own_id)
+    for node_id in sorted(set(node_ids) - {own_id}):
+        book.note_reached(node_id, "/ip4/192.0.2.1/tcp/4700", now_ms=0)
+    (data_dir / "peers.cbor").write_bytes(book.encode())
 
 
 def damage(folder, kind, share=0.5):

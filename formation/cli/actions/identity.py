@@ -12,9 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from formation.cli.actions.setup import CONFIG_HEADER, NODE_KEY_NAME
-from formation.core.config import Value
+from formation.core.config import FILE_SIZE_MAX_BYTES, Value
 from formation.core.crypto.keys import read_key_file
-from formation.core.errors import HostError
+from formation.core.errors import HostError, UsageError
+from formation.core.files.user_file import read_user_bytes
 from formation.core.manifest import read_manifest
 from formation.core.model.recovered import STATE_NAME
 
@@ -80,6 +81,6 @@ def _is_missing(path: Path) -> bool:
 
 
 def _read(path: Path) -> bytes:
-    with suppress(OSError):
-        return path.read_bytes()
+    with suppress(UsageError):
+        return read_user_bytes(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="") if os.path.isfile(path) else b""
     return b""

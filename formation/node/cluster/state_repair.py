@@ -15,7 +15,7 @@ from pathlib import Path
 import structlog
 
 from formation.core.crypto.keys import KeyPair, read_key_file
-from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, HostError
+from formation.core.errors import ConflictError, DeniedError, FormationError, HostError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.ids import NodeId
@@ -25,7 +25,6 @@ from formation.core.units import format_count
 from formation.node.cluster.recovery_store import check_may_found, founder_seat, successor_of, switch_to
 from formation.node.identity import KEY_FILE_NAME
 from formation.node.settings import NodeSettings
-from formation.p2p.peers.address_book import PeerBook
 from formation.state.repair.plan import Plan, plan_repair
 from formation.state.repair.remainder import Remainder
 from formation.state.replica.replica import Replica, empty_replica
@@ -34,6 +33,7 @@ from formation.state.store.interface import DamagedStoreError, DiskFullError
 from formation.state.store.replacement import damaged_stores, finish_replacement, is_lost, replace_store
 from formation.state.store.salvage import Salvage, salvage
 from formation.state.succession import initial_state
+from formation.state.sync.rejoin import met_peers
 from formation.vmm.ledger import Ledger
 
 # Each repair keeps 64 MiB or more. A disk that causes this many needs its operator.
@@ -114,7 +114,10 @@ class StateRepair:
             found, plan = self._examine()
             if plan.abstention is None:
                 return self._replace(found, plan, is_dry_run=is_dry_run)
-            may_be_alone = not self._members(plan.replica) and not self._has_met_peers() and not found.is_complete
+            # The readable state may be older than a member's admission.
+            may_be_alone = (
+                not self._members(plan.replica) and not met_peers(self._data_dir, self.key.node_id) and not found.is_complete
+            )
             rejoining = self._replace(found, plan, is_dry_run=True)
             if is_alone or may_be_alone:
                 has_start = found.checkpoint is not None or bool(found.records)
@@ -169,7 +172,8 @@ class StateRepair:
             except HostError as exc:
                 found.findings.append(exc.message)
             store.close()
-        return found, plan_repair(found, partial(empty_replica, self.manifest, self.key))
+        peers = met_peers(self._data_dir, self.key.node_id)
+        return found, plan_repair(found, partial(empty_replica, self.manifest, self.key), peers=peers)
 
     def _replace(self, found: Salvage, plan: Plan, *, is_dry_run: bool) -> Report:
         kept, state = None, plan.replica.state
@@ -210,13 +214,6 @@ class StateRepair:
 
     def _members(self, replica: Replica) -> set[NodeId]:
         return set(map(NodeId, replica.view.member_ids())) - {self.key.node_id}
-
-    def _has_met_peers(self) -> bool:
-        """The readable state may be older than a member's admission."""
-        book = PeerBook(self.key.node_id)
-        with suppress(FileNotFoundError, DecodeError):
-            book.read((self._data_dir / "peers.cbor").read_bytes(), now_ms=0)
-        return len(book) > 0
 
     def _unknown_vms(self, replica: Replica) -> Iterator[str]:
         with suppress(FormationError):

@@ -43,7 +43,7 @@ class Plan:
     """Height → the final proposals that are known above the replica's height."""
 
 
-def plan_repair(found: Salvage, make_replica: Callable[[], Replica]) -> Plan:
+def plan_repair(found: Salvage, make_replica: Callable[[], Replica], *, peers: tuple[str, ...]) -> Plan:
     """Replay the remains, and add to `found` what that reveals. Raises NewerStoreError for contents of an unknown kind."""
     if any(record.kind > max(JournalKind) for record in (*found.records, *found.later)):
         raise NewerStoreError("a newer version of Formation wrote the journal", hint=_UPGRADE_HINT)
@@ -60,6 +60,7 @@ def plan_repair(found: Salvage, make_replica: Callable[[], Replica]) -> Plan:
             height=max(1, replica.state.height, *finals, *(each.height for each in earlier)),
             blocks=(*(raw for each in earlier for raw in each.blocks), *_bodies(later, JournalKind.BLOCK)),
             acks=(*(raw for each in earlier for raw in each.acks), *_bodies(later, JournalKind.ACK)),
+            peers=() if found.has_end and not earlier else peers,
         )
         meta = _with_base_count_max(meta, len(records))
         records += [Record(JournalKind.PROPOSAL, entry.raw) for entry in finals.values()]

@@ -17,6 +17,8 @@ class Abstention(msgspec.Struct, array_like=True, frozen=True, kw_only=True, for
     blocks: tuple[bytes, ...] = ()
     """The blocks that followed the damage. They can join their lanes once a member has supplied the missing ones."""
     acks: tuple[bytes, ...] = ()
+    peers: tuple[str, ...] = ()
+    """The nodes in the address book, if the store's end is lost. Any of them may have become a member or voter by then."""
 
     def record(self) -> Record:
         """Return the record that puts it in force."""

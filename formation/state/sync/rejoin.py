@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 from contextlib import suppress
+from pathlib import Path
 
 import structlog
 import trio
 
-from formation.core.errors import FormationError
-from formation.core.ids import NodeId
+from formation.core.errors import DecodeError, FormationError
+from formation.core.ids import NodeId, public_key_of_node
+from formation.p2p.peers.address_book import PeerBook
 from formation.p2p.service import P2pService
 from formation.state.log.ack import parse_ack
 from formation.state.log.block import LaneId
@@ -38,12 +40,22 @@ HINT_WAITING = "start the other machines; if they cannot help, stop this node an
 _logger = structlog.get_logger(__name__)
 
 
+def met_peers(data_dir: Path, own_id: NodeId) -> tuple[NodeId, ...]:
+    """Return the nodes in a stopped node's address book. Raises OSError."""
+    book = PeerBook(own_id)
+    with suppress(FileNotFoundError, DecodeError):
+        book.read((data_dir / "peers.cbor").read_bytes(), now_ms=0)
+    return book.candidates()
+
+
 def awaited(replica: Replica, own_id: NodeId, heard: Set[NodeId]) -> str:
     """Return what an abstaining replica still waits for, after catching up with the peers in `heard`; "" if nothing."""
     assert replica.abstention is not None
     view, committee = replica.view, replica.state.committee.committee
     if replica.voter is not None and not committee.offline_count_max:
-        if silent := {each for each in view.member_ids() if view.may_write(each)} - heard - {own_id}:
+        known = {*view.member_ids(), *replica.abstention.peers} - heard - {own_id}
+        has_left = replica.state.writers.has_written
+        if silent := {each for each in known if view.may_write(each) or not has_left(public_key_of_node(each))}:
             return ", ".join(sorted(each if (node := view.node(each)) is None else node.name for each in silent))
     elif view.may_write(own_id):
         if len(heard & set(committee.node_ids)) < committee.quorum_size:
@@ -70,9 +82,10 @@ async def rejoin(owner: Owner, syncer: Syncer, p2p: P2pService, *, write_block: 
                 if await syncer.recall(peer):
                     heard.add(peer)
             _take_salvaged(owner, p2p.node_id)
-            if not awaited(owner.replica, p2p.node_id, heard):
-                return
+        # Decide only after a whole round: the first peer's state may be too old to show the present committee.
         replica = owner.replica
+        if not awaited(replica, p2p.node_id, heard):
+            return
         if replica.voter is not None and len(heard) >= replica.lanes.committee.quorum_size > 1:
             write_block()
         if trio.current_time() >= report_at_s:

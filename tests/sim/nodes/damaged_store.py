@@ -5,8 +5,7 @@ import random
 import trio
 
 from formation.node.cluster.state_repair import StateRepair
-from formation.p2p.peers.address_book import PeerBook
-from tests.sim.stores import HARMLESS, LOSSY, damage, read_files, small_segments, write_files
+from tests.sim.stores import HARMLESS, LOSSY, damage, read_files, small_segments, write_address_book, write_files
 from tests.unit.node.nodes import now_ms
 
 CHANCE = 0.2
@@ -37,11 +36,7 @@ async def _damage_and_repair(world, rng):
     world.checks.fault_count += 1
     await rng.choice((world.kill, world.cut_power))(index)
     await trio.sleep(rng.choice((1, 8, 35)))
-    # The simulated nodes keep their address books in memory.
-    book = PeerBook(world.node_ids[index])
-    for node_id in set(world.node_ids) - {world.node_ids[index]}:
-        book.note_reached(node_id, "/ip4/192.0.2.1/tcp/4700", now_ms=now_ms())
-    (settings.data_dir / "peers.cbor").write_bytes(book.encode())
+    write_address_book(settings.data_dir, world.node_ids[index], world.node_ids)
     with small_segments():
         damage(write_files(world.disks[index], settings.data_dir, world.manifest), kind, rng.random())
         report = StateRepair(settings, world.manifest, world.keys[index]).run(now_ms=now_ms())

@@ -85,7 +85,6 @@ def test_a_voter_that_imports_into_a_lost_store_does_not_vote_at_once(run, home)
     (home / "export").write_bytes(export_file())
     (home / "net.toml").write_text(signed_values.MANIFEST.to_toml())
     write_key_file(home / "data/node.key", signed_values.KEYS[0])
-    (home / "data/peers.cbor").touch()
     assert run("state", "import", "export", "--manifest", "net.toml").status == 0
     report = json.loads(run("state", "repair", "--manifest", "net.toml", "-o", "json").out)
     assert (report["action"], report["height"]) == ("rejoin", 1)

@@ -17,7 +17,7 @@ from formation.state.replica.journal import JournalKind
 from formation.state.store.interface import DamagedStoreError
 from formation.state.sync import rejoin
 from tests.runner.tiers import sweep
-from tests.sim.stores import HARMLESS, LOSSY, damage, read_files, small_segments, write_files
+from tests.sim.stores import HARMLESS, LOSSY, damage, read_files, small_segments, write_address_book, write_files
 from tests.unit.node.cluster.test_recovery import cluster
 from tests.unit.node.nodes import eventually, now_ms
 
@@ -229,6 +229,24 @@ async def test_a_voter_does_not_decide_a_height_again_that_no_member_has(tmp_pat
         await machine.check_back(("first", "third", "fourth"))
         await nodes.recover(1)
         await nodes.put("together", index=1)
+
+
+@pytest.mark.deep("faults")
+async def test_a_voter_waits_for_a_newer_member_that_an_outdated_one_does_not_know(tmp_path):
+    async with cluster(tmp_path, voters=1, members=1, followers=1) as nodes:
+        await nodes.kill(1)
+        await nodes[0].state.append_event(NodeAdmitted(), nodes.keys[2].node_id, level=Level.FINAL)
+        machine = await Machine(nodes).use()
+        await nodes.kill(2)
+        await machine.fail("everything")
+        write_address_book(machine.settings.data_dir, nodes.keys[0].node_id, [key.node_id for key in nodes.keys])
+        machine.repair()
+        machine.start()
+        await nodes.boot_machines(1)
+        await trio.sleep(20)
+        assert 0 not in nodes.running
+        await nodes.boot_machines(2)
+        await machine.check_back()
 
 
 @pytest.mark.parametrize("is_careless", sweep((False, True), full=(False,)))
