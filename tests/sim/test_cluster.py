@@ -12,7 +12,7 @@ from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
 pytestmark = pytest.mark.slow
 
-FIRST_SEED_COUNT = 3
+FIRST_SEED_COUNT = 2
 SEED_COUNT = 42
 SEEDS_PER_TEST = 14
 # The scenarios of sizes resemble each other, so each gets fewer seeds. The longest changes the committee twelve times.

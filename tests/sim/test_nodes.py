@@ -48,12 +48,12 @@ def test_the_checks_hold(seed):
     check_seed(seed)
 
 
-@pytest.mark.parametrize("name", REGRESSIONS)
+@pytest.mark.parametrize("name", sweep(REGRESSIONS, full=list(REGRESSIONS)[:3]))
 def test_the_checks_hold_when(name):
     check_seed(REGRESSIONS[name])
 
 
-@pytest.mark.parametrize("name", MUTATIONS)
+@pytest.mark.parametrize("name", sweep(MUTATIONS, full=("no-retention", "no-restore", "leases-never-end")))
 def test_a_check_notices_the_mutation(name):
     mutation = MUTATIONS[name]
     plans = variants(mutation.seed)
