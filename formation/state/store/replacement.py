@@ -18,7 +18,7 @@ from formation.state.store.interface import Record
 from formation.state.store.spare import spare_of
 
 # Files that a node writes only after it has opened its store.
-_TRACES = ("state/feed", "peers.cbor", "vms/*.json", "net/*", "images/*.cbor", "images/*.json", "images/*/*/*")
+_TRACES = ("state/feed", "peers.cbor", "vms/held.json", "images/blobs")
 
 
 def replace_store(
@@ -76,4 +76,4 @@ def is_lost(folder: Path, data_dir: Path, *, has_run: bool = False) -> bool:
         return False
     if has_run or folder.parent != data_dir or spare_of(folder).exists() or damaged_stores(folder):
         return True
-    return any(next(data_dir.glob(pattern), None) for pattern in _TRACES)
+    return any((data_dir / name).exists() for name in _TRACES)

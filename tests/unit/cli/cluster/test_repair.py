@@ -65,6 +65,14 @@ def test_a_node_without_its_disk_gets_a_new_identity_only_on_request(run, home, 
     start_again(run, home)
 
 
+def test_a_node_of_an_earlier_release_notices_the_loss_of_its_store(home, data):
+    start(home, is_earlier_release=True)
+    (data / "images/blobs").mkdir(parents=True)
+    shutil.rmtree(data / "state")
+    with pytest.raises(HostError, match="has run before"):
+        start(home)
+
+
 def test_a_restored_key_on_an_empty_disk_starts_no_second_history(run, home, data):
     assert json.loads(run("state", "repair", "-o", "json").out)["action"] == "none"
     start(home)
