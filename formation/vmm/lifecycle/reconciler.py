@@ -14,6 +14,8 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.files.formats import UnreadableFileError
+from formation.core.files.reserve import is_out_of_space
+from formation.core.files.space import describe_disk
 from formation.core.model.workload.runs import RunOutcome
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED
@@ -148,6 +150,8 @@ class Reconciler:
         runtime, record = self._observer.runtime(vm_id), self._state.view.vm(vm_id)
         # A status reason has no separate hint, and only the operator can fix an unreadable file.
         reason = f"{exc.message}; {exc.hint}" if isinstance(exc, UnreadableFileError) else exc.message
+        if exc.__cause__ is not None and is_out_of_space(exc.__cause__) and "/" not in reason:
+            reason = f"{reason} ({describe_disk(self._ledger.folder)})"
         self._context.back_off(vm_id, goal, runtime.backoff.note_failure(step, goal, reason))
         count = runtime.backoff.failed_count
         log.warning("vm.step_failed", vm_id=vm_id, step=step, error=reason, attempt=count)
