@@ -55,6 +55,7 @@ from formation.state.log.frames import FRAME_BLOCK, FRAME_FREEZE
 from formation.state.log.orphan_acks import ORPHAN_ACK_COUNT_MAX
 from formation.state.machine.apply import State
 from formation.state.machine.claims import SPACES, STOP_MS_MAX, stop_after_ms
+from formation.state.machine.time_steps import redated
 from formation.state.machine.vms import PLACEMENT
 from formation.state.replica import lane_table
 from formation.state.replica.journal import JournalKind
@@ -118,11 +119,12 @@ class Tap:
         self._begin(height=height, hash_=hash_, time_ms=time_ms, view=view, epoch=epoch)
         self.at = Height(height, hash_, time_ms, view, epoch)
 
-    def apply_block(self, block_hash: bytes, ops: Sequence[ValidatedOp], *, index: int) -> list[str]:
-        verdicts = self._apply_block(block_hash, ops, index=index)
+    def apply_block(self, block_hash: bytes, ops: Sequence[ValidatedOp], *, index: int, is_time_current: bool) -> list[str]:
+        dated = redated(ops, self.state.time_ms) if is_time_current and self.state.follows_clocks else ops
+        verdicts = self._apply_block(block_hash, ops, index=index, is_time_current=is_time_current)
         assert self.at is not None
         # The mirror applies the operations one by one, which checks the fast paths of `apply_block`.
-        self.at.calls.extend(("op", op, at, void) for at, (op, void) in enumerate(zip(ops, verdicts, strict=True), start=index))
+        self.at.calls.extend(("op", op, at, void) for at, (op, void) in enumerate(zip(dated, verdicts, strict=True), index))
         return verdicts
 
     def end_lane(self, lane: LaneId, *, seq: int, hash_: bytes, hlc: int) -> None:

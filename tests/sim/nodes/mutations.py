@@ -22,7 +22,11 @@ MUTATIONS = {
     "no-restore": Mutation(
         "empty",
         623,
-        {"vmm.disks.retention.Retention.head_to_restore": lambda *_: None, "state.view.View.volume_point": lambda *_: None},
+        {
+            "vmm.disks.retention.Retention.head_to_restore": lambda *_: None,
+            "vmm.disks.retention.Retention.lost_disks": lambda *_: set(),
+            "state.view.View.volume_point": lambda *_: None,
+        },
     ),
     "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
