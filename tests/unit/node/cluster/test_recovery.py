@@ -265,10 +265,15 @@ async def test_certified_writes_that_only_one_survivor_has_are_not_dropped(tmp_p
     """The second write depends on the first, whose certificate the survivor forgets in its restart."""
     async with cluster(tmp_path, members=1) as nodes:
         await trio.sleep(5)
+        # The writes stay below the final level only until the view of the lost voter times out.
+        replica = nodes[0].state.replica
+        while replica.state.committee.committee.leader(replica.spine.view) != replica.voter:
+            await nodes.put("next-view")
+            await trio.sleep(1)
         await nodes.kill(0)
         for index in (1, 2):
             await nodes.put(f"by-{index}", index=index, level=Level.CERTIFIED)
-            await trio.sleep(0.2)
+            await trio.sleep(0.1)
         assert nodes.value(3, "by-2")
         assert nodes[3].state.view.value(USER.account_id, "by-1", Level.FINAL) is None
         await nodes.lose(1, 2)
