@@ -6,12 +6,13 @@ of secrets, which it protects from garbage collection, and never a secret itself
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from enum import StrEnum
 
 import msgspec
 
-from formation.core.spec import VmSpec
+from formation.core.spec import VmRecord, VmSpec
 
 # Every node keeps them in memory, and each protects its images.
 RELEASE_COUNT_MAX = 10
@@ -106,6 +107,25 @@ def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = (
     versions = set(map(_version_of, running))
     actual = {each.name: each for release in kept for each in release.services if _version_of(each.spec) in versions}
     return msgspec.structs.replace(kept[-1], services=tuple(actual.get(each.name, each) for each in kept[-1].services))
+
+
+def succeeded_jobs(
+    release: AppRelease, vms: Sequence[VmRecord], *, until_ms: int, superseded_ms: float = math.inf
+) -> tuple[str, ...]:
+    """Return the jobs without a schedule that had succeeded by a time. Without a job's VM, the release's outcome tells."""
+    is_applied = release.outcome in (Outcome.APPLIED, Outcome.REMOVED) and not release.reason and release.created_ms <= until_ms
+    by_version = {_version_of(vm.spec): vm for vm in vms}
+
+    def has_succeeded(spec: VmSpec) -> bool:
+        vm = by_version.get(_version_of(spec))
+        if vm is None or vm.status.exit_status != 0 or not vm.status.job.runs:
+            return is_applied
+        run = vm.status.job.runs[-1]
+        # A later run, as after `down` and `up`, says nothing about that of this release.
+        return run.ended_ms <= until_ms or (is_applied and (not run.node_id or run.started_ms > superseded_ms))
+
+    jobs = (each for each in release.services if each.spec.job is not None and not each.spec.job.schedule)
+    return tuple(each.name for each in jobs if has_succeeded(each.spec))
 
 
 def _was_reverted(release: AppRelease) -> bool:

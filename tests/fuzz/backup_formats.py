@@ -23,9 +23,10 @@ from formation.backup.target.record import Envelope, encode_record
 from formation.core import codec
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.sealed_box import seal
+from formation.core.errors import UsageError
 from formation.core.spec import VmSpec, VolumeSpec
 from formation.vmm.copies.keys import KeyRequest
-from tests.fuzz.documents import Take
+from tests.fuzz.documents import Take, refusing
 from tests.unit.backup.points import KEYRING
 from tests.unit.backup.test_targets import EMPTY, KEY
 
@@ -69,7 +70,7 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         (b' mtime: 0x6b34469c:00000001\nFast link dest: "b"\n',),
     ),
     "backup location": (
-        lambda data: parse_location(data.decode(errors="replace")),
+        refusing(lambda data: parse_location(data.decode(errors="replace")), UsageError),
         (b"s3:https://[::1]:9000/bucket/a?region=b", b"sftp://me@nas:22/~/a%20b"),
     ),
     "backup file name": (

@@ -217,3 +217,26 @@ def test_the_only_machine_reports_that_it_cannot_keep_points():
         await eventually(lambda: any("gets no new backups" in each.text for each in world[0].reads.problems.shown()), 120)
 
     play(story, is_deployed=False)
+
+
+@pytest.mark.parametrize("has_target", [True, pytest.param(False, marks=deep)])
+def test_a_job_that_had_succeeded_does_not_run_on_the_restored_data(tmp_path, has_target):
+    async def story(world, user, do):
+        user._services["migrate"] = {
+            "image": DB["image"],
+            "environment": DB["environment"] | {"SERVICE": "migrate"},
+            "volumes": ["files:/data"],
+        }
+        user._services["db"]["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
+        assert await user.up()
+        if has_target:
+            await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        for _ in range(2):
+            await do(lambda cloud: cloud.apps.backup(APP))
+            await do(lambda cloud: restore(world, cloud))
+            assert await user.up()
+        assert (len(world.checks._runs), await do(lambda cloud: list(cloud.apps.logs(APP, ["migrate"])))) == (1, [])
+        await user.update("db")
+        assert (len(world.checks._runs), world[0].reads.problems.shown()) == (2, [])
+
+    play(story, is_deployed=False)

@@ -109,7 +109,7 @@ from formation.core.event import (
 )
 from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
 from formation.core.event.copies import box_id, import_set_id, sign_receipt
-from formation.core.event.jobs import JobEnded, JobRemoved, JobRequested, JobStarted, VmExited
+from formation.core.event.jobs import JobEnded, JobRemoved, JobRequested, JobSkipped, JobStarted, VmExited
 from formation.core.event.sleep import VmSleepSet, VmSlept
 from formation.core.event.state import Seat
 from formation.core.event.updates import LocalPortsLeased, VmRedefined, VmTrialEnded, VmTrialRequested
@@ -380,6 +380,7 @@ EVENTS: tuple[Event, ...] = (
     JobStarted(number=2, generation=1, tick_ms=1_800_000_000_000, fence=(7, 0)),
     JobEnded(number=2, ended_ms=1_800_000_005_000, outcome=RunOutcome.EXITED, exit_status=137, reason="out of memory"),
     JobRemoved(),
+    JobSkipped(generation=1),
     VmExited(trace_id="t" * 16, generation=1, exit_status=3, exit_generation=1),
     VolumeCreated(name="data", size_gib=10),
     VolumeResized(volume_id=VOLUME_ID, size_gib=20),

@@ -13,7 +13,7 @@ from formation import __version__
 from formation.core.event import EVENT_TYPES, Event, VmRenamed
 from formation.core.event.base import release_of
 
-FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "6f0d1088e3b142e9"}
+FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "425238158810c85a"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
 
 

@@ -43,7 +43,7 @@ class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
     root: ObjectId
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
     keyring: bytes = b""
-    """With its keys, it becomes a retained disk here. Without, its point is imported for another node."""
+    """With its keys, it becomes a retained disk here. Without, its point is imported."""
 
 
 class FetchBackup(ReadTarget, frozen=True, kw_only=True):

@@ -85,6 +85,8 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     taken_ms: int
     release: AppRelease
     volumes: tuple[SavedVolume, ...]
+    succeeded: tuple[str, ...] = ()
+    """The jobs whose effects are in the volumes."""
     images: dict[str, ImageFiles] = {}
     secrets: dict[str, tuple[bytes, ...]] = {}
     """By digest, a sealed box for each of the owner's keys."""

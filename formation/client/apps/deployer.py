@@ -29,7 +29,8 @@ from formation.client.vms.updates import redefine
 from formation.client.volumes import RELEASE_TIMEOUT_S
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError
-from formation.core.event import ClaimMade, ClaimReleased, PointNamed, VmDeleted
+from formation.core.event import ClaimMade, ClaimReleased, PointNamed, VmDeleted, VmDesired
+from formation.core.event.jobs import JobSkipped
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeKept
 from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
@@ -202,7 +203,7 @@ class Deployer:
                 event = VolumeCreated(name=step.name, size_gib=step.size_gib)
                 self._do("", f"created volume {step.name}", lambda: session.submit(event, session.owner))
             case steps.CreateVm():
-                session.submit(request_for(step.spec))
+                self._create(step)
             case steps.ChangeVm():
                 session.submit(step.event, self._vm(step.name).record.vm_id)
             case steps.AttachVolume():
@@ -252,6 +253,13 @@ class Deployer:
 
     def _desire(self, vm: ObservedVm, desired: Desired, *, is_restart: bool = False) -> None:
         self._session.submit(desire_of(msgspec.to_builtins(vm.record), desired, is_restart=is_restart), vm.record.vm_id)
+
+    def _create(self, step: steps.CreateVm) -> None:
+        spec = msgspec.structs.replace(step.spec, desired=Desired.STOPPED) if step.has_succeeded else step.spec
+        vm_id = self._session.submit(request_for(spec))
+        if step.has_succeeded:
+            self._session.submit(JobSkipped(generation=spec.generation + 1), vm_id)
+            self._session.submit(VmDesired(desired=Desired.RUNNING, generation=spec.generation + 1), vm_id)
 
     def _stop(self, name: str) -> Wait:
         if (vm := self._waiter.vms.get(name)) is not None and vm.phase is VmPhase.STOPPING:

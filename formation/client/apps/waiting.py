@@ -90,7 +90,8 @@ class Waiter:
         port_wait_s = math.inf if must_serve else min(PORT_WAIT_S, self.timeout_s(spec) / 2) * has_port
         vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
         if vm.has_completed:
-            self._report("done", service, f"{spec.name} ended with status 0", since_s=started_s)
+            when = "".join(f" {run.reason}" for run in vm.record.status.job.runs[-1:] if not run.node_id)
+            self._report("done", service, f"{spec.name} ended with status 0{when}", since_s=started_s)
         elif not vm.is_standby:
             if vm.is_serving and (must_serve or spec.publish):
                 yield from self.routed(vm)

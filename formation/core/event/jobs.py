@@ -33,6 +33,15 @@ class JobRequested(JobEvent, frozen=True, kw_only=True):
     """The number that the run will have."""
 
 
+class JobSkipped(JobEvent, frozen=True, kw_only=True):
+    """The owner counts a stopped job's next start as a success, because restored data already has its effects."""
+
+    verb, writer, role, since = "job.skipped", Writer.ACCOUNT, Role.OWNER, "0.3.0"
+
+    generation: Count
+    """The spec generation of that start."""
+
+
 class JobStarted(JobEvent, frozen=True, kw_only=True):
     """The lease holder opens a run. It boots the VM only once this event is final and not void."""
 
@@ -73,4 +82,4 @@ class VmExited(HolderEvent, frozen=True, kw_only=True):
     exit_generation: Count
 
 
-JOB_EVENT_TYPES = (JobRequested, JobStarted, JobEnded, JobRemoved, VmExited)
+JOB_EVENT_TYPES = (JobRequested, JobStarted, JobEnded, JobRemoved, JobSkipped, VmExited)

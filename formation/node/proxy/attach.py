@@ -180,6 +180,8 @@ class Attach:
         run = next((run for run in vm.status.job.runs if run.number == request.number), None)
         if run is None:
             raise NotFoundError(f"{vm.spec.name} has no recent run {request.number}", hint=f"formation job runs {vm.spec.name}")
+        if not run.node_id:
+            return RunLogChunk(offset=request.offset, data=b"")
         if run.node_id == self._reads.node_id:
             return await self._reads.vmm.jobs.read_log(vm.vm_id, run.number, request.offset)
         self._check_remote(vm, request.permit)

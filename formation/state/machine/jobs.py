@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.core.clock import hlc_ms
-from formation.core.event.jobs import JOB_WRITER, JobEnded, JobEvent, JobRequested, JobStarted
+from formation.core.event.jobs import JOB_WRITER, JobEnded, JobEvent, JobRequested, JobSkipped, JobStarted
 from formation.core.model.workload.runs import RUN_COUNT_MAX, JobRun, JobStatus, RunOutcome
 from formation.core.spec import Desired, VmSpec
 from formation.state.crdt import Fields
@@ -42,12 +42,14 @@ def apply_job_event(objects: ObjectTable, op: ValidatedOp, event: JobEvent, *, l
     cell = objects.find(VM, op.object_id)
     if cell is None or "" not in cell.fields or cell.is_deleted:
         return "no such vm"
-    if not isinstance(event, JobRequested) and (cell.placed is None or cell.placed[0] != op.node_id):
+    if not isinstance(event, JobRequested | JobSkipped) and (cell.placed is None or cell.placed[0] != op.node_id):
         return "not the holder of the placement"
     spec, job = read_spec(cell.fields[""]), read_job(cell)
     match event:
         case JobRequested():
             changed = _requested(spec, job, event)
+        case JobSkipped():
+            changed = _skipped(spec, job, event, now_ms=now_ms)
         case JobStarted():
             changed = _started(spec, job, event, lease=lease, now_ms=now_ms)
         case JobEnded():
@@ -78,6 +80,13 @@ def _requested(spec: VmSpec, job: JobStatus, event: JobRequested) -> JobStatus |
     if spec.job is not None and not spec.job.schedule:
         return "a job without a schedule runs when it is started"
     return _void_run(spec, job, event.number) or replace(job, requested_generation=spec.generation)
+
+
+def _skipped(spec: VmSpec, job: JobStatus, event: JobSkipped, *, now_ms: int) -> JobStatus | str:
+    if spec.job is None or spec.job.schedule or job.runs or event.generation != spec.generation + 1:
+        return "only the next start of a new job without a schedule can be skipped"
+    run = JobRun(number=1, generation=event.generation, tick_ms=0, node_id="", started_ms=now_ms, ended_ms=now_ms)
+    return JobStatus(runs=(replace(run, outcome=RunOutcome.EXITED, exit_status=0, reason="before the restored backup"),))
 
 
 def _started(spec: VmSpec, job: JobStatus, event: JobStarted, *, lease: Lease | None, now_ms: int) -> JobStatus | str:

@@ -81,6 +81,7 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
             name: size for name, size in sizes.items() if name not in target.external_volumes or name not in observed.volumes
         },
         networks=tuple(sorted({name for service in services for name in service.spec.networks})),
+        succeeded=frozenset(backup.succeeded if volumes else ()),
         adopted=frozenset(sizes),
     )
     _check(session, target, observed)

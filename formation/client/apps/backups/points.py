@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -13,7 +14,7 @@ from formation.client.backup_sets import set_of
 from formation.client.backups.api import Backups
 from formation.client.backups.lookup import Record
 from formation.client.intents import now_ms
-from formation.core.app import release_in_use
+from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError
 from formation.core.event import PointNamed
@@ -72,7 +73,15 @@ class ClusterPoints:
             elif name not in self._unused:
                 return None
         taken_ms = max((volume.taken_ms for volume in volumes), default=release.created_ms)
-        return AppBackup(app=self._observed.name, taken_ms=taken_ms, release=release, volumes=tuple(volumes))
+        if any(point["name"] == f"app-backup-{until_ms}" for point in self._all_points()):
+            # The point of an idle VM is older, but was still current then.
+            taken_ms = until_ms or taken_ms
+        later = (each.created_ms for each in self._observed.releases if each.number > release.number)
+        vms = [vm.record for vm in self._observed.members()]
+        succeeded = succeeded_jobs(release, vms, until_ms=taken_ms, superseded_ms=min(later, default=math.inf))
+        return AppBackup(
+            app=self._observed.name, taken_ms=taken_ms, release=release, volumes=tuple(volumes), succeeded=succeeded
+        )
 
     def _find_volume(self, name: str, until_ms: int | None) -> SavedVolume | None:
         def order(pair: tuple[Record, Record]) -> tuple[bool, int]:

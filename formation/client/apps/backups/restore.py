@@ -9,6 +9,7 @@ import time
 from base64 import b64decode
 from contextlib import ExitStack
 
+from formation.backup.target.location import Access
 from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
 from formation.client.apps.backups.plan import RestorePlan
@@ -78,7 +79,8 @@ class Restore:
             confirmed_losses=(),
             timeout_s=self._timeout_s,
             needs_backups=False,
-            command=f"formation app rollback {plan.name} --to {observed.number + 1}",
+            command=f"formation app restore {plan.name} --at {time_text(plan.attempt.until_ms)}"
+            + " --from LOCATION" * isinstance(plan.found.source, Access),
         )
         return rollout.release(steps, observed, origin=observed.releases[-1].origin if observed.releases else "", rollback_of=0)
 
@@ -92,8 +94,10 @@ class Restore:
             amount = f", {format_size(done_bytes)} of {format_size(total_bytes)}" if total_bytes else ""
             self._report("waiting", "", f"the backup ({activity}{amount})", since_s=started_s)
 
+        # Any other volume needs a point for its next backups, because no VM takes it now.
+        mounted = {name for each in self._plan.target.services if each.spec.job is None for name in each.spec.named_volumes}
         for volume in self._volumes:
-            is_here = self._plan.homes[volume.name] == targets.node_id
+            is_here = volume.name in mounted and self._plan.homes[volume.name] == targets.node_id
             keyring = unseal(volume.sealed_keys, self._plan.key, what=volume.name).encode() if is_here else b""
             wanted.append(WantedVolume(name=volume.name, root=volume.root, size_bytes=volume.size_bytes, keyring=keyring))
         request = FetchBackup(

@@ -121,7 +121,7 @@ class ServicePlanner:
 
     def _create(self, spec: VmSpec) -> None:
         self._created.add(spec.name)
-        self._main += [*self._points_before_job(spec), CreateVm(spec)]
+        self._main += [*self._points_before_job(spec), CreateVm(spec, self._service.name in self._target.succeeded)]
         if spec.scaling is None:
             self._main += [SetAliases(network, spec.name, names) for network, names in self._service.aliases.items() if names]
             self._main.append(AwaitVm(spec, must_serve=any(vm.is_serving for vm in self._vms.values())))

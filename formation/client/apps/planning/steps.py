@@ -39,6 +39,8 @@ class CreateVm:
     """Request a VM."""
 
     spec: VmSpec
+    has_succeeded: bool = False
+    """It is a job that does not run, and counts as a success."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +212,8 @@ class Target:
     """The networks to create if they are missing."""
     untouched: frozenset[str] = frozenset()
     """Services that stay as they are, whether or not `services` has them."""
+    succeeded: frozenset[str] = frozenset()
+    """Jobs whose effects are already in the volumes."""
     recreated: frozenset[str] = frozenset()
     """Services that restart with a fresh root disk even if nothing has changed."""
     restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

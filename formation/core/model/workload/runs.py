@@ -46,7 +46,7 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     tick_ms: int
     """The tick of the schedule; 0: the run was requested."""
     node_id: str
-    """The node that has its log."""
+    """The node that has its log; empty for a run from before a restore."""
     started_ms: int
     ended_ms: int = 0
     outcome: RunOutcome = RunOutcome.RUNNING

@@ -15,9 +15,10 @@ from formation.backup.target.record import AppBackup, SavedVolume
 from formation.backup.target.repository import Repository, list_backups
 from formation.backup.target.storage import check_writable
 from formation.backup.tree import MissingCursor
-from formation.core.app import AppRecord, release_in_use
+from formation.core.app import AppRecord, release_in_use, succeeded_jobs
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, NotFoundError
+from formation.core.intent import TIME_MS_MAX
 from formation.core.units import format_count
 from formation.node.backups.export import bundle_image
 from formation.node.backups.targets.connection import Connection
@@ -71,8 +72,8 @@ class Upload:
 
     async def _send(self, connection: Connection, repository: Repository) -> AppBackup:
         app = self.app = self.reads.state.view.app(self.app.owner, self.app.name) or self.app
-        running = [vm.spec for vm in self.reads.state.view.vms() if vm.owner == app.owner]
-        release, packs = release_in_use(app.releases, running), repository.packs
+        vms = [vm for vm in self.reads.state.view.vms() if vm.owner == app.owner]
+        release, packs = release_in_use(app.releases, [vm.spec for vm in vms]), repository.packs
         if not release.services:
             raise ConflictError("this node cannot read its release", hint="upgrade this node, or run formation up")
         secrets = {
@@ -93,7 +94,16 @@ class Upload:
                 contents = {file.name: file.path or file.data for file in bundle.files}
                 files = await connection.run(repository.add_image, digest, contents)
             images[digest] = files
-        return AppBackup(app=app.name, taken_ms=taken_ms, release=release, volumes=volumes, images=images, secrets=secrets)
+        succeeded = succeeded_jobs(release, vms, until_ms=TIME_MS_MAX)
+        return AppBackup(
+            app=app.name,
+            taken_ms=taken_ms,
+            release=release,
+            volumes=volumes,
+            succeeded=succeeded,
+            images=images,
+            secrets=secrets,
+        )
 
     async def _send_point(self, connection: Connection, packs: Packs, volume: SavedVolume) -> None:
         cursor, before_bytes = MissingCursor(packs, volume.root, (), index_only=False), packs.sent_bytes
