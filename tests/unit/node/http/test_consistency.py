@@ -69,10 +69,13 @@ def delegated_put(value: bytes, level: int = 1) -> list[Any]:
 @pytest.mark.parametrize("other", [VOTER, ADMITTED, FOLLOWER])
 async def test_lagging_node_reads_and_builds_on_writes(other: int, tmp_path: Path, autojump_clock: MockClock) -> None:
     async with cluster(tmp_path, lagging=other) as nodes:
-        for value in (b"first", b"second"):
+        missed_count = 0
+        for value in (b"first", b"second", b"third", b"fourth"):
             await submit(nodes, 0, ValuePut(value=value), KEY)
-            assert getattr(nodes[other].state.view.value(USER.account_id, "key"), "value", None) != value, "the node must lag"
+            missed_count += getattr(nodes[other].state.view.value(USER.account_id, "key"), "value", None) != value
             assert (await read_value(nodes, other)).json() == (await read_value(nodes, 0)).json()
+        # In a view that the lagging voter leads, a write reaches it before the write is final.
+        assert missed_count >= 2, "the node must lag"
         image = await nodes.build()
         created = await submit(nodes, other, requested(image))
         assert created.status == 202, created.body
