@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import trio
 
 from formation.core.failover import policy_of
+from formation.core.model.copies import is_automatic
 from formation.core.spec import Desired, WhenCutOff
 from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
 from formation.vmm.copies.runner import staging
@@ -240,7 +241,7 @@ class Checks:
                 yield service
 
     async def check_repair(self, set_id):
-        """After damage, the newest point must get a holder, and no node may stay listed for a point that it lacks."""
+        """After damage, a VM with copies must get a whole one, and no node may stay listed for a point that it lacks."""
         with trio.move_on_after(REPAIR_S_MAX):
             while not all(_is_repaired(node, set_id) for node in self._world.running.values()):  # noqa: ASYNC110 - no event
                 await trio.sleep(1)
@@ -259,7 +260,8 @@ class Checks:
 def _is_repaired(node, set_id):
     points = node.state.view.backup_set(set_id).points
     held = (point.root for point in points if node.key.node_id in point.holders)
-    return points[-1].holders and not any(node.vmm.copies.stores.open(set_id).missing(root, limit=1) for root in held)
+    is_replaced = points[-1].holders or not is_automatic(node.state.view.vm(set_id).spec.copies)
+    return is_replaced and not any(node.vmm.copies.stores.open(set_id).missing(root, limit=1) for root in held)
 
 
 def _window_s(record):
