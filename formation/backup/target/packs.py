@@ -28,6 +28,8 @@ UPLOAD_COUNT_MAX = 2
 GAP_MAX_BYTES = MIB
 # A pack is rewritten once most of it is garbage, so packs take at most twice the size of their data.
 LIVE_SHARE_MIN = 0.5
+# The trees of a typical backup. Each makes a traversal read more pages.
+WHOLE_COUNT_MAX = 16
 
 
 class Packs:
@@ -47,6 +49,8 @@ class Packs:
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
         self._uploads: deque[Future[None]] = deque()
         self._partial: list[str] = []
+        self._whole: deque[bytes] = deque(maxlen=WHOLE_COUNT_MAX)
+        """Trees that were found whole since the index last lost anything. What others share with them is not examined."""
 
     def close(self) -> None:
         """Wait for the uploads in progress."""
@@ -59,10 +63,12 @@ class Packs:
         leftovers = (name for name in listed if name.endswith((PARTIAL_SUFFIX, DAMAGED_SUFFIX)))
         self._partial = [name for name in leftovers if parse_pack_name(stem := name.partition(".")[0]) and stem not in listed]
         for name in known.keys() - listed.keys():
+            self._whole.clear()
             self.index.drop_pack(name)
 
         def read(pack: Pack) -> None:
             self._check()
+            self._whole.clear()
             stored_bytes, mark = listed[pack.name], pack.name + DAMAGED_SUFFIX
             # A server may have written the parts of an interrupted upload out of order.
             is_suspect = mark in listed or stored_bytes != pack.size_bytes
@@ -84,9 +90,17 @@ class Packs:
         """Return an index page, or raise `NotFoundError`."""
         return self._pending.get(object_id) or self.index.get(object_id)
 
-    def is_whole(self, root: bytes, *, complete: Collection[bytes] = ()) -> bool:
-        """Whether all objects of a tree are present. `complete` has trees that are known to be."""
-        return not tree.MissingCursor(self, root, complete, index_only=False).next(1)
+    def is_whole(self, root: bytes) -> bool:
+        """Whether all objects of a tree are present."""
+        return not next(self.missing(root, 1), None)
+
+    def missing(self, root: bytes, limit: int) -> Iterator[list[bytes]]:
+        """Yield batches of a tree's absent objects until the caller has added them all."""
+        cursor = tree.MissingCursor(self, root, set(self._whole), index_only=False)
+        while ids := cursor.next(limit):
+            yield ids
+        if root not in self._whole:
+            self._whole.append(root)
 
     def put(self, data: bytes) -> bytes:
         """Store an object unless it is present, and return its id."""
@@ -171,6 +185,7 @@ class Packs:
         self.flush()
         for name in names:
             self._check()
+            self._whole.clear()
             self._storage.delete(self._path(name))
             self.index.drop_pack(name)
 

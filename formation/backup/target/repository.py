@@ -95,13 +95,8 @@ class Repository:
 
     def damaged(self, backups: Sequence[BackupName], *, rereads_records: bool = False) -> list[BackupName]:
         """Return those of the backups that cannot be restored, as far as the index knows."""
-        found, whole = [], set[bytes]()
-        for name, roots in self._roots(backups, {} if rereads_records else self.packs.index.notes()):
-            if roots is not None and all(self.packs.is_whole(root, complete=whole) for root in roots):
-                whole = roots
-            else:
-                found.append(name)
-        return found
+        trees = self._roots(backups, {} if rereads_records else self.packs.index.notes())
+        return [name for name, roots in trees if roots is None or not all(map(self.packs.is_whole, roots))]
 
     def remove(self, name: BackupName | str) -> None:
         """Delete a backup's record. The next `prune` deletes its data."""

@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from formation.backup.objects import object_id
+from formation.backup.parallel import map_in_threads
 from formation.backup.store import ObjectStore
 from formation.backup.target.entries import KEY_PREFIX, split_target_key
 from formation.backup.target.record import SavedVolume
@@ -165,9 +166,12 @@ class Sources:
 
 
 def _read(store: ObjectStore, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-    found = {}
-    # A runner keeps only the index of a point that others hold, which is no damage.
-    for key in filter(store.has, ids):
-        with suppress(NotFoundError):
-            found[key] = store.get(key)
-    return found
+    def read(key: bytes) -> bytes | None:
+        try:
+            # A runner keeps only the index of a point that others hold, which is no damage.
+            return store.get(key) if store.has(key) else None
+        except NotFoundError:
+            return None
+
+    with map_in_threads(read, ids) as results:
+        return {key: data for key, data in zip(ids, results, strict=True) if data is not None}

@@ -14,7 +14,6 @@ from formation.backup.target.packs import Packs
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.backup.target.repository import Repository, list_backups
 from formation.backup.target.storage import check_writable
-from formation.backup.tree import MissingCursor
 from formation.core.app import AppRecord, release_in_use, succeeded_jobs
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, NotFoundError
@@ -106,12 +105,12 @@ class Upload:
         )
 
     async def _send_point(self, connection: Connection, packs: Packs, volume: SavedVolume) -> None:
-        cursor, before_bytes = MissingCursor(packs, volume.root, (), index_only=False), packs.sent_bytes
+        missing, before_bytes = packs.missing(volume.root, BATCH_COUNT), packs.sent_bytes
 
         def advance(objects: dict[bytes, bytes]) -> list[bytes]:
             for key, data in objects.items():
                 packs.add(key, data)
-            return cursor.next(BATCH_COUNT)
+            return next(missing, [])
 
         ids = await connection.run(advance, {})
         while ids:

@@ -33,6 +33,7 @@ _WINDOW_SIZE_BYTES = GIB // 4
 _CLUSTER_SIZE_BYTES = 64 * KIB
 # QEMU sends at most 1 MiB of extents.
 _CHUNK_SIZE_MAX_BYTES = 1024 * 1024 + 4
+_RECEIVE_SIZE_BYTES = BLOCK_SIZE_BYTES + KIB
 # Shorter runs of changed blocks are read without looking for holes in them.
 _LONG_RUN_BLOCK_COUNT = 16
 _OPTION_REPLY_COUNT_MAX = 16
@@ -69,6 +70,7 @@ class NbdDisk:
         self._check = check
         self._saved_blocks = saved_blocks
         self._sock = sock
+        self._unread = memoryview(b"")
         self._lock = threading.Lock()
         self._runs: list[range] = []
         self._data_runs = self._runs
@@ -212,7 +214,7 @@ class NbdDisk:
         for at in range(start, end, _WINDOW_SIZE_BYTES):
             self._request(Command.TRIM, at, min(_WINDOW_SIZE_BYTES, end - at), ChunkType.NONE)
 
-    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> bytearray:
+    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> bytes:
         self._send(command, [(at, size_bytes)])
         return self._receive_reply(expected)
 
@@ -221,11 +223,11 @@ class NbdDisk:
         requests = (nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, handle, *each) for handle, each in enumerate(extents))
         self._sock.sendall(b"".join(requests))
 
-    def _receive_reply(self, expected: ChunkType) -> bytearray:
+    def _receive_reply(self, expected: ChunkType) -> bytes:
         """Return the payload of a reply, which has one chunk for each request that we make."""
         head = self._receive(nbd.SIMPLE_REPLY.size)
         if expected is ChunkType.NONE and head == nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, 0):
-            return bytearray()
+            return b""
         if int.from_bytes(head[:4]) != nbd.CHUNK_MAGIC:
             raise self._invalid("an unexpected reply")
         _, chunk_flags, kind, _, length = nbd.CHUNK.unpack(head + self._receive(nbd.CHUNK.size - len(head)))
@@ -234,21 +236,20 @@ class NbdDisk:
         data = self._receive(length)
         if kind != expected or not chunk_flags & _DONE:
             # An error chunk has a number and a length before its text.
-            why = printable(bytes(data[6:206]))
+            why = printable(data[6:206])
             raise HostError(
                 f"QEMU could not preserve disk {self.name} for the capture: {why}", hint="free space on the node's disk"
             )
         return data
 
-    def _receive(self, size_bytes: int) -> bytearray:
-        data = bytearray(size_bytes)
-        rest = memoryview(data)
-        while rest:
-            count = self._sock.recv_into(rest)
-            if not count:
+    def _receive(self, size_bytes: int) -> bytes:
+        # Reading ahead takes a block's replies in a few system calls, each of which gives up the GIL.
+        while len(self._unread) < size_bytes:
+            if not (data := self._sock.recv(_RECEIVE_SIZE_BYTES)):
                 raise ConnectionResetError
-            rest = rest[count:]
-        return data
+            self._unread = memoryview(b"".join((self._unread, data)) if self._unread else data)
+        wanted, self._unread = self._unread[:size_bytes], self._unread[size_bytes:]
+        return bytes(wanted)
 
     def _invalid(self, what: str) -> HostError:
         return HostError(f"QEMU sent {what} for disk {self.name}", hint="see the node's log")
