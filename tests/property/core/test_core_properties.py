@@ -180,6 +180,8 @@ def _least(info: msgspec.inspect.Type) -> Any:
             return False
         case msgspec.inspect.LiteralType(values=values):
             return values[0]
+        case msgspec.inspect.UnionType(types=types):
+            return _least(types[0])
         case msgspec.inspect.StructType(fields=fields):
             return [_least(each.type) for each in fields]
         case msgspec.inspect.VarTupleType(item_type=item, min_length=low):

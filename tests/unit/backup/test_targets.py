@@ -269,3 +269,14 @@ def test_credentials_come_from_a_file_as_people_save_it(tmp_path, encoding):
     access = find_access("s3://bucket/a?region=eu", tmp_path / "file")
     assert access == Access(location="s3:https://s3.example/bucket/a?region=eu", key_id="id", secret="a=b#c")
     assert "a=b" not in repr(access)
+
+
+@pytest.mark.parametrize("lose", [os.unlink, lambda path: os.truncate(path, 100)])
+def test_no_record_is_written_if_the_target_loses_a_pack_during_the_backup(site, lose):
+    site.back_up(1)
+    with site.opened() as repository:
+        files = repository.find_image("v1")
+        lose(max(site.files(), key=site.files().get))
+        with pytest.raises(UnavailableError, match="has not kept all"):
+            repository.commit(replace(EMPTY, images={"image": files}), [OWNER.public_key])
+        assert len(repository.backups()) == 1
