@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from formation.state.machine.apply import State
 from formation.state.replica.journal import JournalKind
 from formation.state.replica.replica import Replica
 from formation.state.store.interface import Record
+from tests.runner.tiers import sweep
 from tests.sim.cluster import Cluster, SimulationError, run
 from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
@@ -51,6 +53,14 @@ def test_scenario_satisfies_all_invariants(scenario: str, seeds: range) -> None:
     assert happened["heights"] >= SEEDS_PER_TEST
     for name in REQUIRED_EVENTS.get(scenario, ()):
         assert happened.get(name), f"{scenario} no longer exercises this event: {name}"
+
+
+@pytest.mark.parametrize("seed", sweep(range(SEEDS_PER_TEST)))
+def test_invariants_hold_when_cluster_time_follows_the_clocks(seed, monkeypatch):
+    # The workload records no feature level, which would bring these rules.
+    monkeypatch.setattr(State, "follows_clocks", True)
+    for scenario in ("clocks", "byzantine", "twins", "leases", "crash", "snapshot"):
+        assert run(scenario, seed).counts.by_name["heights"]
 
 
 # Events that each scenario must produce, or it would test nothing.
