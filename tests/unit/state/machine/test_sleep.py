@@ -40,7 +40,8 @@ def test_the_flag_keeps_the_reason_and_ends_with_the_next_phase():
     slept = VmSlept(**said, is_asleep=True, reserved_percent=25)
 
     def report(event):
-        chain.height(judged(event.topic.value, event_op(event, VM_ID), author=1, at_ms=next(times_ms)))
+        at = next(times_ms)
+        chain.height(judged(event.topic.value, event_op(event, VM_ID), author=1, at_ms=at, seq=at, prev=bytes(32)))
         return View(chain.state, None).vm(VM_ID)
 
     report(ready)

@@ -33,10 +33,12 @@ async def test_endless_reads_take_turns_with_a_small_one_and_can_be_cancelled(tm
         disk = FakeDisk("root", b"data") if vm_id == "small" else EndlessDisk()
         yield Capture(disks=[disk], taken_ms=1, pause_ms=0, token="t")
 
-    async def no_secrets(_record):
+    async def find_nothing(_record):
         return None
 
-    context = SimpleNamespace(hypervisor=SimpleNamespace(capture=capture), secrets=SimpleNamespace(find=no_secrets))
+    context = SimpleNamespace(
+        hypervisor=SimpleNamespace(capture=capture), secrets=SimpleNamespace(find=find_nothing), check_disks=find_nothing
+    )
     stager, reading = staging.Stager(context, lambda: 1 << 40), set()
 
     async def stage(vm_id):
