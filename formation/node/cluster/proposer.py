@@ -112,6 +112,8 @@ def check_approvals_usable(reads: NodeQueries) -> None:
     features, since = reads.state.replica.state.features, VoterApproved.since
     if not features.has(since):
         raise ConflictError(needs_version(VoterApproved.verb, since, features.older_than(since).values()), hint=UPGRADE_HINT)
+    # The write itself also considers versions that are not final yet.
+    reads.state.view.check_known(VoterApproved)
 
 
 async def obstacle_to(reads: NodeQueries, change: PendingChange) -> Obstacle | None:
