@@ -23,7 +23,7 @@ from formation.state.store.interface import NewerStoreError, Record
 from formation.state.store.salvage import Salvage
 
 _KEPT_AFTER_GAP = SPINE_RECORDS | {JournalKind.VOTES, JournalKind.FINAL, JournalKind.FREEZE}
-_UPGRADE_HINT = "upgrade formation on this node"
+_UPGRADE_HINT = "upgrade Formation on this node"
 # Where a checkpoint's metadata counts the records with which its journal begins.
 _BASE_COUNT_INDEX = 3
 

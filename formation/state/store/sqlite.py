@@ -149,7 +149,7 @@ class SqliteView:
         if done - known:
             raise NewerStoreError(
                 f"state store {self.path} has schema {max(done - known)}, this version knows {max(known)}",
-                hint="upgrade formation on this node",
+                hint="upgrade Formation on this node",
             )
         notes: list[str] = []
         for migration in self._migrations:
