@@ -1,6 +1,6 @@
 """Reads a captured disk from QEMU's NBD server. All methods block.
 
-The server is untrusted, so every length is bounded. One block is read at a time: QEMU before 9.2 aborts when two reads of a
+The server is untrusted, so every length is bounded. One batch is read at a time: QEMU before 9.2 aborts when two reads of a
 copy-before-write snapshot overlap.
 
 QEMU 7.2 answers from the live disk instead of the scratch file when a request has a saved cluster before an unsaved one (a
@@ -33,6 +33,8 @@ _WINDOW_SIZE_BYTES = GIB // 4
 _CLUSTER_SIZE_BYTES = 64 * KIB
 # QEMU sends at most 1 MiB of extents.
 _CHUNK_SIZE_MAX_BYTES = 1024 * 1024 + 4
+# With a round trip for each block, the threads that encrypt would wait for a third of their time.
+_BATCH_BLOCK_COUNT = 8
 _RECEIVE_SIZE_BYTES = BLOCK_SIZE_BYTES + KIB
 # Shorter runs of changed blocks are read without looking for holes in them.
 _LONG_RUN_BLOCK_COUNT = 16
@@ -44,12 +46,19 @@ _DIRTY = 1
 _ZERO = 2
 
 
+class _ReadAhead(threading.local):
+    """The rest of a thread's last batch."""
+
+    def __init__(self) -> None:
+        self.blocks: dict[int, list[memoryview]] = {}
+
+
 class NbdDisk:
     """A `DiskSource` behind an NBD connection, of which it takes ownership. Call `prepare` first.
 
     Args:
       bitmap: the exported dirty bitmap that lists the changed blocks; empty to read all data.
-      check: called before each read; raises `HostError` to abandon the capture.
+      check: called before each batch; raises `HostError` to abandon the capture.
       saved_blocks: yields the blocks that have data in the scratch file, in ascending order.
     """
 
@@ -71,6 +80,7 @@ class NbdDisk:
         self._saved_blocks = saved_blocks
         self._sock = sock
         self._unread = memoryview(b"")
+        self._ahead = _ReadAhead()
         self._lock = threading.Lock()
         self._runs: list[range] = []
         self._data_runs = self._runs
@@ -115,23 +125,31 @@ class NbdDisk:
 
     def read(self, block: int) -> bytes:
         """See `DiskSource`."""
-        at = block * BLOCK_SIZE_BYTES
-        size_bytes = min(BLOCK_SIZE_BYTES, self.size_bytes - at)
         if self._is_hole(block):
-            return ZERO_BLOCK[:size_bytes]
-        self._check()
-        end = at + size_bytes
-        awaited = {start: min(_CLUSTER_SIZE_BYTES, end - start) for start in range(at, end, _CLUSTER_SIZE_BYTES)}
+            return ZERO_BLOCK[: self.size_bytes - block * BLOCK_SIZE_BYTES]
+        if block not in self._ahead.blocks:
+            self._check()
+            following = range(block + 1, block - block % _BATCH_BLOCK_COUNT + _BATCH_BLOCK_COUNT)
+            self._ahead.blocks = self._read_blocks([block, *(each for each in following if _is_in(self._data_runs, each))])
+        return b"".join(self._ahead.blocks.pop(block))
+
+    def _read_blocks(self, blocks: list[int]) -> dict[int, list[memoryview]]:
+        """Return the clusters of each block."""
+        offsets = {
+            block: range(block * BLOCK_SIZE_BYTES, min((block + 1) * BLOCK_SIZE_BYTES, self.size_bytes), _CLUSTER_SIZE_BYTES)
+            for block in blocks
+        }
+        awaited = {start: min(_CLUSTER_SIZE_BYTES, self.size_bytes - start) for each in offsets.values() for start in each}
         clusters: dict[int, memoryview] = {}
         with self._talking():
             self._send(Command.READ, awaited.items(), flags=_DONT_FRAGMENT)
             while awaited:
-                reply = memoryview(self._receive_reply(ChunkType.OFFSET_DATA))
+                reply = self._receive_reply(ChunkType.OFFSET_DATA)
                 start, data = int.from_bytes(reply[:8]), reply[8:]
                 if awaited.pop(start, None) != len(data):
                     raise self._invalid("another block")
                 clusters[start] = data
-        return b"".join(clusters[start] for start in sorted(clusters))
+        return {block: [clusters[start] for start in starts] for block, starts in offsets.items()}
 
     def close(self) -> None:
         """End the connection, and with it any call in another thread."""
@@ -214,7 +232,7 @@ class NbdDisk:
         for at in range(start, end, _WINDOW_SIZE_BYTES):
             self._request(Command.TRIM, at, min(_WINDOW_SIZE_BYTES, end - at), ChunkType.NONE)
 
-    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> bytes:
+    def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> memoryview:
         self._send(command, [(at, size_bytes)])
         return self._receive_reply(expected)
 
@@ -223,33 +241,37 @@ class NbdDisk:
         requests = (nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, handle, *each) for handle, each in enumerate(extents))
         self._sock.sendall(b"".join(requests))
 
-    def _receive_reply(self, expected: ChunkType) -> bytes:
+    def _receive_reply(self, expected: ChunkType) -> memoryview:
         """Return the payload of a reply, which has one chunk for each request that we make."""
         head = self._receive(nbd.SIMPLE_REPLY.size)
         if expected is ChunkType.NONE and head == nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, 0):
-            return b""
+            return memoryview(b"")
         if int.from_bytes(head[:4]) != nbd.CHUNK_MAGIC:
             raise self._invalid("an unexpected reply")
         _, chunk_flags, kind, _, length = nbd.CHUNK.unpack(head + self._receive(nbd.CHUNK.size - len(head)))
         if length > _CHUNK_SIZE_MAX_BYTES:
             raise self._invalid("an oversized reply")
-        data = self._receive(length)
+        data = self._receive_view(length)
         if kind != expected or not chunk_flags & _DONE:
             # An error chunk has a number and a length before its text.
-            why = printable(data[6:206])
+            why = printable(bytes(data[6:206]))
             raise HostError(
                 f"QEMU could not preserve disk {self.name} for the capture: {why}", hint="free space on the node's disk"
             )
         return data
 
     def _receive(self, size_bytes: int) -> bytes:
-        # Reading ahead takes a block's replies in a few system calls, each of which gives up the GIL.
-        while len(self._unread) < size_bytes:
-            if not (data := self._sock.recv(_RECEIVE_SIZE_BYTES)):
+        return bytes(self._receive_view(size_bytes))
+
+    def _receive_view(self, size_bytes: int) -> memoryview:
+        pieces = []
+        while size_bytes:
+            # Reading ahead takes a batch's replies in a few system calls, each of which gives up the GIL.
+            if not (unread := self._unread or memoryview(self._sock.recv(_RECEIVE_SIZE_BYTES))):
                 raise ConnectionResetError
-            self._unread = memoryview(b"".join((self._unread, data)) if self._unread else data)
-        wanted, self._unread = self._unread[:size_bytes], self._unread[size_bytes:]
-        return bytes(wanted)
+            pieces.append(unread[:size_bytes])
+            self._unread, size_bytes = unread[size_bytes:], size_bytes - len(pieces[-1])
+        return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
 
     def _invalid(self, what: str) -> HostError:
         return HostError(f"QEMU sent {what} for disk {self.name}", hint="see the node's log")
