@@ -37,6 +37,7 @@ _NON_ROOT_SIZE_MAX_BYTES = PAYLOAD_SIZE_MAX_BYTES + 4096
 
 # Format, level, index, and a bitmap of the slots that have a child.
 _FIXED = struct.Struct(">BBIQ")
+_FULL = (1 << SLOT_COUNT) - 1
 
 
 class Position(NamedTuple):
@@ -114,7 +115,6 @@ def decode_header(data: bytes, expected: Position | None = None) -> Header:
         raise DecodeError("backup object: invalid header")
     if expected is not None and position != expected:
         raise DecodeError(f"backup object: found {tuple(position)} at position {tuple(expected)} of the tree")
-    slots = (slot for slot in range(bitmap.bit_length()) if bitmap >> slot & 1)
-    starts = range(_FIXED.size, size_bytes, OBJECT_ID_SIZE_BYTES)
-    children = {slot: data[start : start + OBJECT_ID_SIZE_BYTES] for slot, start in zip(slots, starts, strict=True)}
+    slots = [slot for slot in range(bitmap.bit_length()) if bitmap >> slot & 1] if bitmap != _FULL else range(SLOT_COUNT)
+    children = dict(zip(slots, struct.unpack_from(f"{OBJECT_ID_SIZE_BYTES}s" * len(slots), data, _FIXED.size), strict=True))
     return Header(position, children, size_bytes)

@@ -16,7 +16,7 @@ import os
 import shutil
 import threading
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -103,6 +103,10 @@ class ObjectStore:
             except FileNotFoundError:
                 return False
             return True
+
+    def absent(self, ids: Collection[bytes]) -> set[bytes]:
+        """Return those of the objects that are not stored."""
+        return set(itertools.filterfalse(self.has, ids))
 
     def get(self, object_id: bytes) -> bytes:
         """Return a verified object. Raises `NotFoundError` if it is absent, unreadable or damaged; a damaged one is removed."""
@@ -226,8 +230,9 @@ class ObjectStore:
         # A collision of 64-bit marks can only keep garbage.
         marks = [array("Q") for _ in _SHARDS]
 
-        def keep(object_id: bytes) -> None:
-            marks[object_id[0] >> 4].append(_mark_of(object_id))
+        def keep(ids: Collection[bytes]) -> None:
+            for object_id in ids:
+                marks[object_id[0] >> 4].append(_mark_of(object_id))
 
         tree.mark(self, keep_roots, keep, index_only=False)
         tree.mark(self, index_only_roots, keep, index_only=True)
@@ -355,12 +360,13 @@ class ObjectStore:
                     self._unreported_loss = exc
                     self._remove(object_id)
                     raise
+        for shard in {object_id.hex()[0] for object_id, _ in batch}:
+            os.makedirs(self._shard_path(shard), exist_ok=True)
         # Renaming between the flushes would make each of them commit the file system's journal.
         for object_id, path in batch:
             with self._lock:
                 if self._incoming.get(object_id) == path:
                     final_path = self._final_path(object_id)
-                    os.makedirs(os.path.dirname(final_path), exist_ok=True)
                     os.rename(path, final_path)
                     del self._incoming[object_id]
                     self._unsynced.add(os.path.dirname(final_path))

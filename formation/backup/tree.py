@@ -31,6 +31,14 @@ class Objects(Pages, Protocol):
         ...
 
 
+class Searchable(Objects, Protocol):
+    """The part that finds missing objects."""
+
+    def absent(self, ids: Collection[bytes]) -> set[bytes]:
+        """Return those of a page's children that are not stored."""
+        ...
+
+
 class ObjectSource(Pages, Protocol):
     """The part that a restore uses."""
 
@@ -61,7 +69,7 @@ class _Visit(NamedTuple):
 class MissingCursor:
     """Finds the absent objects of a tree. It continues where it stopped, so a whole fetch reads each page once."""
 
-    def __init__(self, objects: Objects, root: bytes, complete: Collection[bytes], *, index_only: bool) -> None:
+    def __init__(self, objects: Searchable, root: bytes, complete: Collection[bytes], *, index_only: bool) -> None:
         self._objects = objects
         self._index_only = index_only
         self._stack = [] if root in complete and objects.has(root) else [_Visit(root, ROOT, complete)]
@@ -88,11 +96,15 @@ class MissingCursor:
         if visit.position.level == LEAF_LEVEL and self._index_only:
             return True
         complete = _children_by_position(self._objects, visit.complete, visit.position)
+        if visit.position.level == LEAF_LEVEL:
+            absent = self._objects.absent(set(children.values()).difference(complete.get(BLOCK, ())))
+            self._stack.extend(_Visit(child, BLOCK, ()) for child in reversed(children.values()) if child in absent)
+            return True
         for slot, child in reversed(children.items()):
             position = visit.position.child(slot)
             others = complete.get(position, ())
             if child not in others:
-                self._stack.append(_Visit(child, position, () if position == BLOCK else others))
+                self._stack.append(_Visit(child, position, others))
         return True
 
 
@@ -114,12 +126,11 @@ def walk(objects: Objects, root: bytes, *, index_only: bool) -> Iterator[bytes]:
                 stack.extend((child, position.child(slot)) for slot, child in reversed(children.items()))
 
 
-def mark(objects: Objects, roots: Iterable[bytes], keep: Callable[[bytes], None], *, index_only: bool) -> None:
-    """Call `keep` with every id that the roots reach. Absent and malformed pages end their branch."""
+def mark(objects: Objects, roots: Iterable[bytes], keep: Callable[[Collection[bytes]], None], *, index_only: bool) -> None:
+    """Call `keep` with batches of the ids that the roots reach. Absent and malformed pages end their branch."""
 
     def visit(ids: Collection[bytes], position: Position) -> None:
-        for object_id in ids:
-            keep(object_id)
+        keep(ids)
         if position != BLOCK and not (index_only and position.level == LEAF_LEVEL):
             for child_position, children in _children_by_position(objects, ids, position).items():
                 visit(children, child_position)
@@ -133,6 +144,9 @@ def _children_by_position(objects: Objects, pages: Iterable[bytes], position: Po
         try:
             children = decode_header(objects.get(page), position).children
         except (NotFoundError, DecodeError):
+            continue
+        if position.level == LEAF_LEVEL:
+            found.setdefault(BLOCK, set()).update(children.values())
             continue
         for slot, child in children.items():
             found.setdefault(position.child(slot), set()).add(child)

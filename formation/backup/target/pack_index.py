@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,6 +14,8 @@ from formation.backup.objects import object_id
 from formation.backup.target.pack import Packed
 from formation.core.errors import HostError, NotFoundError
 
+# SQLite before 3.32 takes at most 999 values in a statement.
+_ROW_COUNT_MAX = 128
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA journal_mode = WAL;
@@ -40,7 +43,7 @@ class PackIndex:
     """Its methods raise `HostError`, and delete the file if it is damaged."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._lock = path, threading.Lock()
+        self._path, self._lock = path, threading.RLock()
         with self._locked():
             self._db = sqlite3.connect(path, check_same_thread=False)
             self._db.executescript(_SCHEMA)
@@ -53,6 +56,11 @@ class PackIndex:
     def has(self, object_id: bytes) -> bool:
         """Whether a pack has the object."""
         return bool(self._query("SELECT 1 FROM objects WHERE id = ?", object_id))
+
+    def absent(self, ids: Collection[bytes]) -> set[bytes]:
+        """Return those of the objects that no pack has."""
+        query = "SELECT column1 FROM (VALUES {}) WHERE NOT EXISTS (SELECT 1 FROM objects WHERE id = column1)"
+        return {key for (key,) in self._query_rows(query, [(key,) for key in ids])}
 
     def get(self, wanted: bytes, /) -> bytes:
         """Return an index page, or raise `NotFoundError`."""
@@ -75,7 +83,7 @@ class PackIndex:
         with self._locked(), self._db:
             self._db.execute("DELETE FROM packs WHERE name = ?", (name,))
             number = self._db.execute("INSERT INTO packs VALUES (NULL, ?, ?)", (name, stored_bytes)).lastrowid
-            self._db.executemany("INSERT INTO objects VALUES (?2, ?1, ?3, ?4, ?5)", ((number, *entry) for entry in entries))
+            self._query_rows("INSERT INTO objects VALUES {}", [(key, number, *rest) for key, *rest in entries])
 
     def drop_pack(self, name: str) -> None:
         """Forget a pack."""
@@ -96,15 +104,28 @@ class PackIndex:
         """Start a garbage collection."""
         self._query("DELETE FROM marks")
 
-    def mark(self, object_id: bytes) -> None:
-        """Note that a backup needs an object."""
-        self._query("INSERT OR IGNORE INTO marks VALUES (?)", object_id)
+    def mark(self, ids: Collection[bytes]) -> None:
+        """Note that a backup needs these objects."""
+        self._query_rows("INSERT OR IGNORE INTO marks VALUES {}", [(key,) for key in ids])
+
+    def marked_bytes(self) -> dict[str, int]:
+        """Return the size of the marked objects of each pack that has any."""
+        return dict(self._query("SELECT name, sum(size) FROM packs JOIN objects USING (pack) WHERE id IN marks GROUP BY pack"))
 
     def marked_in(self, name: str) -> dict[bytes, int]:
         """Return the sizes of a pack's marked objects, by id."""
         return dict(
             self._query("SELECT id, size FROM packs JOIN objects USING (pack) JOIN marks USING (id) WHERE name = ?", name)
         )
+
+    def _query_rows(self, query: str, rows: Sequence[Sequence[object]]) -> list[Any]:
+        """Run a query with rows in place of its `{}`. One statement for each row would take several times as long."""
+        found = []
+        for start in range(0, len(rows), _ROW_COUNT_MAX):
+            batch = rows[start : start + _ROW_COUNT_MAX]
+            placeholders = ",".join([f"({','.join('?' * len(batch[0]))})"] * len(batch))
+            found += self._query(query.format(placeholders), *chain.from_iterable(batch))
+        return found
 
     def _query(self, query: str, *values: object) -> list[Any]:
         with self._locked():

@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from formation.backup import objects, tree
@@ -18,12 +19,14 @@ from formation.backup.parallel import map_in_threads
 from formation.backup.target.pack import OBJECT_COUNT_MAX, PACK_SIZE_BYTES, Pack, decode_pack, encode_pack, parse_pack_name
 from formation.backup.target.pack_index import PackIndex, Place
 from formation.backup.target.storage import PARTIAL_SUFFIX, Storage
-from formation.core.errors import NotFoundError
+from formation.core.errors import HostError, NotFoundError
 from formation.core.units import MIB
 
 DAMAGED_SUFFIX = ".damaged"
 """Marks a pack whose table cannot be trusted, also for a reader without this node's index."""
 UPLOAD_COUNT_MAX = 2
+# Enough for another thread to update the index.
+OFFER_WAIT_S = 0.05
 # Reading this much in vain takes about as long as another request.
 GAP_MAX_BYTES = MIB
 # A pack is rewritten once most of it is garbage, so packs take at most twice the size of their data.
@@ -44,6 +47,7 @@ class Packs:
         self.sent_bytes = 0
         self._storage, self._folder, self._check = storage, folder, check
         self._lock = threading.Lock()
+        self._is_closed = False
         self._pending: dict[bytes, bytes] = {}
         self._pending_bytes = 0
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
@@ -54,6 +58,8 @@ class Packs:
 
     def close(self) -> None:
         """Wait for the uploads in progress."""
+        with self._lock:
+            self._is_closed = True
         self._pool.shutdown(cancel_futures=True)
         self.index.close()
 
@@ -86,6 +92,10 @@ class Packs:
         """Whether the object is stored, or will be after `flush`."""
         return object_id in self._pending or self.index.has(object_id)
 
+    def absent(self, ids: Collection[bytes]) -> set[bytes]:
+        """Return those of the objects that `has` rejects."""
+        return self.index.absent([key for key in ids if key not in self._pending])
+
     def get(self, object_id: bytes) -> bytes:
         """Return an index page, or raise `NotFoundError`."""
         return self._pending.get(object_id) or self.index.get(object_id)
@@ -112,11 +122,32 @@ class Packs:
         """Store an object that the caller has verified."""
         self._check()
         with self._lock:
-            self._pending[object_id] = data
-            self._pending_bytes += len(data)
-            self.sent_bytes += len(data)
-            if self._pending_bytes >= PACK_SIZE_BYTES or len(self._pending) >= OBJECT_COUNT_MAX:
-                self._start_upload()
+            self._add(object_id, data)
+
+    def offer(self, object_id: bytes, data: bytes) -> None:
+        """Store a verified object if that needs no wait for the target. It never fails: `add` or `flush` meets any error."""
+        if not self._lock.acquire(timeout=OFFER_WAIT_S):
+            return
+        try:
+            with suppress(HostError):
+                if not (self._is_closed or (self._is_full() and self._is_busy()) or self.has(object_id)):
+                    self._add(object_id, data)
+        finally:
+            self._lock.release()
+
+    def _add(self, object_id: bytes, data: bytes) -> None:
+        if self._is_full():
+            self._start_upload()
+        self._pending[object_id] = data
+        self._pending_bytes += len(data)
+        self.sent_bytes += len(data)
+
+    def _is_full(self) -> bool:
+        return self._pending_bytes >= PACK_SIZE_BYTES or len(self._pending) >= OBJECT_COUNT_MAX
+
+    def _is_busy(self) -> bool:
+        """Whether another upload would wait, or meet the failure of an earlier one."""
+        return len(self._uploads) >= UPLOAD_COUNT_MAX and not (self._uploads[0].done() and self._uploads[0].exception() is None)
 
     def sync(self) -> None:
         """Do nothing, so that small trees share a pack. Only `flush` makes objects durable."""
@@ -163,7 +194,8 @@ class Packs:
         """Delete what these whole trees do not need. A pack goes only when the target has its live objects elsewhere."""
         self.index.clear_marks()
         tree.mark(self, roots, self.index.mark, index_only=False)
-        live = {name: (sum(self.index.marked_in(name).values()), size) for name, size in self.index.packs().items()}
+        marked = self.index.marked_bytes()
+        live = {name: (marked.get(name, 0), size) for name, size in self.index.packs().items()}
         self._delete([*self._partial, *(name for name, (live_bytes, _) in live.items() if not live_bytes)])
         self._partial = []
         sparse = {name for name, (live_bytes, size_bytes) in live.items() if 0 < live_bytes < size_bytes * LIVE_SHARE_MIN}

@@ -28,6 +28,7 @@ from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.core.model.volume import VolumeRecord
 from formation.node.backups.peer_jobs import request_job, serve_jobs
 from formation.node.queries.node import NodeQueries
+from formation.vmm.copies.stores import OnPut
 
 PROTOCOL = "/formation/backup-source/1"
 # A box for each of the owner's two keys.
@@ -63,15 +64,19 @@ class Sources:
         serve_jobs(reads, PROTOCOL, self._serve)
         reads.vmm.copies.transfer.allow_readers(self._may_read)
 
-    async def volumes(self, app: AppRecord, release: AppRelease) -> tuple[SavedVolume, ...]:
-        """Take points of an app's volumes. One that was never used, or that is unused and has no point, is left out."""
+    async def volumes(self, app: AppRecord, release: AppRelease, on_put: OnPut) -> tuple[SavedVolume, ...]:
+        """Take points of an app's volumes. One that was never used, or that is unused and has no point, is left out.
+
+        `on_put` gets the objects that this node stores for them meanwhile, which saves reading and verifying those again.
+        """
         state, used = self._reads.state, {name for service in release.services for name in service.spec.named_volumes}
         volumes = [each for name in sorted({*used, *app.volumes}) if (each := state.view.volume(app.owner, name))]
         taken = {}
         for vm_id in sorted({volume.vm_id for volume in volumes if volume.taken_ms}):
             if (claim := state.view.claim(vm_id)) is None:
                 raise ConflictError("one of its VMs is not placed on a node", hint=f"formation vm show {vm_id}")
-            response = await self._request(claim.node_id, SourceRequest("point", app.owner, vm_id), POINT_TIMEOUT_S)
+            with self._reads.vmm.copies.stores.following(vm_id, on_put):
+                response = await self._request(claim.node_id, SourceRequest("point", app.owner, vm_id), POINT_TIMEOUT_S)
             taken[vm_id] = PointRef(vm_id, decode(response, PointRef).number)
             if claim.node_id != self._reads.node_id:
                 await state.catch_up()

@@ -79,7 +79,7 @@ class Upload:
             each.spec.secrets: await self.sources.secrets(app.owner, each) for each in release.services if each.spec.secrets
         }
         self._report("reading its volumes for")
-        volumes = await self.sources.volumes(app, release)
+        volumes = await self.sources.volumes(app, release, packs.offer)
         taken_ms, images = self.reads.clock.now_ns() // NS_PER_MS, {}
         async with AsyncExitStack() as pins:
             for volume in volumes:
