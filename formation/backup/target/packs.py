@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -49,6 +49,8 @@ class Packs:
         self._lock = threading.Lock()
         self._is_closed = False
         self._pending: dict[bytes, bytes] = {}
+        self._by_thread: defaultdict[int, list[bytes]] = defaultdict(list)
+        """The pending ids. A thread writes one leaf page at a time, and a restore reads that page's blocks together."""
         self._pending_bytes = 0
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
         self._uploads: deque[Future[None]] = deque()
@@ -139,6 +141,7 @@ class Packs:
         if self._is_full():
             self._start_upload()
         self._pending[object_id] = data
+        self._by_thread[threading.get_ident()].append(object_id)
         self._pending_bytes += len(data)
         self.sent_bytes += len(data)
 
@@ -163,9 +166,10 @@ class Packs:
     def _start_upload(self) -> None:
         if len(self._uploads) >= UPLOAD_COUNT_MAX:
             self._uploads.popleft().result()
-        pack, pieces = encode_pack(self._pending, os.urandom(12))
+        pack, pieces = encode_pack({key: self._pending[key] for ids in self._by_thread.values() for key in ids}, os.urandom(12))
         self.index.put_pack(pack.name, pack.size_bytes, decode_pack(pack, pieces[0], pack.size_bytes))
         self._pending, self._pending_bytes = {}, 0
+        self._by_thread.clear()
         self._uploads.append(self._pool.submit(self._storage.write, self._path(pack.name), pieces))
 
     def read(self, ids: Iterable[bytes], *, without: Collection[str] = ()) -> dict[bytes, bytes]:

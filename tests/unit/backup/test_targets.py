@@ -145,7 +145,8 @@ def test_a_stalled_target_neither_holds_up_a_point_nor_fills_the_memory(site, mo
     monkeypatch.setattr(site.storage, "write", lambda *arguments: resumed.wait(10) and write(*arguments))
     with site.opened() as repository:
         blocks = offer_blocks(repository.packs, [0, *range(300)])
-        assert len(rest := repository.packs.absent(blocks)) == 296
+        rest = repository.packs.absent(blocks)
+        assert len(rest) == 296
         resumed.set()
         for key in rest:
             repository.packs.add(key, blocks[key])
@@ -165,6 +166,16 @@ def test_a_failed_upload_of_offered_objects_fails_the_backup_and_not_the_point(s
             repository.packs.flush()
     offer_blocks(repository.packs, range(9, 15))
     assert site.storage.changes_left == -1
+
+
+def test_a_restore_downloads_the_blocks_of_concurrent_writers_once(tmp_path, monkeypatch):
+    site, data, sizes = Site(tmp_path), Random(0).randbytes(3 * 64 * BLOCK_SIZE_BYTES), []
+    with site.opened() as repository:
+        (root,) = repository.add_image("image", {"file": data}).values()
+        repository.packs.flush()
+        monkeypatch.setattr(site.storage, "read", lambda *at, read=site.storage.read: sizes.append(at[2]) or read(*at))
+        restore_disk(PackReader(repository.packs), KEY.keyring, root, FILE_DISK, tmp_path / "restored")
+    assert len(data) < sum(sizes) < 1.1 * len(data)
 
 
 def test_every_backup_survives_an_interruption_at_any_change(site):
