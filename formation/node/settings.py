@@ -196,7 +196,7 @@ def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSetting
     if key_file and given and _absolute(key_file).resolve().is_relative_to(_absolute(given).resolve()):
         raise UsageError(
             "node.ingress_acme_eab_key_file is inside node.ingress_certificates, which the ingress proxy can read",
-            hint="move the key file to another directory",
+            hint="move the key file to another directory, and change that setting",
         )
     return IngressSettings(
         is_on=INGRESS_ROLE in _roles(value("roles")),

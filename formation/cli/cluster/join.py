@@ -267,7 +267,8 @@ def _stage_inviter(setup: Setup, path: Path, account_key: bytes) -> None:
     from formation.core.files.user_file import read_user_text
     from formation.core.ids import account_id_of
 
-    noted = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="remove the file") if exists(path) else ""
+    hint = "remove the file, and check that you still trust the accounts in node.admins"
+    noted = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint) if exists(path) else ""
     setup.stage("inviter", path, "".join(f"{each}\n" for each in sorted({*noted.split(), account_id_of(account_key)})))
 
 

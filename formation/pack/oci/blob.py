@@ -76,7 +76,7 @@ class SpaceMeter:
             raise HostError(
                 f"not enough disk space for {self._what}: {self._directory.parent} has "
                 f"{format_size(max(0, free_bytes))} available",
-                hint="free some space, or move the node's cache directory",
+                hint="free some space, or set node.cache_dir to a directory on another disk",
             )
         self._known_bytes = self._size_bytes + _SPACE_STEP_BYTES
 

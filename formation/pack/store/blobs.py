@@ -254,7 +254,7 @@ class BlobStore:
             raise HostError(
                 f"not enough disk space in {self._root}: {format_size(free)} free, the image needs "
                 f"{format_size(size_bytes + DISK_RESERVE_BYTES)}",
-                hint="free some space, or move the node's data directory",
+                hint="free some space, or move the node's data directory as docs/operations.md describes",
             )
 
     @contextmanager

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from formation.cli.actions.identity import Identity
-from formation.cli.cluster.join import _check_settings
+from formation.cli.cluster.join import _check_settings, _stage_inviter
 from formation.core.config import load_settings
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import FormationError, HostError
@@ -175,3 +175,25 @@ def test_a_file_in_the_way_of_the_api_is_moved_away(tmp_path, name, use):
     assert "move the file" in caught.value.hint
     (tmp_path / name).rename(tmp_path / "away")
     use(tmp_path / name)
+
+
+def test_a_damaged_list_of_inviters_is_removed(tmp_path):
+    path, setup = tmp_path / "inviters", SimpleNamespace(stage=lambda _, path, text: path.write_text(text))
+    path.write_bytes(b"x" * (1 << 22))
+    with pytest.raises(FormationError) as caught:
+        _stage_inviter(setup, path, signed_values.KEYS[0].public_key)
+    assert "remove the file" in caught.value.hint
+    path.unlink()
+    _stage_inviter(setup, path, signed_values.KEYS[0].public_key)
+    assert path.read_text().split() == [signed_values.KEYS[0].account_id]
+
+
+def test_a_key_that_the_ingress_could_read_is_moved(home, data):
+    path = home / "certificates/eab.key"
+    path.parent.mkdir()
+    path.write_text("a2V5")
+    flags = {"ingress": True, "ingress_certificates": str(path.parent), "ingress_acme_eab_key_id": "id"}
+    with pytest.raises(FormationError) as caught:
+        start(home, **flags, ingress_acme_eab_key_file=str(path))
+    assert "move the key file to another directory, and change that setting" in caught.value.hint
+    start(home, **flags, ingress_acme_eab_key_file=str(path.rename(home / "eab.key")))

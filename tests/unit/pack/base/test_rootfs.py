@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import struct
 from pathlib import Path
 
@@ -141,6 +142,14 @@ def test_packages_are_downloaded_once(tmp_path: Path, tools: Path) -> None:
     assert entries["base/usr/bin/env"].data == b"../../bin/busybox"
     assert entries["formation/agent"].data == b"agent\n"
     assert entries["init"].data.startswith(b"#!/base/bin/busybox sh\n")
+
+
+@pytest.mark.parametrize("name", ["cache", "cache/packages"])
+def test_a_removed_cache_is_downloaded_again(tmp_path: Path, tools: Path, name: str) -> None:
+    before = prepare_base(tmp_path / "cache", report=print).initramfs_path.read_bytes()
+    shutil.rmtree(tmp_path / name)
+    assert prepare_base(tmp_path / "cache", report=print).initramfs_path.read_bytes() == before
+    assert (tmp_path / "downloads").read_text() == "run\nrun\n"
 
 
 @pytest.mark.parametrize("name", ["vmlinux", "initramfs.cpio", "sums.json"])

@@ -253,6 +253,8 @@ def test_invalid_stored_statement_is_an_error_and_is_kept(tmp_path: Path) -> Non
     with pytest.raises(HostError, match=f"cannot read provenance statement {path}:"):
         node.exchange.provenance(digest, manifest)
     assert path.read_bytes() == b"{"
+    path.unlink()
+    assert node.exchange.provenance(digest, manifest) == ()
 
 
 def test_a_layout_cannot_name_files_outside_itself(tmp_path: Path) -> None:
