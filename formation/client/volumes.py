@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from formation.client.node import Client, segment
-from formation.core.errors import ConflictError, NotFoundError, QuorumError
+from formation.core.errors import ConflictError, NotFoundError, QuorumError, UsageError
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 # A release waits for a guest's shutdown, or for a last point.
 RELEASE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.2
+# The node asks all others for their disks.
+LIST_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,6 +184,39 @@ class Volumes:
         holders = row["copy"]["holders"] if row["copy"] else ()
         best = min(nodes, key=lambda node: (node["node_id"] == row["node_id"], node["name"] not in holders, node["name"]))
         return str(best["node_id"])
+
+    def orphans(self) -> tuple[dict[str, Any], ...]:
+        """List this account's retained disks whose VM or volume the cluster has forgotten, the newest first."""
+        query = {"orphans_of": self._find_signer().account_id}
+        try:
+            rows = self._api.get("/v1/disks", query, timeout_s=LIST_TIMEOUT_S)["disks"]
+        except UsageError:
+            # Nodes before 0.3.0 reject the parameter.
+            return ()
+        return tuple(sorted((row for row in rows if row.get("sizes_gib")), key=lambda row: -row["written_ms"]))
+
+    def recover_from_disk(self, name: str, disk_id: str) -> Volume:
+        """Give a detached or forgotten volume the file of that name in retained disks. Its present file is retained.
+
+        Raises:
+          NotFoundError: this account has no such disks with that volume.
+          ConflictError: the volume is attached, or the disks are those of a VM that the cluster knows.
+        """
+        from formation.core.event.volumes import RestoredVolume, VolumesRestored
+
+        owner, rows = self._find_signer().account_id, self._api.get("/v1/disks", timeout_s=LIST_TIMEOUT_S)["disks"]
+        rows = [row for row in rows if (row["id"], row["owner"]) == (disk_id, owner) and name in row.get("sizes_gib", ())]
+        if len(rows) != 1:
+            message = (
+                f"{'more than one' if rows else 'no'} reachable node has disks {disk_id[:40]!r} with your volume {name[:64]!r}"
+            )
+            raise NotFoundError(message, hint="formation disk list")
+        (row,) = rows
+        if row["vm_id"] and all(each["id"] != disk_id for each in self.orphans()):
+            raise ConflictError(f"{disk_id} has the disks of a whole VM", hint=f"formation vm recover VM --disk {disk_id}")
+        restored = RestoredVolume(name=name, size_gib=max(1, row["sizes_gib"][name]), node_id=row["node_id"], disk_id=disk_id)
+        self._submit(VolumesRestored(volumes=(restored,)), owner)
+        return self.get(name)
 
     def recover_empty(self, name: str) -> Volume:
         """Give up the volume's file, which is retained, and its copy. A VM that lacks the file gets an empty volume."""

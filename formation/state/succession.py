@@ -7,7 +7,8 @@
    Its time is the last final time. Leases therefore expire at the successor's first height, as after any outage.
 3. The founder becomes the only voter, and admits the other survivors. Invitations and votes in progress are dropped.
 4. Everything else is kept, including the placements on lost nodes: they are what keeps a VM from starting with empty disks.
-5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement.
+5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement. A claim
+   that is not final may have lost to that placement, so it counts only if its node went on to report on the VM.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from msgspec.structs import replace
 
 from formation.core.codec import Hash, encode, sha256, verify_ed25519
 from formation.core.errors import HostError
+from formation.core.event import VmClaimed
 from formation.core.event.state import Seat
 from formation.core.failover import UNKNOWN_PLACEMENT, is_disposable
 from formation.core.ids import NetworkId, NodeId, node_id_of
@@ -140,8 +142,15 @@ def _apply_pending(state: State, last: LastState) -> int:
     state.height += HEIGHT_GAP - 1
     state.begin_height(height=state.height + 1, hash_=hash_, time_ms=state.time_ms, view=0, epoch=0)
     verdicts: list[str] = []
+    reported = {(op.node_id, op.object_id) for _, ops in last.pending for op in ops if not isinstance(op.event, VmClaimed)}
+
+    def is_doubtful_claim(op: ValidatedOp) -> bool:
+        if not isinstance(op.event, VmClaimed) or (op.node_id, op.object_id) in reported:
+            return False
+        return (cell := state.objects.find(VM, op.object_id)) is None or cell.placed is None
+
     for block_hash, ops in last.pending:
-        verdicts += state.apply_block(block_hash, ops, index=len(verdicts))
+        verdicts += state.apply_block(block_hash, [op for op in ops if not is_doubtful_claim(op)], index=len(verdicts))
     for lane in last.lanes:
         state.close_lane(lane)
     # Other nodes can only join from a checkpoint that the founder has signed, so one is due with the first operation.

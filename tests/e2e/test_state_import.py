@@ -1,5 +1,7 @@
 """Importing an older state export into a single real node loses no newer disks."""
 
+import json
+import re
 import shutil
 
 import pytest
@@ -56,3 +58,34 @@ def test_a_newer_volume_and_a_newer_vm_survive_an_import(tmp_path):
         formation("vm", "stop", "web")
         formation("disk", "export", "web", str(tmp_path / "web.tar"))
         assert "--yes" in formation("vm", "delete", "web", status=6).stderr
+
+
+def test_up_names_the_commands_that_bring_a_forgotten_app_back(tmp_path):
+    service = {"image": "hello", "volumes": ["data:/data", "./site:/site"], "x-formation": {"volume_size": "1GiB"}}
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/page").write_text("first\n")
+    (tmp_path / "compose.yaml").write_text(json.dumps({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}}))
+    up = ("up", "-f", str(tmp_path / "compose.yaml"))
+    with local_network(Draft("home", (("attic", ("/ip4/127.0.0.1/tcp/0",)),))) as network:
+        formation, (node,) = Commands(network), network.nodes
+        formation("image", "build", str(ROOT / "examples" / "hello"))
+        wait_for(lambda: formation("state", "checkpoint", status=None).returncode == 0, what="a checkpoint")
+        formation("state", "export", str(tmp_path / "yesterday"))
+        formation(*up, timeout_s=300)
+        formation("volume", "grow", "shop-data", "2GiB")
+        formation("exec", "shop-db", "--", "sh", "-c", "echo row >/data/row; echo edited >/site/page; sync")
+
+        network.stop()
+        shutil.move(node.folder / "state", tmp_path / "damaged")
+        manifest = str(network.folder / "network.toml")
+        formation("state", "import", str(tmp_path / "yesterday"), "--data-dir", str(node.folder), "--manifest", manifest)
+        network.start(node)
+        network.wait_until_meshed()
+        commands = re.findall(r"first run: formation ([^)]+)", formation(*up, status=2).stderr)
+        assert len(commands) == 2
+        for command in commands:
+            formation(*command.split())
+        formation(*up, timeout_s=300)
+        assert formation("exec", "shop-db", "--", "cat", "/data/row", "/site/page").stdout.split() == ["row", "edited"]
+        assert formation.json("volume", "show", "shop-data")["size_gib"] == 2
+        assert [disks["disks"] for disks in formation.json("disk", "list")] == [["root"]]

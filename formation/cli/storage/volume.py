@@ -227,6 +227,7 @@ def recover_volume(
     ] = "",
     empty: Annotated[bool, typer.Option("--empty", help="Start again without data.")] = False,
     yes: Yes = False,
+    disk: Annotated[str, typer.Option("--disk", metavar="ID", help="Use its file in these retained disks.")] = "",
 ) -> int:
     """Recover a named volume whose node is lost.
 
@@ -234,7 +235,13 @@ def recover_volume(
     """
     if empty and to:
         raise UsageError("--empty and --to exclude each other", hint="an empty volume goes wherever its next VM runs")
+    if disk and (empty or to):
+        raise UsageError("--disk excludes --empty and --to", hint="the volume stays on the node that has those disks")
     volumes = volumes_of(cli)
+    if disk:
+        volume = volumes.recover_from_disk(name, disk)
+        _report(cli, volume, f"volume {volume.name} continues on {volume.node} from {disk}")
+        return 0
     volume = volumes.get(name)
     if volume.state == "attached" and not empty and not volume.record["is_node_up"]:
         vm = volume.record["vm"]

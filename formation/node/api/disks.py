@@ -11,6 +11,7 @@ gets a response as to a request. For an export, frames with the archive follow, 
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -19,7 +20,7 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DeniedError, FormationError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, UnavailableError, UsageError
 from formation.core.grants import Role
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.intent import SignedIntent
@@ -31,12 +32,15 @@ from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
-from formation.vmm.disks.retained import DiskSet
+from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, SizedDiskSet
 from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, LocatedDiskSet
+from formation.vmm.disks.volumes import LEFT_BY_VOLUME
 
 log = structlog.get_logger(__name__)
 
 LIST_PROTOCOL = "/formation/disks/1"
+WITH_SIZES = b"\1"
+"""The request for `SizedDiskSet`s. Nodes before 0.3.0 ignore it, and send an empty one themselves."""
 PROTOCOL = "/formation/disk/1"
 EXPORT_VERB = "disk.export"
 REMOVE_VERB = "disk.remove"
@@ -86,19 +90,24 @@ class DiskApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/disks", self.get_disks),
+            ApiRoute("GET", "/v1/disks", self.get_disks, query=("orphans_of",)),
             ApiRoute("GET", "/v1/disks/{id}/export", self.get_export, answer=TAR, into_guest=True),
             ApiRoute("POST", "/v1/disks/{id}/remove", self.post_remove, body=DiskRemoval),
         )
 
-    async def get_disks(self, _: RouteRequest) -> RouteResponse:
-        """List the retained disks of all nodes. `unreachable` names the nodes that did not respond."""
+    async def get_disks(self, request: RouteRequest) -> RouteResponse:
+        """List the retained disks of all nodes. `unreachable` names the nodes that did not respond.
+
+        With an account in `orphans_of`, only live nodes are asked, for that account's data whose records the cluster has lost.
+        """
+        account = request.query.get("orphans_of")
         reads, limiter = self._reads, trio.CapacityLimiter(LIST_CONCURRENCY_MAX)
         found: dict[str, tuple[DiskSet, ...] | None] = {reads.node_id: await self._reads.vmm.disks.list()}
 
         async def query(node_id: NodeId) -> None:
             async with limiter:
-                found[node_id] = await self._list_of(node_id)
+                is_skipped = account is not None and not reads.vmm.copies.context.is_live(node_id)
+                found[node_id] = None if is_skipped else await self._list_of(node_id)
 
         async with trio.open_nursery() as nursery:
             for node in reads.state.view.nodes():
@@ -108,8 +117,13 @@ class DiskApi:
             {**msgspec.to_builtins(one), "node_id": node_id, "node": reads.node_name(node_id)}
             for node_id, sets in sorted(found.items())
             for one in sets or ()
+            if account is None or (one.owner == account and self._is_orphan(one))
         ]
         return {"disks": rows, "unreachable": sorted(reads.node_name(key) for key, sets in found.items() if sets is None)}
+
+    def _is_orphan(self, disks: DiskSet) -> bool:
+        # Until a cluster has been recovered, a volume leaves a file behind only when its owner gives that up.
+        return disks.reason == UNKNOWN_VM or (disks.reason == LEFT_BY_VOLUME and self._reads.manifest.predecessor is not None)
 
     async def get_export(self, request: RouteRequest) -> RouteResponse:
         """Export a retained set, or the disks of the stopped VM with this id, as a sparse tar archive.
@@ -203,15 +217,20 @@ class DiskApi:
     async def _list_of(self, node_id: NodeId) -> tuple[DiskSet, ...] | None:
         try:
             with trio.fail_after(LIST_TIMEOUT_S):
-                raw = await self._reads.p2p.request(node_id, LIST_PROTOCOL, b"", response_size_max_bytes=LIST_SIZE_MAX_BYTES)
+                raw = await self._reads.p2p.request(
+                    node_id, LIST_PROTOCOL, WITH_SIZES, response_size_max_bytes=LIST_SIZE_MAX_BYTES
+                )
+            with suppress(DecodeError):
+                return decode(raw, tuple[SizedDiskSet, ...])[:LISTED_COUNT_MAX]
             return decode(raw, tuple[DiskSet, ...])[:LISTED_COUNT_MAX]
         except (FormationError, trio.TooSlowError) as exc:
             log.debug("disk.list_failed", node_id=node_id, reason=str(exc))
             return None
 
-    async def _serve_list(self, _caller: NodeId, _request: bytes) -> bytes:
+    async def _serve_list(self, _caller: NodeId, request: bytes) -> bytes:
         # The same kind of information as in the VM records, which every peer can read.
-        return encode(sorted(await self._reads.vmm.disks.list(), key=lambda one: -one.written_ms)[:LISTED_COUNT_MAX])
+        sets = sorted(await self._reads.vmm.disks.list(), key=lambda one: -one.written_ms)[:LISTED_COUNT_MAX]
+        return encode(sets if request == WITH_SIZES else msgspec.convert(msgspec.to_builtins(sets), list[DiskSet]))
 
     async def _pass_on(self, node_id: NodeId, permit: bytes) -> ByteStream:
         """Send the permit to a node, and return the stream once the node has accepted it."""

@@ -47,6 +47,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "object": (str, "Id of the object that the event concerns."),
     "offset": (Annotated[int, msgspec.Meta(ge=0)], "Position in the output, in bytes."),
     "owner": (str, "Account id or node id."),
+    "orphans_of": (str, "Only this account's disks whose VM or volume the cluster has forgotten."),
     "peer": (str, "Node id, name or unique prefix."),
     "port": (str, "A port of the destination VM, such as `5432` or `53/udp`."),
     "prefix": (str, "Key prefix."),

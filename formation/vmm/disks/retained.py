@@ -87,6 +87,13 @@ class DiskSet(msgspec.Struct, frozen=True, kw_only=True):
     """The last write to any of them, in milliseconds since the Unix epoch."""
 
 
+class SizedDiskSet(DiskSet, frozen=True, kw_only=True):
+    """Adds what nodes before 0.3.0 cannot decode."""
+
+    sizes_gib: Annotated[dict[Text, Count], msgspec.Meta(max_length=NAME_COUNT_MAX)]
+    """The full size of each disk, by name."""
+
+
 def disk_id_of(*parts: object) -> str:
     """A stable id for whatever these parts identify."""
     return "disk-" + base64.b32encode(hashlib.sha256(repr(parts).encode()).digest())[:10].decode().lower()
@@ -116,24 +123,26 @@ def disk_sizes_gib(folder: Path) -> dict[str, int]:
 def describe(disk_id: str, origin: Origin, members: Iterable[Path]) -> DiskSet:
     """Describe a set for listing. Raises `OSError` if a member has just been removed, or the disk fails."""
     before, after = disk_file("*").split("*")
-    disks, snapshots, size_bytes, written_ns = [], [], 0, 0
+    disks, snapshots, size_bytes, written_ns = {}, [], 0, 0
     for member in members:
         is_snapshot = member.parent.name == SNAPSHOTS_FOLDER
         if is_snapshot:
             snapshots.append(member.name)
         else:
-            disks.append(member.name.removeprefix(before).removesuffix(after) if member.name.startswith(before) else ROOT_DISK)
+            name = member.name.removeprefix(before).removesuffix(after) if member.name.startswith(before) else ROOT_DISK
+            disks[name] = member.lstat().st_size // GIB
         for status in map(Path.lstat, member.iterdir() if is_snapshot else (member,)):
             size_bytes += status.st_blocks * _BLOCK_SIZE_BYTES
             written_ns = max(written_ns, status.st_mtime_ns)
-    return DiskSet(
+    return SizedDiskSet(
         id=disk_id,
         vm_id=origin.vm_id,
         name=origin.name,
         owner=origin.owner,
         fence=origin.fence,
         reason=origin.reason,
-        disks=tuple(disks[:NAME_COUNT_MAX]),
+        disks=tuple(disks)[:NAME_COUNT_MAX],
+        sizes_gib=dict(list(disks.items())[:NAME_COUNT_MAX]),
         snapshots=tuple(snapshots[:NAME_COUNT_MAX]),
         size_bytes=size_bytes,
         written_ms=written_ns // 1_000_000,
@@ -197,6 +206,11 @@ class RetainedDirectories:
         with disk_errors(target):
             (self.path(disk_id) / target.name).rename(target)
             sync_directory(target.parent)
+
+    def drop_file(self, disk_id: str, name: str) -> None:
+        """Delete one disk of a set, if it is there. Raises `HostError`."""
+        with disk_errors(folder := self.path(disk_id)):
+            (folder / disk_file(name)).unlink(missing_ok=True)
 
     def prune(self, disk_id: str, *, volumes: Collection[str], snapshots: Collection[str]) -> None:
         """Delete all of a set except these volumes and snapshots.

@@ -93,7 +93,7 @@ class DiskSets:
         self._evicted = evicted
         self._on_discarded = on_discarded
         self._sizes: dict[str, int] = {}
-        """The bytes of each retained set, which never change."""
+        """The bytes of each retained set."""
 
     async def list(self) -> tuple[DiskSet, ...]:
         """List all sets on this node."""
@@ -102,8 +102,9 @@ class DiskSets:
     async def retained_bytes(self) -> int:
         """Space that the retained directories take. The originals of migrations in progress do not count."""
         origins = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is None}
-        # A named volume's set is empty until its file arrives.
-        if origins.keys() != self._sizes.keys() or not all(self._sizes.values()):
+        # A named volume's set is empty until its file arrives, and that of an unknown VM can lose a volume.
+        may_change = not all(self._sizes.values()) or any(one.is_of_unknown_vm for one in origins.values())
+        if origins.keys() != self._sizes.keys() or may_change:
             folders = self._retention.folders
             located = tuple(LocatedDiskSet(id=key, origin=one, folder=folders.path(key)) for key, one in origins.items())
             self._sizes = {one.id: one.size_bytes for one in await trio.to_thread.run_sync(_describe_all, located)}

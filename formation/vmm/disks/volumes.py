@@ -23,6 +23,7 @@ from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.intent import TIME_MS_MAX
 from formation.core.model.copies import PointRef
+from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import DISK_GIB_MAX, VmRecord
 from formation.core.units import MIB
@@ -102,7 +103,7 @@ class NamedVolumes:
                 await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
         if volume.is_removed and volume.node_id == self._node_id and volume.release is None:
             if self._is_own(volume.disk_id, volume):
-                await self._retention.remove(volume.disk_id)
+                await self._vacate(volume.disk_id, volume)
                 await self._on_changed()
                 log.info("volume.deleted", volume_id=volume.volume_id)
             await self._report(VolumePurged(volume_id=volume.volume_id), volume.owner)
@@ -153,7 +154,7 @@ class NamedVolumes:
                 elif self._has_file(release.previous_disk_id, volume):
                     target = await self._retention.open_set(release.disk_id, origin) / disk_file(volume.name)
                     await trio.to_thread.run_sync(self._retention.folders.move_file, release.previous_disk_id, target)
-                    await self._retention.remove(release.previous_disk_id)
+                    await self._vacate(release.previous_disk_id, volume)
                 elif volume.point is None and volume.name in self._retention.catalog.get(release.vm_id).created:
                     # The file is lost. The empty set records that, and is where the operator can put it back.
                     await self._retention.open_set(release.disk_id, origin)
@@ -200,10 +201,11 @@ class NamedVolumes:
             volume = self._attached(record, name)
         if name in self._hypervisor.volumes(vm_id):
             return
+        self._check_takable(record, volume)
         if self._has_file(volume.disk_id, volume):
             with trio.CancelScope(shield=True):
                 await self._hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
-                await self._retention.remove(volume.disk_id)
+                await self._vacate(volume.disk_id, volume)
             await self._on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._is_point_wanted(record, volume):
@@ -265,7 +267,30 @@ class NamedVolumes:
     def _is_own(self, disk_id: str, volume: VolumeRecord) -> bool:
         """A restore can name any retained set. One whose description was lost has no owner."""
         origin = self._retention.origins.get(disk_id)
-        return origin is not None and not origin.vm_id and origin.owner in ("", volume.owner)
+        if origin is not None and origin.vm_id:
+            return origin.is_of_unknown_vm and origin.owner == volume.owner and self._state.view.vm(origin.vm_id) is None
+        return origin is not None and origin.owner in ("", volume.owner)
+
+    async def _vacate(self, disk_id: str, volume: VolumeRecord) -> None:
+        """Delete a volume's set. In that of a VM, the other disks stay."""
+        if (origin := self._retention.origins.get(disk_id)) is not None and origin.vm_id:
+            await trio.to_thread.run_sync(self._retention.folders.drop_file, disk_id, volume.name)
+        else:
+            await self._retention.remove(disk_id)
+
+    def _check_takable(self, record: VmRecord, volume: VolumeRecord) -> None:
+        """Check a file that the owner has chosen among the retained disks."""
+        view, origin = self._state.view, self._retention.origins.get(volume.disk_id)
+        if origin is not None and not is_within(record.spec.only_on, origin.only_on) and not volume.only_on:
+            raise ConflictError(
+                f"volume {volume.name} was last used by a restricted VM",
+                hint=f"restrict this one to the same nodes: formation vm update {record.spec.name} --only-on NODE",
+            )
+        for vm_id in self._hypervisor.inventory() if volume.disk_id and origin is None else ():
+            entry = self._retention.catalog.get(vm_id)
+            is_unknown = view.vm(vm_id) is None and not view.vm_is_deleted(vm_id)
+            if is_unknown and entry.owner == volume.owner and volume.name in entry.volumes.wanted:
+                raise _ChangedError(f"volume {volume.name} waits for the shutdown of a VM that the cluster has forgotten")
 
 
 class _ChangedError(ConflictError):

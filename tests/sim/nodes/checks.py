@@ -52,6 +52,8 @@ class Checks:
         self.ended = trio.Event()
         self.fault_count = 0
         """The faults of machines that are in force."""
+        self.has_two_clusters = False
+        """A recovery does not stop the old cluster, so each may run a VM or a job, and reports only on its own."""
         self.served_s = {}
         """Service -> when it last served a request or began a scheduled run."""
         self._points = {}
@@ -65,7 +67,7 @@ class Checks:
         self._false_since_s = {}
 
     def fail(self, check, text):
-        if self.failure is None:
+        if self.failure is None and not (check in ("once", "reports") and self.has_two_clusters):
             self.failure = (check, text)
             self._world.trace(f"FAILED {check}: {text}")
             self.ended.set()

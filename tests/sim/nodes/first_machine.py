@@ -42,17 +42,11 @@ async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
         world.checks.fail("reports", f"status does not name the commands: {hints}")
     items = []
 
-    def recover_cluster(cloud):
-        cloud.api.post_json(_PATH, {"confirm": cloud.api.post_json(_PATH, {})["plan"]})
-
     def recover_all(cloud):
         recovery = StrandedRecovery(cloud.api, cloud._find_signer())
         items.extend(recovery.apply(recovery.plan()))
 
-    if not await user._run("cluster recover", recover_cluster):
-        world.checks.fail("returns", "cluster recover failed")
-        return items
-    await _restart_in_successor(world)
+    await recover_cluster(world, user, 1)
     if not await user._run("vm recover --all", recover_all) or (awaits_copies and any(item.problem for item in items)):
         world.checks.fail("returns", f"vm recover --all failed: {items}")
     world.checks.fault_count -= 1
@@ -63,16 +57,26 @@ def _is_safe(world, vm):
     return world.holder(vm.vm_id) != 0 or world[1].reads.copies(vm).state in ("current", "off", "empty")
 
 
-async def _restart_in_successor(world):
-    await world.kill(1)
-    directory = world.folder / "n1"
+async def recover_cluster(world, user, index, **request):
+    """Found or follow a successor, and restart the node in it."""
+
+    def command(cloud):
+        cloud.api.post_json(_PATH, request | {"confirm": cloud.api.post_json(_PATH, request)["plan"]})
+
+    if not await user._run("cluster recover", command, at=index):
+        world.checks.fail("returns", "cluster recover failed")
+    await world.kill(index)
+    directory = world.folder / f"n{index}"
     (directory / "network.toml").write_text(world.manifest.to_toml())
     world.manifest = read_manifest(manifest_in_force(directory / "network.toml", directory))
-    world.disks[1] = MemoryDisk()
-    with closing(DiskStore(state_folder(directory, world.manifest))) as source, closing(MemoryStore(world.disks[1])) as target:
+    world.disks[index] = MemoryDisk()
+    with (
+        closing(DiskStore(state_folder(directory, world.manifest))) as source,
+        closing(MemoryStore(world.disks[index])) as target,
+    ):
         for store in (target, source):
             store.open(world.manifest.network_id)
             loaded = store.load()
         target.checkpoint(loaded.meta, dict(loaded.buckets), list(loaded.records))
-    await world.boot_machines(1)
-    await eventually(lambda: 1 in world.running)
+    await world.boot_machines(index)
+    await eventually(lambda: index in world.running)

@@ -18,6 +18,7 @@ from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.plan import Plan
+from tests.sim.nodes.stale_survivor import maybe_recover_from_stale_state
 from tests.sim.nodes.system import RUNNING_AS, simulated_system
 from tests.sim.nodes.user import User
 from tests.sim.nodes.world import World
@@ -127,5 +128,6 @@ async def _play(world, user):
     await lose_volume(world, user)
     await world.inbox.check_outage()
     await back_up_and_restore(world, user)
+    await maybe_recover_from_stale_state(world, user)
     world.trace("END")
     world.checks.ended.set()

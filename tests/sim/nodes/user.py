@@ -23,6 +23,7 @@ class User:
         self._services = copy.deepcopy(world.plan.services)
         self._versions = count(1)
         self._drained = set()
+        self.last_error = ""
         self._directory = world.folder / APP
         (self._directory / "site").mkdir(parents=True)
         (self._directory / "site/index.html").write_text("hello")
@@ -36,6 +37,7 @@ class User:
             await self._terminal.run(command, at, intent_count_max=intent_count_max)
         except (FormationError, Interrupted) as exc:
             world.trace(f"USER: {title} failed: {exc!r}")
+            self.last_error = str(exc)
             return False
         world.trace(f"USER: {title} succeeded")
         return True

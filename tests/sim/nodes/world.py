@@ -51,7 +51,7 @@ class World(Cluster):
         """The VMs, as the most advanced node knows them."""
         self.checks = Checks(self)
         self.inbox = Inbox(self)
-        self._names, self._height = {}, 0
+        self._names, self._newest, self._first_id = {}, (False, 0), self.manifest.network_id
 
     async def found(self):
         await self.boot_machines(*self.down)
@@ -149,11 +149,14 @@ class World(Cluster):
     def can_reach(self, index, other):
         return (index in self.cut_off) == (other in self.cut_off)
 
+    def _progress(self, node):
+        return node.manifest.network_id != self._first_id, node.state.replica.state.height
+
     def refresh(self):
-        newest = max(self.running.values(), key=lambda node: node.state.replica.state.height, default=None)
-        if newest is None or newest.state.replica.state.height < self._height:
+        newest = max(self.running.values(), key=self._progress, default=None)
+        if newest is None or self._progress(newest) < self._newest:
             return
-        self._height, before = newest.state.replica.state.height, self.records
+        self._newest, before = self._progress(newest), self.records
         self.records = {vm.vm_id: vm for vm in newest.state.view.vms()}
         for vm_id, vm in self.records.items():
             self._names[vm_id], old = vm.spec.name, before.get(vm_id)
