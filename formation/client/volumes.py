@@ -193,7 +193,7 @@ class Volumes:
         except UsageError:
             # Nodes before 0.3.0 reject the parameter.
             return ()
-        return tuple(sorted((row for row in rows if row.get("sizes_gib")), key=lambda row: -row["written_ms"]))
+        return tuple(sorted(rows, key=lambda row: -row["written_ms"]))
 
     def recover_from_disk(self, name: str, disk_id: str) -> Volume:
         """Give a detached or forgotten volume the file of that name in retained disks. Its present file is retained.
@@ -205,7 +205,7 @@ class Volumes:
         from formation.core.event.volumes import RestoredVolume, VolumesRestored
 
         owner, rows = self._find_signer().account_id, self._api.get("/v1/disks", timeout_s=LIST_TIMEOUT_S)["disks"]
-        rows = [row for row in rows if (row["id"], row["owner"]) == (disk_id, owner) and name in row.get("sizes_gib", ())]
+        rows = [row for row in rows if (row["id"], row["owner"]) == (disk_id, owner) and name in row["disks"]]
         if len(rows) != 1:
             message = (
                 f"{'more than one' if rows else 'no'} reachable node has disks {disk_id[:40]!r} with your volume {name[:64]!r}"
@@ -214,7 +214,15 @@ class Volumes:
         (row,) = rows
         if row["vm_id"] and all(each["id"] != disk_id for each in self.orphans()):
             raise ConflictError(f"{disk_id} has the disks of a whole VM", hint=f"formation vm recover VM --disk {disk_id}")
-        restored = RestoredVolume(name=name, size_gib=max(1, row["sizes_gib"][name]), node_id=row["node_id"], disk_id=disk_id)
+        if name not in row.get("sizes_gib", ()):
+            raise ConflictError("--disk needs version 0.3.0 on every node", hint="formation node list shows the versions")
+        known = next(
+            (each.record for each in self.list() if (each.owner, each.name, each.is_named) == (owner, name, True)), None
+        )
+        if known is not None and known["disk_id"] == disk_id:
+            return self.get(name)
+        size_gib, only_on = max(1, row["sizes_gib"][name]), tuple(known["only_on"]) if known else ()
+        restored = RestoredVolume(name=name, size_gib=size_gib, node_id=row["node_id"], only_on=only_on, disk_id=disk_id)
         self._submit(VolumesRestored(volumes=(restored,)), owner)
         return self.get(name)
 

@@ -142,7 +142,12 @@ def _apply_pending(state: State, last: LastState) -> int:
     state.height += HEIGHT_GAP - 1
     state.begin_height(height=state.height + 1, hash_=hash_, time_ms=state.time_ms, view=0, epoch=0)
     verdicts: list[str] = []
-    reported = {(op.node_id, op.object_id) for _, ops in last.pending for op in ops if not isinstance(op.event, VmClaimed)}
+    reported = {
+        (op.node_id, op.object_id)
+        for _, ops in last.pending
+        for op in ops
+        if not (op.account or isinstance(op.event, VmClaimed))
+    }
 
     def is_doubtful_claim(op: ValidatedOp) -> bool:
         if not isinstance(op.event, VmClaimed) or (op.node_id, op.object_id) in reported:

@@ -60,18 +60,26 @@ def test_a_newer_volume_and_a_newer_vm_survive_an_import(tmp_path):
         assert "--yes" in formation("vm", "delete", "web", status=6).stderr
 
 
-def test_up_names_the_commands_that_bring_a_forgotten_app_back(tmp_path):
+@pytest.mark.parametrize("is_vm_known", [False, True])
+def test_up_names_the_commands_that_bring_forgotten_volumes_back(tmp_path, is_vm_known):
     service = {"image": "hello", "volumes": ["data:/data", "./site:/site"], "x-formation": {"volume_size": "1GiB"}}
     (tmp_path / "site").mkdir()
     (tmp_path / "site/page").write_text("first\n")
-    (tmp_path / "compose.yaml").write_text(json.dumps({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}}))
     up = ("up", "-f", str(tmp_path / "compose.yaml"))
+
+    def deploy(**changes):
+        project = {"name": "shop", "services": {"db": service | changes}, "volumes": {"data": {}}}
+        (tmp_path / "compose.yaml").write_text(json.dumps(project))
+        formation(*up, timeout_s=300)
+
     with local_network(Draft("home", (("attic", ("/ip4/127.0.0.1/tcp/0",)),))) as network:
         formation, (node,) = Commands(network), network.nodes
         formation("image", "build", str(ROOT / "examples" / "hello"))
+        if is_vm_known:
+            deploy(volumes=[])
         wait_for(lambda: formation("state", "checkpoint", status=None).returncode == 0, what="a checkpoint")
         formation("state", "export", str(tmp_path / "yesterday"))
-        formation(*up, timeout_s=300)
+        deploy()
         formation("volume", "grow", "shop-data", "2GiB")
         formation("exec", "shop-db", "--", "sh", "-c", "echo row >/data/row; echo edited >/site/page; sync")
 
@@ -83,9 +91,9 @@ def test_up_names_the_commands_that_bring_a_forgotten_app_back(tmp_path):
         network.wait_until_meshed()
         commands = re.findall(r"first run: formation ([^)]+)", formation(*up, status=2).stderr)
         assert len(commands) == 2
-        for command in commands:
+        for command in 2 * commands:
             formation(*command.split())
         formation(*up, timeout_s=300)
         assert formation("exec", "shop-db", "--", "cat", "/data/row", "/site/page").stdout.split() == ["row", "edited"]
         assert formation.json("volume", "show", "shop-data")["size_gib"] == 2
-        assert [disks["disks"] for disks in formation.json("disk", "list")] == [["root"]]
+        assert [disks["disks"] for disks in formation.json("disk", "list")] == ([] if is_vm_known else [["root"]])

@@ -6,11 +6,12 @@ import dataclasses
 import hashlib
 import os
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.client.apps.deployer import SupersededError
+from formation.client.apps.orphans import orphan_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
@@ -24,7 +25,6 @@ from formation.client.apps.sources import Pull, Sources
 from formation.client.images.session import ImageSession
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
-from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, UsageError
 
 if TYPE_CHECKING:
@@ -64,7 +64,12 @@ def plan_files(
     )
     return AppPlan(
         name=app.name,
-        questions=(*signs, *_losses(plan), *targets.volume_questions(target, observed), *_orphans(session, target)),
+        questions=(
+            *signs,
+            *_losses(plan),
+            *targets.volume_questions(target, observed),
+            *orphan_questions(session, target, observed),
+        ),
         may_be_other_project=bool(signs),
         target=target,
         observed=observed,
@@ -85,7 +90,7 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched)]
     return AppPlan(
         name=session.name,
-        questions=(*_losses(plan), *_orphans(session, target)),
+        questions=(*_losses(plan), *orphan_questions(session, target, observed)),
         rollback_of=release.number,
         target=target,
         observed=observed,
@@ -115,7 +120,7 @@ def apply_plan(
         if not yes:
             asked = set(targets.volume_questions(shown.target, shown.observed))
             _refuse([each for each in targets.volume_questions(target, observed) if each not in asked])
-            _refuse(list(_orphans(session, target, asked=shown.target.volumes)))
+            _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
     plan, _ = plan_with_placement(session, target, observed)
     dataclasses.replace(shown, plan=plan).check()
     if unseen := set(plan.losses) - set(shown.plan.losses):
@@ -153,17 +158,3 @@ def _target(app: AppDefinition, sources: Sources, observed: Observed, recreated:
 
 def _losses(plan: Plan) -> tuple[str, ...]:
     return tuple(f"this would delete {loss}" for loss in plan.losses)
-
-
-def _orphans(session: Session, target: Target, *, asked: Collection[str] = ()) -> Iterator[str]:
-    """Ask before a volume is used without data that a node still has. Its word alone is no reason to use that data."""
-    known = {row["name"]: row for row in session.volumes()}
-    unused = [name for name in target.volumes if name not in asked and not known.get(name, {}).get("vm_id")]
-    orphans = Volumes(session.api, lambda: session.signer).orphans() if unused else ()
-    for name in unused:
-        volume, disks = known.get(name), next((row for row in orphans if name in row["disks"]), None)
-        if disks and (volume is None or (volume["disk_id"] != disks["id"] and volume["written_ms"] < disks["written_ms"])):
-            yield (
-                f"volume {name} would start without data on {disks['node']} that the cluster has forgotten "
-                f"(to use it, first run: formation volume recover {name} --disk {disks['id']})"
-            )

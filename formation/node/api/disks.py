@@ -33,6 +33,7 @@ from formation.p2p.router.framing import receive_frame, request_on, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, SizedDiskSet
+from formation.vmm.disks.retention import NOT_IN_SPEC
 from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, LocatedDiskSet
 from formation.vmm.disks.volumes import LEFT_BY_VOLUME
 
@@ -123,7 +124,8 @@ class DiskApi:
 
     def _is_orphan(self, disks: DiskSet) -> bool:
         # Until a cluster has been recovered, a volume leaves a file behind only when its owner gives that up.
-        return disks.reason == UNKNOWN_VM or (disks.reason == LEFT_BY_VOLUME and self._reads.manifest.predecessor is not None)
+        is_recovered = self._reads.manifest.predecessor is not None
+        return disks.reason in (UNKNOWN_VM, NOT_IN_SPEC) or (disks.reason == LEFT_BY_VOLUME and is_recovered)
 
     async def get_export(self, request: RouteRequest) -> RouteResponse:
         """Export a retained set, or the disks of the stopped VM with this id, as a sparse tar archive.
@@ -197,9 +199,9 @@ class DiskApi:
             is_allowed = (role := view.role(origin.vm_id, permit.account_id)) is not None and role >= Role.MANAGER
         else:
             is_allowed = origin.owner == permit.account_id
-        if reads.vmm.disks.is_named_volume(located.id) and intent.verb == REMOVE_VERB:
+        if (volume := reads.vmm.disks.volume_in(located.id)) and intent.verb == REMOVE_VERB:
             raise ConflictError(
-                f"{located.id} is the named volume {origin.name}", hint=f"formation volume remove {origin.name}"
+                f"{located.id} is the named volume {volume.name}", hint=f"formation volume remove {volume.name}"
             )
         if not is_allowed:
             raise DeniedError(

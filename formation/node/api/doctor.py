@@ -142,7 +142,7 @@ def _failover(vms: Sequence[VmRecord]) -> Finding:
 
 
 async def _retained(disks: DiskSets) -> Finding:
-    sets = [one for one in await disks.list() if not disks.is_named_volume(one.id)]
+    sets = [one for one in await disks.list() if not disks.volume_in(one.id)]
     if not sets:
         return ok("none on this node")
     size = format_size(sum(one.size_bytes for one in sets))

@@ -275,10 +275,10 @@ class Retention:
                     f"the node has no retained disks {recovery.disk_id} that belong to the VM's owner",
                     hint="formation disk list",
                 )
-            if self.volume_in(recovery.disk_id) is not None:
+            if (volume := self.volume_in(recovery.disk_id)) is not None:
                 raise ConflictError(
-                    f"{recovery.disk_id} is the named volume {origin.name}",
-                    hint=f"formation volume attach {origin.name} {record.spec.name}",
+                    f"{recovery.disk_id} is the named volume {volume.name}",
+                    hint=f"formation volume attach {volume.name} {record.spec.name}",
                 )
             if not is_within(record.spec.only_on, self.restriction_of(origin)):
                 raise ConflictError(
@@ -418,9 +418,11 @@ class Retention:
 
     def volume_in(self, disk_id: str) -> VolumeRecord | None:
         """Return the named volume whose current file a retained set has."""
-        origin = self.origins.get(disk_id)
-        volume = self._state.view.volume(origin.owner, origin.name) if origin is not None and origin.volume_id else None
-        return volume if volume is not None and volume.disk_id == disk_id else None
+        if (origin := self.origins.get(disk_id)) is None:
+            return None
+        names = disk_sizes_gib(self.folders.path(disk_id)) if origin.vm_id else (origin.name,)
+        volumes = (self._state.view.volume(origin.owner, name) for name in names)
+        return next((volume for volume in volumes if volume is not None and volume.disk_id == disk_id), None)
 
     async def remove(self, disk_id: str) -> None:
         """Delete a retained set.

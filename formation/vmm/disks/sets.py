@@ -19,6 +19,7 @@ import trio
 from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.core.linux.packages import install_hint
 from formation.core.model.sharing import UnusedDisk
+from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VmRecord
 from formation.core.units import MIB
 from formation.vmm.dependencies import State
@@ -102,8 +103,8 @@ class DiskSets:
     async def retained_bytes(self) -> int:
         """Space that the retained directories take. The originals of migrations in progress do not count."""
         origins = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is None}
-        # A named volume's set is empty until its file arrives, and that of an unknown VM can lose a volume.
-        may_change = not all(self._sizes.values()) or any(one.is_of_unknown_vm for one in origins.values())
+        # A named volume's set is empty until its file arrives, and the owner can take forgotten volumes out of others.
+        may_change = not all(self._sizes.values()) or any(one.reason in (UNKNOWN_VM, NOT_IN_SPEC) for one in origins.values())
         if origins.keys() != self._sizes.keys() or may_change:
             folders = self._retention.folders
             located = tuple(LocatedDiskSet(id=key, origin=one, folder=folders.path(key)) for key, one in origins.items())
@@ -134,9 +135,9 @@ class DiskSets:
                 return located
         raise NotFoundError(f"this node has no retained disks {disk_id[:40]!r}", hint="formation disk list")
 
-    def is_named_volume(self, disk_id: str) -> bool:
-        """Whether a set has the current file of a detached named volume."""
-        return self._retention.volume_in(disk_id) is not None
+    def volume_in(self, disk_id: str) -> VolumeRecord | None:
+        """Return a detached named volume whose current file a set has."""
+        return self._retention.volume_in(disk_id)
 
     def of_vm(self, record: VmRecord) -> LocatedDiskSet:
         """Locate the disks that a VM uses. Raises `NotFoundError` if they are not on this node."""
@@ -241,7 +242,7 @@ class DiskSets:
     def _located(self) -> Iterator[LocatedDiskSet]:
         retention, view = self._retention, self._state.view
         for disk_id, origin in retention.origins.items():
-            if self.is_named_volume(disk_id):
+            if not origin.vm_id and self.volume_in(disk_id):
                 origin = msgspec.structs.replace(origin, reason=NAMED_VOLUME)
             yield LocatedDiskSet(id=disk_id, origin=origin, folder=retention.folders.path(disk_id))
         for vm_id in vm_ids_in(self._data_dir):

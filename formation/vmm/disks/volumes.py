@@ -30,8 +30,8 @@ from formation.core.units import MIB
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.devices.hotplug import unmount_volume
-from formation.vmm.disks.retained import Origin, describe, disk_id_of
-from formation.vmm.disks.retention import Retention
+from formation.vmm.disks.retained import UNKNOWN_VM, Origin, describe, disk_id_of
+from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
@@ -190,6 +190,7 @@ class NamedVolumes:
         """
         vm_id, volume = record.vm_id, self._attached(record, name)
         if not volume.taken_ms:
+            self._check_takable(record, volume)
             # A recovered cluster may not know that the VM has taken the volume.
             was_taken = self._retention.catalog.get(vm_id).created.get(name) == volume.volume_id
             if not was_taken or self._has_file(volume.disk_id, volume):
@@ -201,7 +202,6 @@ class NamedVolumes:
             volume = self._attached(record, name)
         if name in self._hypervisor.volumes(vm_id):
             return
-        self._check_takable(record, volume)
         if self._has_file(volume.disk_id, volume):
             with trio.CancelScope(shield=True):
                 await self._hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
@@ -231,7 +231,11 @@ class NamedVolumes:
             await unmount_volume(vm, name)
             await vm.remove_disk(name)
         origin = Origin(name=name, owner=record.owner, only_on=record.spec.only_on, reason=IN_THE_WAY)
-        await self._move_out(record.vm_id, name, disk_id_of(record.vm_id, name, self._clock.now_ns()), origin)
+        # The owner may have chosen this very file, by the id under which `DiskSets` lists it.
+        disk_id, volume = disk_id_of(record.vm_id, "volume", name), self._attached(record, name)
+        if volume.disk_id != disk_id or self._has_file(disk_id, volume):
+            disk_id = disk_id_of(record.vm_id, name, self._clock.now_ns())
+        await self._move_out(record.vm_id, name, disk_id, origin)
         await self._on_changed()
 
     async def _take_from_point(self, record: VmRecord, name: str, point: PointRef) -> None:
@@ -268,7 +272,8 @@ class NamedVolumes:
         """A restore can name any retained set. One whose description was lost has no owner."""
         origin = self._retention.origins.get(disk_id)
         if origin is not None and origin.vm_id:
-            return origin.is_of_unknown_vm and origin.owner == volume.owner and self._state.view.vm(origin.vm_id) is None
+            is_forgotten = origin.reason in (UNKNOWN_VM, NOT_IN_SPEC) and self._state.view.vm(origin.vm_id) is None
+            return is_forgotten and origin.owner == volume.owner
         return origin is not None and origin.owner in ("", volume.owner)
 
     async def _vacate(self, disk_id: str, volume: VolumeRecord) -> None:

@@ -45,6 +45,8 @@ async def recover_from_stale_state(world, user, action, rng):
     await world.cut_power(0)
     await world.boot_machines(1)
     await trio.sleep(rng.choice((10, 40)))
+    if rng.random() < 0.5:
+        await user._stop("db")
     former, world.checks.has_two_clusters = world.manifest, True
     await recover_cluster(world, user, 1)
     await trio.sleep(rng.choice((0, 10, 60)))
@@ -67,6 +69,8 @@ async def _bring_back(world, user):
         if await user.up():
             return
         said = " ".join((user.last_error, *(world[1].reads.vm(vm)["reason"] for vm in world[1].state.view.vms())))
+        for name in re.findall(r"formation vm delete (\S+) &&", said):
+            await user._run(f"vm delete {name}", lambda cloud, name=name: cloud.vms.get(name).delete())
         for name, disk_id in re.findall(r"formation volume recover (\S+) --disk ([\w-]+)", said):
             await user._run(f"volume recover {name}", lambda c, given=(name, disk_id): c.volumes.recover_from_disk(*given))
         for name in sorted(set(re.findall(r"formation vm recover ([\w-]+)", said))):

@@ -118,13 +118,13 @@ class ObservedVolume:
     """The node that has its data; empty: none."""
     node: str = ""
     is_node_up: bool = True
-    created_ms: int = 0
+    used_mib: int = 0
     written_ms: int = 0
 
     @property
     def is_recreated(self) -> bool:
-        """Whether its owner has created it from its earlier data, and no VM has used it since."""
-        return not self.vm_id and 0 < self.created_ms == self.written_ms
+        """Whether its owner has given it a retained file, which no VM has used since. Only a release measures the file."""
+        return not self.vm_id and self.written_ms > 0 and not self.used_mib
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

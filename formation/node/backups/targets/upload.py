@@ -79,7 +79,9 @@ class Upload:
             each.spec.secrets: await self.sources.secrets(app.owner, each) for each in release.services if each.spec.secrets
         }
         self._report("reading its volumes for")
-        volumes = await self.sources.volumes(app, release, packs.offer)
+        # Nothing is pruned while attempts fail, so those must not keep sending the changes of an incomplete backup.
+        has_failed = app.name in self.target.apps and self.target.apps[app.name].error
+        volumes = await self.sources.volumes(app, release, (lambda *_: None) if has_failed else packs.offer)
         taken_ms, images = self.reads.clock.now_ns() // NS_PER_MS, {}
         async with AsyncExitStack() as pins:
             for volume in volumes:

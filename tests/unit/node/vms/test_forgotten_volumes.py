@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from formation.core.codec import decode
+from formation.core.event import VmDeleted
 from formation.core.event.volumes import RestoredVolume, VolumeDeleted, VolumesRestored
 from formation.node.api import disks
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, disk_id_of
@@ -34,6 +35,7 @@ async def recover(nodes, **changes):
 async def test_removing_the_volume_deletes_only_its_own_file(tmp_path, owner, deleted):
     async with cluster(tmp_path, voters=1) as nodes:
         files = await recover(nodes, owner=owner.account_id)
+        assert bool(nodes[0].vmm.disks.volume_in(DISK_ID)) == bool(deleted)
         await nodes.submit(VolumeDeleted(volume_id=volume(nodes).volume_id), USER.account_id)
         await eventually(lambda: not nodes[0].state.view.volumes())
         assert files() == FILES - deleted
@@ -52,6 +54,8 @@ async def test_a_vm_that_may_not_have_the_file_does_not_boot(tmp_path, changes, 
         files, vm_id = await recover(nodes, **changes), await request(nodes, "db")
         await trio.sleep(10)
         assert reason in nodes.record(vm_id).status.reason
+        await nodes.submit(VmDeleted(), vm_id)
+        await trio.sleep(10)
         assert files() == FILES
 
 
