@@ -45,7 +45,7 @@ async def recover_from_stale_state(world, user, action, rng):
     await world.cut_power(0)
     await world.boot_machines(1)
     await trio.sleep(rng.choice((10, 40)))
-    if rng.random() < 0.5:
+    if rng.random() > 0.5:
         await user._stop("db")
     former, world.checks.has_two_clusters = world.manifest, True
     await recover_cluster(world, user, 1)
@@ -56,8 +56,8 @@ async def recover_from_stale_state(world, user, action, rng):
     await recover_cluster(world, user, 0, follow="n1")
     await world[1].state.append_event(NodeAdmitted(), world.node_ids[0], level=Level.FINAL)
     await trio.sleep(RETAINED_S)
-    world.checks.has_two_clusters = False
     await _bring_back(world, user)
+    world.checks.has_two_clusters = False
     world.checks.fault_count -= 1
     await world.checks.check_return()
     world.checks.check_disks()
