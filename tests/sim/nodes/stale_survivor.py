@@ -21,7 +21,7 @@ ATTEMPT_COUNT = 4
 
 async def maybe_recover_from_stale_state(world, user):
     rng = random.Random(f"stale survivor {world.plan.seed}")
-    if (world.plan.node_count, world.plan.voter_count) == (2, 1) and not world.destroyed and rng.random() < CHANCE:
+    if (world.plan.node_count, world.plan.voter_count) == (2, 1) and not world.down and rng.random() < CHANCE:
         await recover_from_stale_state(world, user, rng.choice((user.redeploy, user.update)), rng)
 
 
