@@ -137,3 +137,15 @@ def test_a_service_without_a_copy_is_named_and_does_not_start_empty():
         assert set(world[1].reads.status()["stranded_vms"]) >= {vm.vm_id for vm in world.vms_of("db")}
 
     check(script, voter_count=2)
+
+
+@DEEP
+def test_a_service_without_data_returns_although_its_only_point_is_lost():
+    async def script(world, user):
+        assert await user._run("point", lambda cloud: cloud.backups.take_point(world.vms_of("cache")[0].vm_id))
+        await add_second(world)
+        await lose_first(world, user)
+        await trio.sleep(30)
+        assert "cache" in rows_of(world)
+
+    check(script)

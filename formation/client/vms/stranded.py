@@ -20,6 +20,7 @@ from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.failover import UNKNOWN_PLACEMENT
+from formation.core.model.copies import BackupSet, Point
 
 POLL_S = 0.5
 # `cluster recover` returns as soon as its node responds again, which may be just before that has a quorum.
@@ -116,6 +117,15 @@ class StrandedRecovery:
     def _disks_of(self, vm_id: str) -> list[Volume]:
         return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
 
+    def _point_of(self, vm: Row) -> tuple[BackupSet, Point] | None:
+        """A move leaves a point even of a VM without data, which must not then depend on that point."""
+        try:
+            return find_point(self._api, vm)
+        except ConflictError:
+            if vm["spec"]["volumes"] or _keeps_root_disk(vm["spec"]):
+                raise
+            return None
+
     def _with_copy(self, item: Stranded) -> Stranded:
         """Add the time of its oldest copy. Raises ConflictError if it may have data that no reachable node holds."""
         has_uncopied_data, point_times_ms = False, []
@@ -123,7 +133,7 @@ class StrandedRecovery:
             volumes = [self._volumes.get(item.id)]
         else:
             vm, volumes = self._api.get(f"/v1/vms/{item.id}"), self._disks_of(item.id)
-            if source := find_point(self._api, vm):
+            if source := self._point_of(vm):
                 point_times_ms = [source[1].taken_ms]
                 volumes = [volume for volume in volumes if (volume.record["copy"] or {}).get("set_id") != item.id]
             else:
@@ -154,7 +164,7 @@ class StrandedRecovery:
         copied = (volume for volume in self._disks_of(vm["vm_id"]) if volume.record["copy"])
         inherited = [volume for volume in copied if volume.record["copy"]["set_id"] != vm["vm_id"]]
         event: VmRecovered | VmRecoveredFromPoint
-        if source := find_point(self._api, vm):
+        if source := self._point_of(vm):
             event = prepare_recovery(self._api, vm, source[0], source[1].number, self._signer.key)
         else:
             fitting = fitting_nodes(self._api, vm)
