@@ -61,3 +61,8 @@ def node(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
     with TemporaryDirectory(prefix="f-") as directory, FakeNode(Path(directory) / "node.sock") as fake:
         monkeypatch.setenv("FORMATION_HOST", str(fake.socket_path))
         yield fake
+
+
+@pytest.fixture(autouse=True)
+def _restore_logs(logs_as_before: None) -> None:
+    """Some commands direct the process's log to the stream that their test captures."""
