@@ -45,3 +45,9 @@ def test_the_app_returns_with_its_data(seed):
 @pytest.mark.parametrize("mutation", MUTATIONS.values(), ids=MUTATIONS)
 def test_a_check_notices_the_empty_boot(mutation):
     assert run_seed(mutation.seed, mutation.apply).check == mutation.check
+
+
+@pytest.mark.deep("seeds")
+@pytest.mark.xfail(strict=True, reason="the survivor holds the placement, and cannot know that the VM failed over")
+def test_a_vm_that_failed_over_before_its_first_boot_does_not_boot_empty():
+    assert not run_seed(33).check
