@@ -48,7 +48,7 @@ TAP_FD = 3
 NICE = 5
 # The same as in the systemd unit.
 OPEN_FILE_COUNT = 65536
-_PR_SET_PDEATHSIG = 1
+_PR_SET_PDEATHSIG, _PR_SET_THP_DISABLE = 1, 41
 _FAILED_STATUS = 127
 
 
@@ -132,6 +132,9 @@ def main() -> None:
             os.close(go_fd)
             os.dup2(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC), 0)
             _apply_limits()
+            if sandbox is None or not sandbox.locks_memory:
+                # The host would fill the small blocks that a guest returns again, to make huge pages of them.
+                ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
             if sandbox is not None:
                 sandbox.enter()
             if os.path.basename(argv[0]).startswith("qemu"):

@@ -92,11 +92,13 @@ AGENT_PORT_NAME = "org.formation.agent.0"
 # `quiet` and `cryptomgr.notests`: under emulation, each console line costs milliseconds and the cipher self-tests half a
 # second.
 # `no_timer_check`: the check fails spuriously on a busy host.
-# `memhp_default_state`: hot-plugged memory is usable at once and can be removed again.
+# `memhp_default_state`, `online_policy`: hot-plugged memory is usable at once. Most of it can be removed again, and the rest
+# holds the kernel's own data, which would otherwise fill the boot memory.
 # `swiotlb`: 2 MiB of bounce buffers (in 2 KiB slots) instead of 64 MiB, since no device of ours is limited to 4 GiB.
 # `panic=-1`: with `-no-reboot`, a kernel panic ends the hypervisor, which the host notices.
 KERNEL_ARGUMENTS = (
-    "console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests no_timer_check memhp_default_state=online_movable swiotlb=1024"
+    "console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests no_timer_check swiotlb=1024"
+    " memhp_default_state=online memory_hotplug.online_policy=auto-movable"
 )
 NAME_SERVER = "10.0.2.3"
 """libslirp's resolver, which forwards to the host's."""

@@ -47,6 +47,10 @@ DISK_SLOT_COUNT = 29
 ADDED_MEMORY = "memory-added"
 ADDED_MEMORY_HOST = "memory-added-host"
 _ADDED_MEMORY_SLOT = 30
+BALLOON = "balloon"
+_BALLOON_SLOT = 31
+EXTRAS = (ADDED_MEMORY, BALLOON)
+"""The ids of the devices that only some guests have."""
 BLOCK_MIB = 2
 """The unit in which memory is hot-plugged."""
 
@@ -108,7 +112,7 @@ class Machine:
     volumes: Mapping[int, Volume] = field(default_factory=dict)
     """Volumes by bridge slot, starting at 1."""
     extras: tuple[str, ...] = ()
-    """Contains `ADDED_MEMORY` if the guest has that device."""
+    """Those of `EXTRAS` that the guest has."""
     is_taken_over: bool = False
     """Whether the guest's state comes from a snapshot or a migration."""
     kernel_arguments: str = KERNEL_ARGUMENTS
@@ -153,6 +157,7 @@ def qemu_arguments(machine: Machine) -> tuple[str, ...]:
         *("-device", "virtio-rng-pci,rng=entropy0"),
         *("-device", f"pci-bridge,id={PLUG_BUS},chassis_nr=1"),
         *(_added_memory(machine.version) if ADDED_MEMORY in machine.extras else ()),
+        *(_balloon() if BALLOON in machine.extras else ()),
         *(argument for slot, volume in sorted(machine.volumes.items()) for argument in _volume(volume, slot)),
         *(argument for index, address in enumerate(machine.gpus) for argument in _gpu(index, address)),
         *(argument for name in machine.shares for argument in _share(name)),
@@ -231,6 +236,13 @@ def _volume(volume: Volume, slot: int) -> tuple[str, ...]:
 
 def _drive(node: Mapping[str, object], device: Mapping[str, object]) -> tuple[str, ...]:
     return ("-blockdev", msgspec.json.encode(node).decode(), "-device", msgspec.json.encode(device).decode())
+
+
+def _balloon() -> tuple[str, ...]:
+    # It is never inflated: it only returns the guest's free pages to the host. Without `page-poison`, the guest does not count
+    # on what they contain afterwards.
+    place = f"id={BALLOON},bus={PLUG_BUS},addr={_BALLOON_SLOT:x}"
+    return ("-device", f"virtio-balloon-pci,{place},free-page-reporting=on,page-poison=off")
 
 
 def _added_memory(version: str) -> tuple[str, ...]:

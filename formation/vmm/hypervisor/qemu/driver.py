@@ -27,7 +27,7 @@ from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import INITRD_FILE
 from formation.vmm.hypervisor.process.saved_memory import check_saved, read_saved
 from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, PAUSED_FILE, SLEEP_FOLDER, VmDirectory, VmState
-from formation.vmm.hypervisor.qemu.arguments import Machine, qemu_arguments
+from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
 from formation.vmm.hypervisor.qemu.migrate_in import QemuArrival, await_guest
 from formation.vmm.hypervisor.qemu.sleep import buffer_traffic, track_changes
@@ -229,7 +229,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 memory_node=request.cpus.memory_node if request.cpus is not None else None,
                 layers=tuple(str(path.absolute()) for path in request.layer_paths),
                 volumes=_volumes(request),
-                extras=shape.extras if shape else (),
+                # A GPU would keep writing to the pages that the balloon has returned.
+                extras=shape.extras if shape else () if request.gpus else (BALLOON,),
                 is_taken_over=shape is not None,
             )
         )

@@ -17,6 +17,7 @@ from formation.vmm.hypervisor.qemu.arguments import (
     ADDED_MEMORY,
     ADDED_MEMORY_HOST,
     BLOCK_MIB,
+    EXTRAS,
     added_memory_device,
     added_memory_host,
 )
@@ -58,8 +59,8 @@ async def _add_vcpus(qmp: QmpConnection, wanted_count: int) -> None:
 
 
 async def list_extras(qmp: QmpConnection) -> tuple[str, ...]:
-    """Return the VM's optional devices: `ADDED_MEMORY`, or none."""
-    return (ADDED_MEMORY,) if await has_device(qmp, ADDED_MEMORY) else ()
+    """Return those of `EXTRAS` that the VM has."""
+    return tuple([name for name in EXTRAS if await has_device(qmp, name)])
 
 
 async def has_device(qmp: QmpConnection, name: str) -> bool:

@@ -20,7 +20,7 @@ from formation.core.spec import VOLUME_NAME_LENGTH_MAX
 from formation.core.units import GIB, MIB
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities
-from formation.vmm.hypervisor.qemu.arguments import ADDED_MEMORY, DISK_SLOT_COUNT, MACHINE_PREFIX, MESH_NIC
+from formation.vmm.hypervisor.qemu.arguments import DISK_SLOT_COUNT, EXTRAS, MACHINE_PREFIX, MESH_NIC
 from formation.vmm.hypervisor.qemu.disks import list_disks, slots_of
 from formation.vmm.hypervisor.qemu.machine_types import read_machine_version
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -71,7 +71,7 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Memory at boot."""
     added_memory_mib: Annotated[int, msgspec.Meta(ge=0)]
     extras: tuple[str, ...]
-    """Devices that were added on first use; only `ADDED_MEMORY` exists."""
+    """Those of `EXTRAS` that the guest has. Formation 0.2.0 rejects a guest with a `BALLOON`."""
     disks: tuple[DiskShape, ...]
     is_on_mesh: bool = False
     """Whether the VM has a mesh interface."""
@@ -111,7 +111,7 @@ def parse_shape(data: bytes, *, what: str) -> Shape:
         ) from exc
     extras = {*shape.extras}
     are_distinct = len(names) == len(slots) == len(shape.disks) and len(extras) == len(shape.extras)
-    are_known = slots.get(0) == ROOT_DISK and max(map(len, names)) <= VOLUME_NAME_LENGTH_MAX and extras <= {ADDED_MEMORY}
+    are_known = slots.get(0) == ROOT_DISK and max(map(len, names)) <= VOLUME_NAME_LENGTH_MAX and extras <= {*EXTRAS}
     if not are_distinct or not are_known:
         raise ConflictError(f"{what} describes an unsupported machine", hint="use the Formation version that created it")
     return shape
