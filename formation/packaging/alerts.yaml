@@ -73,6 +73,14 @@ groups:
           summary: "{{ $value }} VMs have no current copy of their data ({{ $labels.state }})"
           what_to_do: "formation doctor names the VMs, the cause and the fix. For a VM that needs no copy, run formation vm update NAME --copies 0."
 
+      - alert: FormationVolumeFull
+        expr: max(formation_vm_disks_full) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} volumes or root disks are nearly full"
+          what_to_do: "formation doctor names the disks and the fix."
+
       - alert: FormationFewFileDescriptors
         expr: process_open_fds{job="formation"} / process_max_fds{job="formation"} > 0.8
         for: 15m

@@ -17,10 +17,12 @@ import msgspec
 import trio
 from trio.testing import memory_stream_pair
 
+from formation.backup.ext4.space import FileSystemSpace
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.spec import PortMap, Snapshot
+from formation.core.units import GIB
 from formation.net.held_traffic import HeldTraffic
 from formation.net.service import NicLease
 from formation.p2p.transport import ByteStream, TaskStatus
@@ -31,7 +33,7 @@ from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture, UnchangedDisk, make_token, marks_of
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
+from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, DiskUse, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
     AGENT_STOP_DEADLINE_S,
@@ -82,6 +84,16 @@ class FakeHost:
     """By `VM_ID/NAME`."""
     data: dict[str, list[str]] = field(default_factory=dict)
     """VM id -> what tests wrote to its disks. It follows the disks through migration, retention and points."""
+    used_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
+    """(VM id, disk) -> what its guest has written."""
+
+    def disk_space(self, vm_id: str, name: str) -> DiskSpace:
+        """Measure a disk."""
+        size_bytes, used_bytes = self.disks[vm_id][name] * GIB, self.used_bytes.get((vm_id, name), 0)
+        inside = FileSystemSpace(
+            used_bytes=used_bytes, free_bytes=size_bytes - used_bytes, used_inode_count=0, free_inode_count=1
+        )
+        return DiskSpace(size_bytes=size_bytes, stored_bytes=used_bytes, inside=inside)
 
     def disk_content(self, vm_id: str, name: str) -> bytes:
         """Return the bytes of a disk's file: its name, its size and the test's data, as JSON. `move_in` reads them."""
@@ -135,6 +147,7 @@ class FakeVm:
         """File name -> content of the seed that it arrived with."""
         self.cpus = request.cpus
         self.cpu_s = self.waited_s = 0.0
+        self.memory_bytes = 0
         self.shutdown_grace_s = 0.0
         self.memory = ""
         """The content of the guest's memory, which snapshots and migrations preserve."""
@@ -253,6 +266,10 @@ class FakeVm:
         await self._check()
         disks = {name: DiskUse() for name in (ROOT_DISK, *self.plugged)}
         return HostUsage(cpu_s=self.cpu_s, waited_s=self.waited_s, memory_bytes=0, disks=disks)
+
+    def footprint(self) -> HostUsage:
+        """See `BootedVm`."""
+        return HostUsage(cpu_s=self.cpu_s, memory_bytes=self.memory_bytes)
 
     async def bind_cpus(self, share: CpuShare) -> None:
         """See `BootedVm`."""
@@ -597,6 +614,10 @@ class FakeHypervisor:
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """See `Hypervisor`."""
         return tuple(sorted(set(self.world.disks.get(vm_id, ())) - {ROOT_DISK}))
+
+    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
+        """See `Hypervisor`."""
+        return {name: self.world.disk_space(vm_id, name) for name in self.world.disks.get(vm_id, ())}
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """See `Hypervisor`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ from formation.backup.attachment import Attachment, decode_attachment, encode_at
 from formation.backup.cipher import Cipher
 from formation.backup.ext4 import files
 from formation.backup.ext4.check import parse_superblock
+from formation.backup.ext4.space import read_space
 from formation.backup.index import Entry, read_page
 from formation.backup.key_bundle import open_bundle
 from formation.backup.keyring import Keyring
@@ -64,6 +66,10 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "backup key request": (lambda data: codec.decode(data, KeyRequest), (codec.encode(KeyRequest("vm-a", "", b"keys")),)),
     "backup key bundle": (lambda data: open_bundle(seal(data, _NODE.node_id), _NODE), (codec.encode([KEYRING.encode()]),)),
     "ext4 superblock": (parse_superblock, ((bytes(56) + b"\x53\xef").ljust(1024, b"\0"),)),
+    "ext4 group descriptors": (
+        lambda data: read_space(lambda size, offset: data[:size] if offset == 1024 else data[1024:][:size]),
+        (struct.pack("<II16xI4xI20xH", 8192, 65536, 2, 32768, 0xEF53).ljust(1024 + 64, b"\0"),),
+    ),
     "debugfs listing": (files.parse_listing, (b"/2/040755/0/0/.//\n/12/100644/-2/0/a\nb/1/\n\n",)),
     "debugfs status": (
         lambda text: files.parse_status(files.Entry(name=b"a", inode=12, mode=0o120777, size_bytes=1), text),

@@ -23,6 +23,7 @@ from formation.core.model.copies import PointRef
 from formation.core.model.images.builds import with_build
 from formation.core.model.images.tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
+from formation.core.model.workload.use import DiskFill, VmUse
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.apps.routing import RoutingRequest
@@ -56,6 +57,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 from formation.vmm.service.conditions import Condition
+from formation.vmm.service.use import UseReport
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D
 
@@ -217,6 +219,10 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "objects' request": (struct_of(Open), (encode(Open("vm-" + "a" * 16, True, b"proof")),)),
     "objects' ids": (split_ids, (bytes(64),)),
+    "use report": (
+        struct_of(UseReport),
+        (encode(UseReport({"vm-a": VmUse(disks=(DiskFill(name="root", used_bytes=1, free_bytes=2, stored_bytes=3),))})),),
+    ),
     "node condition": (struct_of(Condition), (encode(Condition(Space.FULL, ("vm-" + "a" * 16,))),)),
     "hold request": (struct_of(HoldRequest), (encode(HoldRequest("vm-" + "a" * 16, bytes(32), 7, False, (bytes(32),))),)),
     "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),

@@ -19,6 +19,7 @@ from formation.core.model.copies import PointRef
 from formation.core.model.join_token import JoinToken, Member
 from formation.core.model.secret import Secret, Secrets, encode_secrets
 from formation.core.model.workload.runs import RunLogChunk
+from formation.core.model.workload.use import VmUse
 from formation.net.ingress.tunnel import GuestPort
 from formation.net.nat.wire import (
     KnownRelay,
@@ -49,6 +50,7 @@ from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
 from formation.vmm.service.conditions import Condition
+from formation.vmm.service.use import UseReport
 
 TEXT = (Path(__file__).parents[2] / "schemas" / "p2p.cddl").read_text()
 ACCEPTED = Accepted(object_id="vm-" + "a" * 16, trace_id="0123456789abcdef", lane="ab" * 42, seq=7)
@@ -151,6 +153,10 @@ GOLDEN = {
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),
     "rotation_drained": (encode(Drained(7)), "81" + "07"),
     "objects_open": (encode(Open("vm-" + "a" * 16, True, b"p")), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "f5" + "4170"),
+    "use_report": (
+        encode(UseReport({"b": VmUse(cpu_percent=1, memory_bytes=2)})),
+        "81a16162a3" + "656469736b7380" + "6b6370755f70657263656e7401" + "6c6d656d6f72795f627974657302",
+    ),
     "node_condition": (encode(Condition(Space.FULL, ("b",))), "82" + "01" + "81" + "6162"),
     "hold_request": (
         encode(HoldRequest("vm-" + "a" * 16, b"r" * 32, 7, False, (b"h" * 32,))),

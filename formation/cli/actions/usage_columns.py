@@ -1,8 +1,10 @@
-"""Table columns for what accounts use on nodes."""
+"""Table columns for what accounts, VMs and volumes use. A measured cell is empty while that is unknown."""
 
 from __future__ import annotations
 
-from formation.cli.framework.output import Column, Row
+from collections.abc import Iterable
+
+from formation.cli.framework.output import Column, Printer, Row
 from formation.core.units import GIB, MIB, format_size
 
 _GROUP_NAMES = {"others": "(each unlisted)", "others-total": "(all unlisted)"}
@@ -39,3 +41,65 @@ AMOUNT_COLUMNS = (
     Column("OVER LIMIT", lambda row: ", ".join(row["over"]), style=lambda _: "red"),
     Column("ID", lambda row: str(row["account"]), wide=True),
 )
+
+
+def cpu_cell(vm: Row) -> str:
+    """Return the share of one host CPU, such as `140%`."""
+    use = vm.get("use")
+    return f"{use['cpu_percent']}%" if use and use["memory_bytes"] else ""
+
+
+def memory_cell(vm: Row) -> str:
+    """Return the host memory of a VM that has a process."""
+    use = vm.get("use")
+    return format_size(use["memory_bytes"]) if use and use["memory_bytes"] else ""
+
+
+def disks_cell(vm: Row) -> str:
+    """Return the data on all of a VM's disks."""
+    disks = _disks(vm)
+    return format_size(sum(disk["used_bytes"] for disk in disks)) if disks else ""
+
+
+def root_cell(vm: Row) -> str:
+    """Return how full a VM's root disk is."""
+    return next((fill_text(disk) for disk in _disks(vm) if disk["name"] == "root"), "")
+
+
+def use_text(vm: Row) -> str:
+    """Describe a VM's use, with a line for each disk."""
+    process = [f"{cpu_cell(vm)} CPU, {memory_cell(vm)} memory"] if memory_cell(vm) else []
+    disks = (f"{disk['name']}: {fill_text(disk)}, {format_size(disk['free_bytes'])} free" for disk in _disks(vm))
+    return "\n".join((*process, *disks))
+
+
+def fill_text(disk: Row) -> str:
+    """Return the data on a disk, and its share of a fixed size, such as `1.2GiB (31%)`."""
+    used, free = disk["used_bytes"], disk["free_bytes"]
+    return format_size(used) + (f" ({100 * used // max(1, used + free)}%)" if disk["limit"] == "size" else "")
+
+
+def volume_use_cell(volume: Row) -> str:
+    """Return the data on a volume; for a detached one, the space that its file takes."""
+    if volume.get("use"):
+        return fill_text(volume["use"])
+    return format_size(volume["used_mib"] << 20) if volume.get("used_mib") else ""
+
+
+def warning_style(row: Row) -> str:
+    """Return the colour of a VM or a volume that has a warning."""
+    return "red" if row.get("warnings") else ""
+
+
+def print_warnings(out: Printer, rows: Iterable[Row]) -> None:
+    """Print the warnings of VMs or volumes, each with its fix."""
+    for warning in (warning for row in rows for warning in row.get("warnings") or ()):
+        if out.is_for_people:
+            out.warn(f"{warning['text']}; to fix that: {warning['hint']}")
+
+
+def _disks(vm: Row) -> list[Row]:
+    return list((vm.get("use") or {}).get("disks") or ())
+
+
+USED_COLUMN = Column("USED", volume_use_cell, style=warning_style)

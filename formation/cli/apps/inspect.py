@@ -8,6 +8,7 @@ import typer
 
 from formation.cli.actions.copy_columns import copy_cell, copy_style
 from formation.cli.actions.lookup import own_id
+from formation.cli.actions.usage_columns import USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.group import group
 from formation.cli.framework.command import command
@@ -89,6 +90,9 @@ _VM_COLUMNS = (
     _styled("STATE", "state"),
     _styled("HEALTH", "health"),
     _text("NODE", "node"),
+    Column("CPU", cpu_cell),
+    Column("MEMORY", memory_cell),
+    Column("DISK", root_cell),
     _text("IMAGE", "image_name"),
     _text("ID", "vm_id", wide=True),
     _text("REASON", "reason", whole=True),
@@ -96,6 +100,7 @@ _VM_COLUMNS = (
 _VOLUME_COLUMNS = (
     _text("VOLUME", "name", whole=True),
     Column("SIZE", lambda row: f"{row['size_gib']}GiB"),
+    USED_COLUMN,
     Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),
     Column("COPY", lambda row: copy_cell(row) or _stored_copy(row), style=lambda row: copy_style(row) if row["copies"] else ""),
@@ -137,7 +142,7 @@ def list_apps(cli: Cli) -> None:
     aliases=("inspect", "ps"),
 )
 def show_app(cli: Cli, app: App = None) -> None:
-    """Show an app's services, URLs and volumes."""
+    """Show an app's services, URLs and volumes, and what they use."""
     from formation.cli.apps.project import find_app_name
     from formation.client.apps.status import app_status
 
@@ -152,6 +157,7 @@ def show_app(cli: Cli, app: App = None) -> None:
         if rows and (columns is _VM_COLUMNS or not cli.out.has_chosen_columns):
             cli.out.line("")
             cli.out.rows(rows, columns, name="name")
+    print_warnings(cli.out, vms)
 
 
 @command(group, "history", examples=("formation app history", "formation app history shop -o json"), aliases=("releases",))

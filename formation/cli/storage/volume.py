@@ -9,6 +9,7 @@ import typer
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, own_account
 from formation.cli.actions.named_volumes import volumes_of
+from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, volume_use_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
@@ -25,7 +26,7 @@ from formation.cli.vm.resize import (
     volume_size_gib,
 )
 from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
-from formation.core.units import MIB, format_duration, format_size, parse_duration_s
+from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.client.volumes import Volume
@@ -81,6 +82,7 @@ VOLUME_COLUMNS = (
     Column("VM", lambda row: str(row["vm"] or "-")),
     Column("NODE", lambda row: _node(row) or "-"),
     Column("COPY", _copy_age),
+    USED_COLUMN,
     Column("PATH", lambda row: str(row["path"]), wide=True),
     Column("ID", lambda row: str(row["volume_id"]), wide=True),
     Column("OWNER", lambda row: str(row["owner"]), wide=True),
@@ -89,7 +91,7 @@ VOLUME_FIELDS = (
     Column("Name", lambda row: str(row["name"])),
     Column("Id", lambda row: str(row["volume_id"])),
     Column("Size", lambda row: f"{row['size_gib']}GiB"),
-    Column("Used", lambda row: format_size(row["used_mib"] * MIB) if row["used_mib"] else ""),
+    Column("Used", volume_use_cell),
     Column(
         "State", lambda row: _STATE_TEXTS.get(row["state"], str(row["state"])) if row["is_named"] else "deleted with its VM"
     ),
@@ -125,6 +127,7 @@ def list_volumes(
     volumes = (volume for volume in volumes_of(cli).list() if account in ("", volume.owner))
     rows = [volume.record for volume in sorted(volumes, key=lambda one: (not one.is_named, one.name, one.record["vm"]))]
     cli.out.rows(rows, VOLUME_COLUMNS, name="volume_id", empty="No volumes. Create one: formation volume create data 10GiB")
+    print_warnings(cli.out, rows)
 
 
 @command(group, "show", examples=("formation volume show data",), aliases=("inspect",))

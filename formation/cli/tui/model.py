@@ -10,6 +10,7 @@ from typing import Any
 
 from formation.cli.actions.copy_columns import copy_cell
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
+from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
 from formation.cli.actions.vm_columns import app_of
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
@@ -259,7 +260,7 @@ def node_cells(node: Record) -> tuple[str, ...]:
 
 
 def vm_cells(vm: Record) -> tuple[str, ...]:
-    """Return the cells for a VM: name, phase, app, node, image, size, copy, ports and reason."""
+    """Return the cells for a VM: name, phase, app, node, image, size, use, copy, ports and reason."""
     spec = vm.get("spec") or {}
     return (
         str(spec.get("name", "")),
@@ -268,6 +269,9 @@ def vm_cells(vm: Record) -> tuple[str, ...]:
         str(vm.get("node") or "-"),
         str(spec.get("image_name", "")),
         f"{spec.get('vcpus', '?')}x{spec.get('memory_mib', '?')}MiB",
+        cpu_cell(vm),
+        memory_cell(vm),
+        disks_cell(vm),
         copy_cell(vm),
         ", ".join(port_texts(vm)),
         reason_of(vm),

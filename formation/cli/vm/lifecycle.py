@@ -12,6 +12,7 @@ from formation.cli.actions.copy_columns import outliving_text
 from formation.cli.actions.flags import Follow, Lines, Name, Names, NoWait, Since, Timeout, log_query
 from formation.cli.actions.job_columns import job_of
 from formation.cli.actions.lookup import find_guest, find_vm, label_of, own_id, with_image
+from formation.cli.actions.usage_columns import print_warnings
 from formation.cli.actions.vm_columns import VM_FIELDS, app_of, list_columns
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
@@ -67,6 +68,7 @@ def list_vms(
         name="vm_id",
         empty="No VMs yet. Create one: formation create IMAGE" if app is None else f"You have no VMs in an app named {app}.",
     )
+    print_warnings(cli.out, rows)
 
 
 @command(group, "show", examples=("formation vm show web", "formation vm show web -o json"), aliases=("inspect", "info"))

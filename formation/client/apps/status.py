@@ -172,4 +172,6 @@ def _vm(vm: Vm) -> dict[str, Any]:
         "image_name": spec["image_name"],
         "is_stand_in": bool(spec.get("stands_in_for")),
         "copies": vm.get("copies"),
+        "use": vm.get("use"),
+        "warnings": vm.get("warnings") or [],
     }

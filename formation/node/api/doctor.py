@@ -77,7 +77,18 @@ def node_checks(reads: NodeQueries) -> dict[str, Finding]:
         "VM data": _empty_starts(reads.state.view.vms()),
         "failover": _failover(reads.state.view.vms()),
         "copies": copies_finding([(vm.spec.name, reads.copies(vm)) for vm in reads.state.view.vms()]),
-    } | _detached_volumes(reads)
+    } | (_detached_volumes(reads) | _full_disks(reads))
+
+
+def _full_disks(reads: NodeQueries) -> dict[str, Finding]:
+    """Assess the space on VMs' disks. There is no finding until one has been measured."""
+    vms = reads.state.view.vms()
+    if problems := [problem for vm in vms for problem in reads.full_disks(vm)]:
+        shown = problems[:_CAUSE_COUNT_MAX]
+        text = "; ".join(one.text for one in shown) + ("; formation ps shows more" if len(problems) > len(shown) else "")
+        return {"VM disks": Finding(mark=Mark.WARN, text=text, fix="; ".join(dict.fromkeys(one.hint for one in shown)))}
+    count = sum(len(use.disks) for use in map(reads.vmm.uses.of, vms) if use is not None)
+    return {"VM disks": ok(f"{count} measured, and all have space")} if count else {}
 
 
 def _detached_volumes(reads: NodeQueries) -> dict[str, Finding]:

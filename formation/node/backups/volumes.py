@@ -11,7 +11,9 @@ from formation.core.errors import NotFoundError
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.volume import VolumeRecord
+from formation.core.model.workload.use import DiskFill
 from formation.core.spec import VmRecord, VolumeSpec
+from formation.node.http.responses import FullDisk
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.node import NodeQueries
 
@@ -61,6 +63,9 @@ class ShownVolume(msgspec.Struct, frozen=True, kw_only=True):
     only_on: tuple[str, ...] = ()
     """The ids of the nodes to which it is restricted."""
     copy: ShownCopy | None = None
+    use: DiskFill | None = None
+    """How full an attached volume is; null if that is unknown."""
+    warnings: tuple[FullDisk, ...] = ()
 
 
 class VolumeRecords:
@@ -103,7 +108,7 @@ class VolumeRecords:
         vm, point = view.vm(volume.vm_id) if volume.vm_id else None, view.volume_point(volume)
         fields = self._at(volume.node_id) | {"only_on": volume.only_on}
         if vm is not None:
-            fields |= _mount(vm, volume.name) | (self._with_vm(vm) if volume.taken_ms else {})
+            fields |= _mount(vm, volume.name) | (self._with_vm(vm, volume.name) if volume.taken_ms else {})
         if state == "detached":
             fields |= {"disk_id": volume.disk_id, "used_mib": volume.used_mib, "written_ms": volume.written_ms}
         if point is not None and volume.point is not None:
@@ -133,12 +138,19 @@ class VolumeRecords:
             created_ms=vm.created_ms,
             copy=None if point is None else self._copy(vm.vm_id, point, None),
             **_mount(vm, volume.name),
-            **self._with_vm(vm),
+            **self._with_vm(vm, volume.name),
         )
 
-    def _with_vm(self, vm: VmRecord) -> dict[str, Any]:
+    def _with_vm(self, vm: VmRecord, name: str) -> dict[str, Any]:
         placement = self._reads.state.view.claim(vm.vm_id)
-        return self._at("" if placement is None else placement.node_id) | {"only_on": vm.spec.only_on}
+        use, problems = self._reads.vmm.uses.of(vm), self._reads.full_disks(vm)
+        return self._at("" if placement is None else placement.node_id) | {
+            "only_on": vm.spec.only_on,
+            "use": use and use.disk(name),
+            "warnings": tuple(
+                FullDisk(text=one.text, hint=one.hint) for one in problems if one.subject == f"{vm.vm_id}/{name}"
+            ),
+        }
 
     def _at(self, node_id: str) -> dict[str, Any]:
         reads = self._reads

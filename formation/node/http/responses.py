@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from formation.core.model.copies import CopySummary
+from formation.core.model.workload.use import VmUse
 from formation.core.spec import Cordon, ImageRecord, NodeRecord, Resources, VmPhase, VmRecord
 
 
@@ -42,6 +43,13 @@ class Service(_Shape):
     wait_s: float
 
 
+class FullDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A warning that a disk is nearly full, and the command that fixes it."""
+
+    text: str
+    hint: str
+
+
 class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A VM's record, with its current status as seen from this node."""
 
@@ -71,6 +79,9 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The next tick of a job's schedule; 0 if it has none, or is stopped."""
     names: tuple[str, ...] = ()
     """The DNS names that lead other VMs to it. Lists of VMs omit them."""
+    use: VmUse | None = None
+    """Measured every 10 s. Null if the VM is unplaced or new, or its node is unreachable or older than 0.3.0."""
+    warnings: tuple[FullDisk, ...] = ()
 
 
 class ShownNode(NodeRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,7 +1,7 @@
 """The metrics of `GET /metrics`. A test checks that docs/metrics.md lists them all.
 
 Label values come from small fixed sets. No label names a peer, account or VM, because anyone can create any number of those.
-The exception are the copies of a limited number of VMs that run on this node.
+The exception are the use and the copies of a limited number of VMs that run on this node.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ _SCORE_FINE = "0"
 _SCORE_BANNED = "banned"
 # VMs of this node whose copies get series of their own. All VMs count in the totals.
 COPIED_VM_COUNT_MAX = 100
+# The same for their use.
+MEASURED_VM_COUNT_MAX = 256
 
 
 def _family(kind: MetricKind, name: str, text: str, *labels: str) -> Family:
@@ -143,6 +145,16 @@ VMS = _gauge("formation_vms", "VMs in the cluster, by phase.", "phase")
 VMS_SLEEPING = _gauge("formation_vms_sleeping", "Running VMs in the cluster that are asleep.")
 VMS_HERE = _gauge("formation_vms_here", "VMs on this node, by state.", "state")
 VM_FAULTS = _counter("formation_vm_faults_total", "Failed reconciliation steps of this node's VMs.")
+VM_CPU = _gauge("formation_vm_cpu_cores", "Host CPUs that a VM on this node used in the last 10 s.", "vm_id", "vm")
+VM_MEMORY = _gauge(
+    "formation_vm_memory_bytes", "Host memory of a VM on this node, as its proportional set size.", "vm_id", "vm"
+)
+DISK_USED = _gauge("formation_vm_disk_used_bytes", "Data on a root disk or volume on this node.", "vm_id", "vm", "disk")
+DISK_FREE = _gauge(
+    "formation_vm_disk_free_bytes", "Space left on that disk, including what it can grow by.", "vm_id", "vm", "disk"
+)
+DISK_STORED = _gauge("formation_vm_disk_stored_bytes", "Space that the disk takes on this node.", "vm_id", "vm", "disk")
+DISKS_FULL = _gauge("formation_vm_disks_full", "Root disks and volumes in the cluster that are nearly full and cannot grow.")
 
 VM_COPIES = _gauge("formation_vm_copies", "VMs in the cluster, by the state of their copies.", "state")
 COPY_BEHIND = _gauge(
@@ -196,6 +208,7 @@ def metrics_text(reads: NodeQueries, pack: PackService) -> str:
     _put_kad(snapshot, reads)
     _put_state(snapshot, reads)
     _put_images_and_vms(snapshot, reads, pack)
+    _put_use(snapshot, reads)
     _put_copies(snapshot, reads)
     _put_dns(snapshot, reads)
     _put_ingress(snapshot, reads)
@@ -326,6 +339,24 @@ def _put_images_and_vms(snapshot: MetricSnapshot, reads: NodeQueries, pack: Pack
     here = reads.vmm.statistics()
     snapshot.put_all(VMS_HERE, {state: here[state] for state in ("held", "running", "working")})
     snapshot.put(VM_FAULTS, here["faults"])
+
+
+def _put_use(snapshot: MetricSnapshot, reads: NodeQueries) -> None:
+    vms = reads.state.view.vms()
+    snapshot.put(DISKS_FULL, sum(len(reads.full_disks(vm)) for vm in vms))
+    here = [vm for vm in vms if vm.placement is not None and vm.placement.node_id == reads.node_id]
+    for vm in here[:MEASURED_VM_COUNT_MAX]:
+        if (use := reads.vmm.uses.of(vm)) is None:
+            continue
+        snapshot.put(VM_CPU, use.cpu_percent / 100, vm.vm_id, vm.spec.name)
+        snapshot.put(VM_MEMORY, use.memory_bytes, vm.vm_id, vm.spec.name)
+        for disk in use.disks:
+            for family, size_bytes in (
+                (DISK_USED, disk.used_bytes),
+                (DISK_FREE, disk.free_bytes),
+                (DISK_STORED, disk.stored_bytes),
+            ):
+                snapshot.put(family, size_bytes, vm.vm_id, vm.spec.name, disk.name)
 
 
 def _put_copies(snapshot: MetricSnapshot, reads: NodeQueries) -> None:

@@ -49,6 +49,7 @@ def _vms(reads: NodeQueries) -> Iterator[Problem]:
     for vm in reads.state.view.vms(Level.OBSERVED):
         node_name = reads.node_name(vm.placement.node_id) if vm.placement else ""
         yield from vm_problems(vm, *reads.phase(vm), reads.copies(vm), node_name=node_name, now_ms=now_ms)
+        yield from reads.full_disks(vm)
 
 
 def _ingress(reads: NodeQueries) -> Iterator[Problem]:

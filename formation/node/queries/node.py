@@ -35,9 +35,10 @@ from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.liveness import Liveness
 from formation.node.owner.notifier import Notifier
-from formation.node.owner.problem import Problems
+from formation.node.owner.problem import Problem, Problems
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.copies import summarise_copies
+from formation.node.queries.full_disks import full_disks
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.lineage import lineage_warnings
 from formation.node.queries.sole_backups import sole_backups, unknown_sets_warning
@@ -346,7 +347,14 @@ class NodeQueries:
             shown["next_tick_ms"] = upcoming_tick(record.spec.job, record.status.job, now_ms=now_ms) or 0
         shown["service"] = self._service(record)
         shown["copies"] = msgspec.to_builtins(self.copies(record))
+        shown["use"] = msgspec.to_builtins(self.vmm.uses.of(record))
+        shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
         return shown
+
+    def full_disks(self, record: VmRecord) -> list[Problem]:
+        """Return the problems of a VM's disks that are nearly full."""
+        node_name = self.node_name(record.placement.node_id) if record.placement else ""
+        return full_disks(record, self.vmm.uses.of(record), node_name=node_name)
 
     def copies(self, record: VmRecord) -> CopySummary:
         """Return the state of a VM's copies."""

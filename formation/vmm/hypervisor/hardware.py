@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from formation.backup.ext4.space import FileSystemSpace
 from formation.core.spec import ROOT_DISK as ROOT_DISK
 from formation.net.config.egress import EgressTarget
 
@@ -89,13 +90,23 @@ class DiskUse:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskSpace:
+    """A disk's file, and the file system in it."""
+
+    size_bytes: int
+    stored_bytes: int
+    """The space that the sparse file takes on the host."""
+    inside: FileSystemSpace
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HostUsage:
     """A VM's use of host resources."""
 
     cpu_s: float
     """CPU time of the process since it started, including the hypervisor's own threads."""
     memory_bytes: int
-    """Resident set size."""
+    """The resident set size; from `BootedVm.footprint`, the proportional one."""
     waited_s: float = 0.0
     """Time that its threads were runnable but waited for a CPU."""
     disks: Mapping[str, DiskUse] = field(default_factory=dict)

@@ -34,7 +34,7 @@ from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import Console
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import Feature, HostUsage, Share, Size, Volume
+from formation.vmm.hypervisor.hardware import DiskSpace, Feature, HostUsage, Share, Size, Volume
 
 # The default stop timeout of 10 s, then syncing a busy disk and delivering the log. A VM's own stop timeout is added to it.
 AGENT_STOP_DEADLINE_S = 20.0
@@ -268,6 +268,10 @@ class BootedVm(Protocol):
         """Return the current resource usage."""
         ...
 
+    def footprint(self) -> HostUsage:
+        """Return the CPU time and the proportional set size, without a request to the hypervisor. Blocks."""
+        ...
+
     async def bind_cpus(self, share: CpuShare) -> None:
         """Pin the threads; vCPUs without a dedicated CPU use the shared ones. Needs PIN_CPUS."""
         ...
@@ -391,6 +395,10 @@ class Hypervisor(Protocol):
 
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return the names of the VM's volumes that have files here, attached or not."""
+        ...
+
+    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
+        """Measure the VM's disks that have files here, by name. Its guest takes no part. Blocks."""
         ...
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
@@ -527,6 +535,10 @@ class MissingHypervisor:
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return nothing."""
         return ()
+
+    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
+        """Return nothing."""
+        return {}
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """Do nothing."""

@@ -20,6 +20,7 @@ from formation.core.errors import HostError
 from formation.core.spec import Snapshot
 from formation.p2p.transport import ByteStream, TaskStatus
 from formation.vmm.hypervisor.capture import Capture
+from formation.vmm.hypervisor.hardware import DiskSpace
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
@@ -163,6 +164,10 @@ class MixedHypervisor:
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """See `Hypervisor`."""
         return self._preferred.volumes(vm_id)
+
+    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
+        """See `Hypervisor`."""
+        return self._preferred.measure_disks(vm_id)
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """See `Hypervisor`."""

@@ -103,6 +103,10 @@ class SleepingVm(ABC):
 
     async def use(self) -> HostUsage:
         """See `BootedVm`."""
+        return self.footprint()
+
+    def footprint(self) -> HostUsage:
+        """See `BootedVm`."""
         return HostUsage(cpu_s=0.0, memory_bytes=0)
 
     async def bind_cpus(self, share: CpuShare) -> None:  # noqa: B027 - there are no threads to bind

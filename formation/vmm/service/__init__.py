@@ -71,6 +71,7 @@ from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
+from formation.vmm.service.use import Uses
 
 log = structlog.get_logger(__name__)
 
@@ -254,6 +255,15 @@ class VmmService:
             is_spare=self._scaler.is_surplus,
             clock=clock,
         )
+        self.uses = Uses(
+            node_id=node_id,
+            state=state,
+            streams=streams,
+            hypervisor=hypervisor,
+            running=self._observer.running,
+            is_live=is_live,
+        )
+        """What the cluster's VMs really use."""
         self._originals = MovedOriginals(
             state=state, streams=streams, retention=self._observer.retention, is_up=self._places.is_up
         )
@@ -350,6 +360,7 @@ class VmmService:
                 nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
+                nursery.start_soon(self.uses.run)
                 nursery.start_soon(self._spread_new_secrets)
                 task_status.started(None)
                 while True:

@@ -17,7 +17,7 @@ import {
   rates,
   toneOf,
 } from "./model.js";
-import { clock, count, cut, duration, mib, number } from "./text.js";
+import { clock, count, cut, duration, mib, number, size } from "./text.js";
 import { hasLinks, topology } from "./topology.js";
 
 // A browser lays out this many rows without a noticeable delay. The filter finds the rest.
@@ -75,7 +75,7 @@ function vmPanel(model) {
     rows.length === model.vms.length ? phaseCounts(model.vms) : `${rows.length} of ${model.vms.length}`,
     rows.length
       ? h("table.vms", null, [
-          heads("Name", "Phase", "Node", "Image", "Size", "Ports", ...(hasCopies ? ["Copy"] : [])),
+          heads("Name", "Phase", "Node", "Image", "Size", "Use", "Ports", ...(hasCopies ? ["Copy"] : [])),
           appGroups(rows.slice(0, ROW_COUNT_MAX)).map((group) =>
             h("tbody", { key: group.key }, [
               group.app ? appRow(group, hasCopies) : null,
@@ -97,7 +97,7 @@ function phaseCounts(vms) {
 
 function appRow({ app, vms }, hasCopies) {
   const title = [h("span.aside", null, "App "), app, h("span.aside", null, ` · ${phaseCounts(vms)}`)];
-  return h("tr.app", { key: "app" }, h("th", { colspan: hasCopies ? 7 : 6, scope: "rowgroup" }, title));
+  return h("tr.app", { key: "app" }, h("th", { colspan: hasCopies ? 8 : 7, scope: "rowgroup" }, title));
 }
 
 function vmRow(vm, hasCopies, nowMs) {
@@ -109,9 +109,17 @@ function vmRow(vm, hasCopies, nowMs) {
     h("td.figure", null, vm.node || "–"),
     h("td.wide", null, cut(vm.spec.image_name, 28)),
     h("td.wide.figure", null, `${vm.spec.vcpus} × ${mib(vm.spec.memory_mib)}`),
+    h("td.wide.figure", null, useText(vm.use)),
     h("td.mono.ports", null, ports.map((text) => h("span", null, text))),
     hasCopies && h("td.copy", { title: vm.copies?.cause ?? "" }, copy && pill(copy.tone, copy.text)),
   ]);
+}
+
+/** For example `3 % · 96 MiB · 1.2 GiB disk`. A VM without a process uses only disks. */
+function useText(use) {
+  if (!use) return "–";
+  const process = use.memory_bytes ? [`${use.cpu_percent} %`, size(use.memory_bytes)] : [];
+  return [...process, `${size(use.disks.reduce((sum, disk) => sum + disk.used_bytes, 0))} disk`].join(" · ");
 }
 
 function nodePanel(model) {
@@ -261,7 +269,7 @@ export function nodePage(model, id) {
 }
 
 function heads(...names) {
-  const wide = new Set(["Image", "Size", "Disk", "Hypervisor", "Version"]);
+  const wide = new Set(["Image", "Size", "Use", "Disk", "Hypervisor", "Version"]);
   return h("thead", null, h("tr", null, names.map((name) => h("th", { class: wide.has(name) ? "wide" : "" }, name))));
 }
 

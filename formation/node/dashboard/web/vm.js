@@ -19,6 +19,7 @@ export function vmPage(model, vm, { log, use }, act) {
       h("div.column", { key: "things" }, [logPanel(vm, log, act), processPanel(use)]),
       h("div.column.side", { key: "side" }, [
         usePanel(use),
+        hostUsePanel(vm),
         factPanel(vm, model.seenMs),
         commandPanel(vm),
         eventPanel(model, model.events.filter((event) => event.object_id === vm.vm_id)),
@@ -58,6 +59,23 @@ function usePanel({ now, note, percents }) {
       ["Memory", now.memory ? gauge(now.memory.used, now.memory.all, size) : "–"],
       ["Disk", now.disk ? gauge(now.disk.used, now.disk.all, size) : "–"],
     ]),
+  );
+}
+
+/** What the VM's node has measured, which is also known while the guest is stopped or sleeps. */
+function hostUsePanel({ use, warnings = [] }) {
+  if (!use) return null;
+  return panel(
+    "On its node",
+    "",
+    facts([
+      ["Process", use.memory_bytes && `${use.cpu_percent} % CPU, ${size(use.memory_bytes)} memory`],
+      ...use.disks.map((disk) => [
+        disk.name === "root" ? "Root disk" : `Volume ${disk.name}`,
+        gauge(disk.used_bytes, disk.used_bytes + disk.free_bytes, size),
+      ]),
+    ]),
+    warnings.map((warning) => h("p.bad", null, `${warning.text}: `, h("code", null, warning.hint))),
   );
 }
 

@@ -9,7 +9,7 @@ connections; if the node exits, they close and the process keeps running.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -25,10 +25,11 @@ from formation.core.spec import Snapshot
 from formation.p2p.transport import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
-from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, Quota
+from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
+from formation.vmm.hypervisor.process.disk_meter import measure_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.layout import DISK_FILE
@@ -247,6 +248,10 @@ class ProcessHypervisor(Generic[V]):
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """See `Hypervisor`."""
         return VmDirectory(self._root, vm_id).volume_names()
+
+    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
+        """See `Hypervisor`."""
+        return measure_disks(VmDirectory(self._root, vm_id).path)
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """See `Hypervisor`."""

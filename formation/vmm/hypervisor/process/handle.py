@@ -117,6 +117,13 @@ class ProcessHandle:
         ticks = int(fields[_CPU_TIME_INDEX]) + int(fields[_CPU_TIME_INDEX + 1])
         return ticks / os.sysconf("SC_CLK_TCK"), int(fields[_RESIDENT_INDEX]) * os.sysconf("SC_PAGE_SIZE")
 
+    def proportional_bytes(self) -> int:
+        """Return the proportional set size; 0 if it cannot be read, as without the right to trace the process."""
+        try:
+            return int(Path(f"/proc/{self.identity.pid}/smaps_rollup").read_bytes().partition(b"\nPss:")[2].split()[0]) * 1024
+        except (OSError, IndexError):
+            return 0
+
     def waited_s(self) -> float:
         """Return the seconds that its threads waited for a CPU; 0 if the kernel does not count that."""
         waited_ns = 0

@@ -11,6 +11,7 @@ attached also end one that is being read.
 from __future__ import annotations
 
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
@@ -34,6 +35,7 @@ from formation.vmm.sandbox.limits import limit_process
 log = structlog.get_logger(__name__)
 
 DISK_FULL_NOTICE = b"\r\n[formation: the node's disk is full, this VM is paused until there is space]\r\n"
+SHARED_PAGES_INTERVAL_S = 60.0
 
 
 class MutableVm(VmProcess, ABC):
@@ -51,6 +53,8 @@ class MutableVm(VmProcess, ABC):
         self._capture_files: ExitStack | None = None
         """Not None until the last capture has been cleaned up."""
         self._capture_ending = trio.Lock()
+        self._shared_bytes, self._shared_until_s = 0, 0.0
+        """The resident memory that counts for other processes, and when to measure it again."""
 
     @asynccontextmanager
     async def _changing(self, feature: Feature | None = None) -> AsyncIterator[None]:
@@ -231,6 +235,16 @@ class MutableVm(VmProcess, ABC):
         cpu_s, memory_bytes = self._process.use()
         waited_s = self._process.waited_s()
         return HostUsage(cpu_s=cpu_s, waited_s=waited_s, memory_bytes=memory_bytes, disks=await self._read_disk_use())
+
+    def footprint(self) -> HostUsage:
+        """See `BootedVm`."""
+        self.check()
+        cpu_s, resident_bytes = self._process.use()
+        # Dividing the shared pages walks the page tables, so it is repeated only now and then.
+        if time.monotonic() >= self._shared_until_s or self._shared_bytes >= resident_bytes:
+            self._shared_bytes = resident_bytes - (self._process.proportional_bytes() or resident_bytes)
+            self._shared_until_s = time.monotonic() + SHARED_PAGES_INTERVAL_S
+        return HostUsage(cpu_s=cpu_s, memory_bytes=resident_bytes - self._shared_bytes)
 
     async def _limit(self, size: Size) -> None:
         limit = partial(limit_process, self._folder.path, vcpus=size.vcpus, memory_mib=size.memory_mib)

@@ -13,10 +13,15 @@ from formation.core.ids import NodeId
 from formation.node.observability.metrics import (
     COPY_AGE,
     COPY_PROGRESS,
+    DISK_FREE,
+    DISK_STORED,
+    DISK_USED,
     FAMILIES,
     FDS,
     RSS,
     STARTED,
+    VM_CPU,
+    VM_MEMORY,
     peers_by_score,
     put_process,
 )
@@ -88,8 +93,8 @@ async def test_a_running_node_exports_valid_metrics(tmp_path: Path, autojump_clo
 def test_no_label_names_a_peer_an_account_or_a_vm() -> None:
     """Anyone can create these, so the cardinality would be unbounded."""
     fixed = {"state", "score", "reason", "direction", "protocol", "topic", "level", "phase", "version", "outcome", "owner"}
-    # These cover at most COPIED_VM_COUNT_MAX VMs, all on the node itself.
-    per_vm = (COPY_AGE, COPY_PROGRESS)
+    # These cover a limited number of VMs, all on the node itself.
+    per_vm = (COPY_AGE, COPY_PROGRESS, VM_CPU, VM_MEMORY, DISK_USED, DISK_FREE, DISK_STORED)
     assert {label for family in FAMILIES if family not in per_vm for label in family.labels} == fixed
 
 

@@ -1,0 +1,158 @@
+"""Measures what this node's VMs really use, and exchanges that with the other members.
+
+Everything is read on the host, so it costs a guest nothing, wakes none, and works for the guests of every release. Reports
+stay outside the replicated state, and expire. A node is believed only about the VMs that are placed on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+import structlog
+import trio
+
+from formation.core.codec import decode, encode
+from formation.core.errors import DeniedError, FormationError
+from formation.core.event.base import release_of
+from formation.core.ids import NodeId
+from formation.core.model.workload.use import DISK_COUNT_MAX, DiskFill, VmUse
+from formation.core.spec import VmRecord
+from formation.vmm.dependencies import State, Streams
+from formation.vmm.disks.catalog import disks_of
+from formation.vmm.hypervisor.hardware import DiskSpace, HostUsage
+from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
+
+log = structlog.get_logger(__name__)
+
+PROTOCOL = "/formation/use/1"
+USE_SINCE = "0.3.0"
+ROUND_S = 10.0
+# In a larger cluster the members take turns, so that a node's traffic does not grow with the cluster.
+PEERS_PER_ROUND = 16
+# One report may be lost.
+EXPIRY_FACTOR = 2.5
+# More VMs than a node can run. One with two disks takes 300 bytes.
+VM_COUNT_MAX = 1024
+SIZE_MAX_BYTES = 1024 * VM_COUNT_MAX
+RESPONSE_SIZE_MAX_BYTES = 1024
+
+Report = Annotated[dict[str, VmUse], msgspec.Meta(max_length=VM_COUNT_MAX)]
+
+
+class UseReport(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A node's measurements, by VM id."""
+
+    vms: Report
+
+
+class Uses:
+    """The latest measurement of each VM in the cluster.
+
+    Args:
+      running: returns this node's VMs that have a process or are saved, by id.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        state: State,
+        streams: Streams,
+        hypervisor: Hypervisor,
+        running: Callable[[], Mapping[str, BootedVm]],
+        is_live: Callable[[NodeId], bool],
+    ) -> None:
+        self._node_id, self._state, self._streams = node_id, state, streams
+        self._hypervisor, self._running, self._is_live = hypervisor, running, is_live
+        self._own: dict[str, VmUse] = {}
+        self._cpu: dict[BootedVm, tuple[float, float]] = {}
+        """Process -> its CPU seconds, and when they were read."""
+        self._received: dict[str, tuple[UseReport, float]] = {}
+        """Member -> its report, and when that expires."""
+        self._last_peer = ""
+        streams.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=SIZE_MAX_BYTES)
+
+    def of(self, record: VmRecord) -> VmUse | None:
+        """Return a VM's use; None if it is unplaced or new, or its node is unreachable or older than `USE_SINCE`."""
+        if record.placement is None:
+            return None
+        if record.placement.node_id == self._node_id:
+            return self._own.get(record.vm_id)
+        known = self._received.get(record.placement.node_id)
+        return known[0].vms.get(record.vm_id) if known is not None and trio.current_time() < known[1] else None
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._measure()
+                self._received = {one: known for one, known in self._received.items() if trio.current_time() < known[1]}
+                if self._own and (peers := self._next_peers()):
+                    payload = encode(UseReport(dict(list(self._own.items())[:VM_COUNT_MAX])))
+                    for peer in peers:
+                        nursery.start_soon(self._send, peer, payload)
+                await trio.sleep(ROUND_S)
+
+    async def _measure(self) -> None:
+        records = [vm for vm in self._state.view.vms() if vm.placement is not None and vm.placement.node_id == self._node_id]
+        running = self._running()
+        readings = await trio.to_thread.run_sync(self._read, [vm.vm_id for vm in records], running) if records else []
+        now_s, before, self._cpu, self._own = trio.current_time(), self._cpu, {}, {}
+        for record, (usage, disks) in zip(records, readings, strict=True):
+            cpu_percent = 0
+            if usage is not None:
+                vm = running[record.vm_id]
+                self._cpu[vm] = usage.cpu_s, now_s
+                if vm in before and now_s > before[vm][1]:
+                    cpu_percent = max(0, round(100 * (usage.cpu_s - before[vm][0]) / (now_s - before[vm][1])))
+            fills = [_fill(name, space) for name, space in disks.items() if name in disks_of(record.spec)]
+            memory_bytes = 0 if usage is None else usage.memory_bytes
+            self._own[record.vm_id] = VmUse(
+                cpu_percent=cpu_percent, memory_bytes=memory_bytes, disks=tuple(fills[:DISK_COUNT_MAX])
+            )
+
+    def _read(
+        self, vm_ids: list[str], running: Mapping[str, BootedVm]
+    ) -> list[tuple[HostUsage | None, Mapping[str, DiskSpace]]]:
+        return [(_footprint(running.get(vm_id)), self._hypervisor.measure_disks(vm_id)) for vm_id in vm_ids]
+
+    def _next_peers(self) -> list[NodeId]:
+        nodes = (node for node in self._state.view.nodes() if release_of(node.version) >= release_of(USE_SINCE))
+        members = sorted((NodeId(node.node_id) for node in nodes), key=lambda one: (one <= self._last_peer, one))
+        peers = [one for one in members if one != self._node_id and self._is_live(one)][:PEERS_PER_ROUND]
+        self._last_peer = peers[-1] if peers else ""
+        return peers
+
+    async def _send(self, peer: NodeId, payload: bytes) -> None:
+        try:
+            with trio.move_on_after(ROUND_S):
+                await self._streams.request(peer, PROTOCOL, payload, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
+        except FormationError as exc:
+            log.debug("node.use_not_sent", peer=peer, error=exc.message)
+
+    async def _serve(self, peer: NodeId, payload: bytes) -> bytes:
+        if not self._state.view.may_write(peer):
+            raise DeniedError("it accepts reports of use only from members of its cluster")
+        round_count = -(-len(self._state.view.nodes()) // PEERS_PER_ROUND)
+        self._received[peer] = (decode(payload, UseReport), trio.current_time() + EXPIRY_FACTOR * ROUND_S * round_count)
+        return b""
+
+
+def _footprint(vm: BootedVm | None) -> HostUsage | None:
+    with suppress(FormationError):
+        return None if vm is None else vm.footprint()
+    return None
+
+
+def _fill(name: str, space: DiskSpace) -> DiskFill:
+    inside = space.inside
+    return DiskFill(
+        name=name,
+        used_bytes=inside.used_bytes,
+        free_bytes=inside.free_bytes,
+        stored_bytes=space.stored_bytes,
+        inode_percent=100 * inside.used_inode_count // max(1, inside.used_inode_count + inside.free_inode_count),
+    )
