@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import h11
 import httpx
 
+from formation import __version__
 from formation.client.connections import CURRENT_TRACKER
 from formation.core.errors import DeniedError, UsageError
 
@@ -149,7 +150,8 @@ class _Exchange(httpx.SyncByteStream):
 def http_client(address: Address) -> httpx.Client:
     """Return an httpx client for the node at `address`. It ignores proxy variables and does not accept compression."""
     base_url = httpx.URL(scheme="https", host=address.host, port=address.port) if address.host else "http://localhost"
-    headers = {"Accept-Encoding": "identity"}
+    # Without the version, a response has only the fields that the client of version 0.2.0 can decode.
+    headers = {"Accept-Encoding": "identity", "Formation-Version": __version__}
     return httpx.Client(transport=NodeTransport(address), base_url=base_url, headers=headers, trust_env=False)
 
 

@@ -91,6 +91,10 @@ class Fields:
         cell = self._cells.get(name)
         self._cells[name] = (stamp if cell is None else max(cell[0], stamp), value)
 
+    def remove(self, name: str) -> None:
+        """Remove a field in final order. Only for a field that no later commutative operation writes."""
+        self._cells.pop(name, None)
+
     def merge(self, other: Fields) -> None:
         """Merge another replica's state."""
         for name, (stamp, value) in other._cells.items():

@@ -155,14 +155,15 @@ class View:
         # Version 0.1.0 cannot follow a cluster that has these.
         return state.features.recorded or (UNRECORDED_LEVEL if state.addresses.range or state.invitations.issued else "")
 
-    def check_known(self, kind: type[Event]) -> None:
+    def check_known(self, kind: type[Event] | Event) -> None:
         """Raise `ConflictError`, which names the older members, if some member would not understand such an event."""
-        needed = release_of(kind.since)
+        since = kind.needed_release if isinstance(kind, Event) else kind.since
+        needed = release_of(since)
         # The state machine alone decides on a new level, because that event can disregard members.
         if kind is LevelRaised or needed <= release_of(self.proven_level()):
             return
         if older := [node.name for node in self.nodes() if release_of(node.version) < needed and self.may_write(node.node_id)]:
-            raise ConflictError(needs_version(kind.verb, kind.since, older), hint=UPGRADE_HINT)
+            raise ConflictError(needs_version(kind.verb, since, older), hint=UPGRADE_HINT)
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         """Return the advertised voters and admitted nodes, sorted by id."""

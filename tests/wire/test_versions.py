@@ -10,18 +10,23 @@ from typing import Any
 import msgspec
 
 from formation import __version__
-from formation.core.event import EVENT_TYPES, Event, VmRenamed
+from formation.client.vm_request import request_like
+from formation.core.event import EVENT_TYPES, Event, VmRedefined, VmRenamed, event_body, parse_event
 from formation.core.event.base import release_of
+from formation.core.model.workload.sizing import Sizing
+from formation.core.spec import VmSpec, definition_of
 
 FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "425238158810c85a"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
+LATER_FIELDS = ("sizing", "Sizing")
+"""Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 
 
 def form_of(events: Iterable[type[Event]]) -> str:
     """Return a digest of the events' fields, types and bounds, ignoring descriptions."""
 
     def bare(schema: dict[str, Any]) -> dict[str, Any]:
-        return {key: value for key, value in schema.items() if key != "description"}
+        return {key: value for key, value in schema.items() if key not in ("description", *LATER_FIELDS)}
 
     schemas = json.loads(msgspec.json.encode({event.verb: msgspec.json.schema(event) for event in events}), object_hook=bare)
     return hashlib.sha256(json.dumps(schemas, sort_keys=True).encode()).hexdigest()[:16]
@@ -32,6 +37,14 @@ def test_released_events_are_unchanged() -> None:
     found = {since: form_of(e for e in EVENT_TYPES if e.since == since) for since in {event.since for event in EVENT_TYPES}}
     assert found == FORMS, "older nodes would ignore the changed event: add a new event with `since` and a new version instead"
     assert max(map(release_of, found)) <= release_of(__version__)
+
+
+def test_a_later_field_is_encoded_only_if_the_event_needs_its_release() -> None:
+    spec = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="", vcpus=1, memory_mib=256, disk_gib=1, sleep_after_s=1)
+    for each, release in ((spec, "0.2.0"), (msgspec.structs.replace(spec, sizing=Sizing()), "0.3.0")):
+        for event in (request_like(each), VmRedefined(definition=definition_of(each))):
+            assert (event.needed_release, b"sizing" in event_body(event)) == (release, release == "0.3.0")
+            assert parse_event(event.verb, event_body(event)) == event
 
 
 def test_digest_detects_an_added_field_with_a_default() -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from formation.cli.framework.output import paint
+from formation.core.model.workload.sizing import format_vcpus
 from formation.core.units import GIB, MIB, format_count, format_size
 
 _MARKS = {
@@ -43,7 +44,7 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
     yield from (head(route["action"], "route", route["name"], route["to"] and f"to {route['to']}") for route in plan["routes"])
     total = plan["total"]
     sizes = f"{format_size(total['memory_mib'] * MIB)} of memory, {format_size(total['disk_gib'] * GIB)} of disk"
-    yield f"Total: {format_count(total['vm_count'], 'VM')}, {format_count(total['vcpus'], 'vCPU')}, {sizes}."
+    yield f"Total: {format_count(total['vm_count'], 'VM')}, reserving {format_vcpus(total['cpu_millis'])}, {sizes}."
     yield from (plain(f"Note: {note}.") for note in plan["notes"])
     yield from (f"{paint('Caution:', 'yellow', color=color)} {plain(question)}." for question in plan["questions"])
 
@@ -56,7 +57,7 @@ def _summary(service: Mapping[str, Any]) -> str:
     names = ", ".join(nodes) if len(nodes) <= _NODE_COUNT_MAX else f"{len(nodes)} nodes"
     where = f", on {'any of ' * any(len(vm['nodes']) > 1 for vm in vms)}{names}" if nodes else ""
     count = f"{len(vms)} replicas of " if len(vms) > 1 else ""
-    return f"{count}{format_count(service['vcpus'], 'vCPU')}, {format_size(service['memory_mib'] * MIB)}{where}"
+    return f"{count}{service['size']}{where}"
 
 
 def _details(service: Mapping[str, Any]) -> Iterator[str]:

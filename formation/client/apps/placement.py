@@ -16,6 +16,7 @@ from formation.client.apps.planning.release import request_for
 from formation.client.apps.planning.steps import AdoptVolumes, CreateVm, DeleteVm, Plan, Problem, RedefineVm, Target
 from formation.client.apps.session import Session
 from formation.core.model.restriction import permits
+from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.spec import LOCAL_MESH_LABELS, Cordon, VmSpec
 
 Placement = Mapping[str, tuple[str, ...]]
@@ -44,8 +45,8 @@ def plan_with_placement(
     removes_first = bool(deleted and (found.problems or found.doubts))
     if removes_first:
         for vm in deleted:
-            vcpus, memory_mib, _ = (0, 0, 0) if vm.has_ended else amounts_of(vm.spec)
-            free[vm.node_id] = total_of((free[vm.node_id], (vcpus, memory_mib, vm.spec.resources.disk_gib)))
+            held = amounts_of(vm.spec)
+            free[vm.node_id] = total_of((free[vm.node_id], (0, 0, held[2]) if vm.has_ended else held))
         open_nodes = {node_id for node_id, row in nodes.items() if row["live"] and row["cordon"] == Cordon.OPEN}
         widened = [_with_freed_nodes(each, deleted, observed, {one: free[one] for one in open_nodes}) for each in candidates]
         found = _estimate(plan, observed, widened, free)
@@ -84,10 +85,10 @@ def _new_vms(plan: Plan) -> list[VmSpec]:
 
 
 def _free_of(node: Mapping[str, Any]) -> Amounts:
-    vcpus, memory_mib, disk_gib = (
-        max(0, node["capacity"][key] - node["promised"][key]) for key in ("vcpus", "memory_mib", "disk_gib")
-    )
-    return vcpus, memory_mib, disk_gib
+    capacity, promised = node["capacity"], node["promised"]
+    cpu_millis = capacity["vcpus"] * MILLIS_PER_CPU - promised.get("cpu_millis", promised["vcpus"] * MILLIS_PER_CPU)
+    memory_mib, disk_gib = (max(0, capacity[key] - promised[key]) for key in ("memory_mib", "disk_gib"))
+    return max(0, cpu_millis), memory_mib, disk_gib
 
 
 def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collection[str]) -> Candidate:
@@ -111,7 +112,8 @@ def _check_growth(plan: Plan, observed: Observed, free: dict[str, Amounts]) -> I
         if vm.node_id not in free:
             continue
         move = f"formation vm migrate {spec.name} --to NODE"
-        needs = (max(0, spec.vcpus - vm.spec.vcpus), max(0, spec.memory_mib - vm.spec.memory_mib), 0)
+        before, after = amounts_of(vm.spec), amounts_of(spec)
+        needs = (max(0, after[0] - before[0]), max(0, after[1] - before[1]), 0)
         if why := shortage(needs, free[vm.node_id]):
             yield Problem(f"{spec.name} cannot grow on {vm.node}: it needs another {why}", f"move it first: {move}")
         else:

@@ -11,7 +11,9 @@ from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import CreateNetwork, CreateVolume, Plan, RemoveNetwork, ServicePlan, SetRoute, Target
 from formation.core.errors import ConflictError
+from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.spec import VmSpec
+from formation.core.spec.size_text import describe_size
 
 if TYPE_CHECKING:
     from formation.client.apps.sources import Source, Sources
@@ -89,9 +91,10 @@ class AppPlan:
             ],
             "total": {
                 "vm_count": len(specs),
-                "vcpus": lasting[0],
+                "vcpus": -(-lasting[0] // MILLIS_PER_CPU),
+                "cpu_millis": lasting[0],
                 "memory_mib": lasting[1],
-                "disk_gib": sum(spec.resources.disk_gib for spec in specs),
+                "disk_gib": sum(amounts_of(spec)[2] for spec in specs),
             },
             "notes": list(self._notes()),
             "questions": list(self.questions),
@@ -118,6 +121,7 @@ class AppPlan:
             "schedule": first.job.schedule if first.job else "",
             "vcpus": first.vcpus,
             "memory_mib": first.memory_mib,
+            "size": describe_size(first),
             "vms": [{"name": each.name, "nodes": list(self.placement.get(each.name, ()))} for each in specs],
             "ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in first.publish],
             "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],

@@ -12,9 +12,11 @@ import msgspec
 from formation.client.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
 from formation.client.apps.records import get_app
 from formation.client.intents import build_signed_intent, network_id_of, put_value, sign_and_submit, sign_permit
+from formation.client.vms.copy_policy import nodes_older_than
 from formation.core.event import Event, event_body
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
+from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmPhase, VmRecord
 
 if TYPE_CHECKING:
@@ -55,6 +57,7 @@ class Session:
         """Read everything that the planner needs."""
         app = get_app(self.api, self.owner, self.name)
         claims = self.api.rows("/v1/claims", "claims", {"space": "ingress"})
+        nodes = self.nodes()
         return Observed(
             name=self.name,
             app=app,
@@ -68,8 +71,9 @@ class Session:
                 row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
             },
             node_labels={
-                row["node_id"]: {**row["labels"], "node": row["name"], "hypervisor": row["hypervisor"]} for row in self.nodes()
+                row["node_id"]: {**row["labels"], "node": row["name"], "hypervisor": row["hypervisor"]} for row in nodes
             },
+            nodes_without_sizing=tuple(nodes_older_than(SIZING_SINCE, nodes)),
         )
 
     def vms(self) -> dict[str, ObservedVm]:

@@ -218,8 +218,10 @@ class Waiter:
     def _error(self, vm: ObservedVm, spec: VmSpec, what: str, lines: list[str], *, is_late: bool = False) -> ServiceError:
         hint = f"formation vm why {spec.name}" if not vm.node_id else f"formation app logs {self._session.name}"
         if "out of memory" in " ".join((what, *lines)).lower():
-            size = format_size(spec.memory_mib * MIB)
-            hint = f"it has {size} of memory; raise services.{service_of(spec)}.x-formation.memory, or its mem_limit"
+            size, service = format_size(spec.memory_mib * MIB), f"services.{service_of(spec)}"
+            hint = f"it has {size} of memory; raise {service}.x-formation.memory, or its mem_limit"
+            if spec.has_memory_ceiling:
+                hint = f"its node allows no more to a service without a size; set {service}.x-formation.memory"
         elif is_late and vm.node_id:
             hint = "if it only needs more time, raise --timeout"
         elif spec.stands_in_for and vm.node_id:

@@ -9,7 +9,7 @@ from typing import Any
 
 from formation.compose import names
 from formation.compose.definition import Build, ServiceDefinition
-from formation.compose.mapping import machine
+from formation.compose.mapping import machine, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import DEFAULT_OPTIONS, Setting, read_options
 from formation.compose.mapping.key_check import EXTENSION
@@ -55,7 +55,7 @@ def network_of(app: str) -> str:
 def define_server(server: Draft, clients: Sequence[Draft]) -> ServiceDefinition:
     """Return the file server's service, once it has its volumes."""
     server.settings = _inherited(server, clients)
-    machine.map_size(server)
+    size.map_size(server)
     machine.map_placement(server)
     volumes = server.fields["volumes"]
     if len(volumes) > VOLUME_COUNT_MAX:

@@ -1,4 +1,4 @@
-"""Maps the VM around a service: its size, devices, guest options, placement and protection."""
+"""Maps the VM around a service: its devices, guest options, placement and protection."""
 
 from __future__ import annotations
 
@@ -9,17 +9,10 @@ from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
-from formation.compose.mapping.known_images import default_memory_mib
 from formation.core.model.copies import CopyPolicy
-from formation.core.spec import FAILOVER_S_DEFAULT, MEMORY_MIB_MAX, VCPUS_MAX, WhenCutOff
+from formation.core.spec import FAILOVER_S_DEFAULT, WhenCutOff
 from formation.core.units import MIB
 
-# A limit is for the service alone. The guest's kernel takes a fixed part, and 64 bytes for each page of 4 KiB.
-GUEST_OVERHEAD_MIB = 96
-_PAGE_OVERHEAD = 1 / 64
-_MEMORY_STEP_MIB = 64
-_LIMITED_MEMORY_MIB_MIN = 256
-_CPU_PERIOD_DEFAULT_US = 100_000
 _RESOURCES = ("deploy", "resources")
 _GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 _GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
@@ -31,33 +24,6 @@ _COPY_FIELDS = {
     "keep_daily": "daily",
     "keep_deleted": "keep_deleted_s",
 }
-
-
-def map_size(draft: Draft) -> None:
-    """Size the VM by the service's `x-formation`, else by its limits, else by the defaults or its larger reservations."""
-    value = draft.node.value_at
-    quota = value("cpu_quota", default=0) / (value("cpu_period") or _CPU_PERIOD_DEFAULT_US)
-    cpu_limits = (value(*_RESOURCES, "limits", "cpus"), value("cpus"), value("cpu_count"), quota)
-    cpus = next((limit for limit in cpu_limits if limit and limit > 0), 0)
-    cpus = cpus or max(draft.setting("cpus", 1), value(*_RESOURCES, "reservations", "cpus", default=0))
-    draft.fields["vcpus"] = draft.own_setting("cpus") or math.ceil(min(cpus, VCPUS_MAX + 1))
-
-    limit = max(0, value(*_RESOURCES, "limits", "memory") or value("mem_limit", default=0))
-    reserved = max(0, value(*_RESOURCES, "reservations", "memory") or value("mem_reservation", default=0))
-    default_mib = draft.setting("memory") or default_memory_mib(draft.image_name)
-    memory_mib = _with_overhead(limit) if limit else max(default_mib, _with_overhead(reserved) if reserved else 0)
-    draft.fields["memory_mib"] = draft.own_setting("memory") or memory_mib
-    for name, high, key in (("vcpus", VCPUS_MAX, "cpus"), ("memory_mib", MEMORY_MIB_MAX, "memory")):
-        if draft.fields[name] > high:
-            draft.error(draft.node, f"its limit for {key} is more than a VM can have", f"set {key} in {EXTENSION}")
-            draft.fields[name] = high
-    if "disk" in draft.settings:
-        draft.fields["disk_gib"] = draft.setting("disk")
-
-
-def _with_overhead(size_bytes: int) -> int:
-    needed_mib = size_bytes / MIB * (1 + _PAGE_OVERHEAD) + GUEST_OVERHEAD_MIB
-    return max(_LIMITED_MEMORY_MIB_MIN, math.ceil(needed_mib / _MEMORY_STEP_MIB) * _MEMORY_STEP_MIB)
 
 
 def map_devices(draft: Draft) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from formation.compose import names
 from formation.compose.definition import VOLUME_GIB_DEFAULT, AppDefinition, ServiceDefinition
 from formation.compose.load.model import Node, Project
-from formation.compose.mapping import file_server, image, lifecycle, machine, process
+from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
@@ -89,7 +89,7 @@ _STEPS = (
     process.map_process,
     process.map_health,
     process.map_files,
-    machine.map_size,
+    size.map_size,
     machine.map_devices,
     machine.map_isolation,
     machine.map_guest,

@@ -118,6 +118,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
+from formation.core.model.workload.sizing import SIZING_SINCE, Sizing
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
 from formation.core.spec import (
@@ -256,6 +257,12 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     stands_in_for: Annotated[str, msgspec.Meta(max_length=63)] = ""
     local_ports: tuple[PortMap, ...] = ()
     sleep_after_s: int = 0
+    sizing: Sizing | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def needed_release(self) -> str:
+        """See `Event`."""
+        return self.since if self.sizing is msgspec.UNSET else SIZING_SINCE
 
 
 class VmDesired(Event, frozen=True, kw_only=True):
@@ -288,7 +295,7 @@ class VmRenamed(VmChange, frozen=True, kw_only=True):
 
 
 class VmResized(VmChange, frozen=True, kw_only=True):
-    """The owner resizes a VM. A value of 0 means unchanged. Disks cannot shrink."""
+    """The owner resizes a VM. A value of 0 means unchanged, and any other is reserved in full. Disks cannot shrink."""
 
     verb = "vm.resized"
 

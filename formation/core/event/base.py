@@ -110,6 +110,11 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     record_key: ClassVar[str] = ""
     """`record` as a plain string. It is hashed for every operation, and hashing an enum is slow."""
 
+    @property
+    def needed_release(self) -> str:
+        """The oldest release that can decode this event. It is newer than `since` if a later field is set."""
+        return self.since
+
 
 class VmChange(Event, frozen=True, kw_only=True):
     """Base class of changes to a VM's spec. They are ordered, so that concurrent changes are both applied."""

@@ -8,6 +8,7 @@ import msgspec
 
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, VmChange, Writer
 from formation.core.event.vm_status import HolderEvent
+from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.model.workload.trial import REASON_LENGTH_MAX, TrialTimeout
 from formation.core.spec import Definition, PortMap
 
@@ -26,6 +27,11 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
     """The VM's node reverts the change unless the VM is ready and healthy within this time; 0: it never does."""
     expected_revision: _Number | None = None
     """The event is void unless the spec has this revision."""
+
+    @property
+    def needed_release(self) -> str:
+        """See `Event`."""
+        return self.since if self.definition.sizing is msgspec.UNSET else SIZING_SINCE
 
 
 class VmTrialRequested(VmChange, frozen=True, kw_only=True):

@@ -36,6 +36,7 @@ from formation.core.spec.records import (
     Definition,
     Desired,
     FailoverPolicy,
+    FractionalResources,
     ImageRecord,
     MeshEnd,
     NodeRecord,
@@ -55,6 +56,8 @@ from formation.core.spec.records import (
     VmStatus,
     VolumeSpec,
     WhenCutOff,
+    cpu_millis_of,
+    with_cpu_millis,
 )
 
 __all__ = [
@@ -82,6 +85,7 @@ __all__ = [
     "Definition",
     "Desired",
     "FailoverPolicy",
+    "FractionalResources",
     "ImageRecord",
     "MeshEnd",
     "NodeRecord",
@@ -106,10 +110,12 @@ __all__ = [
     "check_single_line_env",
     "check_vm_spec",
     "check_volumes",
+    "cpu_millis_of",
     "definition_of",
     "parse_labels",
     "repeats_guest_port",
     "why_cannot_sleep",
+    "with_cpu_millis",
     "with_definition",
     "without_history",
 ]

@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Annotated, Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef
@@ -18,6 +19,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import JobStatus
+from formation.core.model.workload.sizing import FIXED, MILLIS_PER_CPU, Sizing
 from formation.core.model.workload.trial import Revert, Trial, TrialTimeout
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
@@ -134,6 +136,27 @@ class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Host CPUs dedicated to a VM. For a node, the number of host CPUs."""
 
 
+class FractionalResources(Resources, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Resources with a part of a vCPU. They are computed for placement, and are never in the replicated state."""
+
+    cpu_millis: int
+    """Thousandths of a vCPU. `vcpus` is this amount, rounded up."""
+
+
+def cpu_millis_of(resources: Resources) -> int:
+    """Return the exact amount of vCPUs, in thousandths."""
+    return resources.cpu_millis if isinstance(resources, FractionalResources) else resources.vcpus * MILLIS_PER_CPU
+
+
+def with_cpu_millis(resources: Resources, cpu_millis: int) -> Resources:
+    """Return the resources with this amount of vCPUs."""
+    vcpus, part = divmod(cpu_millis, MILLIS_PER_CPU)
+    if not part and vcpus == resources.vcpus and type(resources) is Resources:
+        return resources
+    others = {name: getattr(resources, name) for name in Resources.__struct_fields__ if name != "vcpus"}
+    return FractionalResources(vcpus=vcpus + 1, cpu_millis=cpu_millis, **others) if part else Resources(vcpus=vcpus, **others)
+
+
 class VolumeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An additional disk with a filesystem. It moves with its VM and persists until it is removed."""
 
@@ -213,6 +236,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Like `apart` and `spread`, it applies from the VM's next placement."""
     apart: str = ""
     spread: str = ""
+    sizing: Sizing | UnsetType = UNSET
 
 
 class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -310,6 +334,23 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The revision of the last redefinition with a fresh root disk; 0: none."""
     chosen_revision: int = 0
     """The revision at which the owner last chose the VM's disks. Earlier requests for a fresh root do not apply to them."""
+    sizing: Sizing | UnsetType = UNSET
+    """Absent: as `FIXED`. It is then not encoded at all, because version 0.2.0 rejects unknown fields."""
+
+    @property
+    def effective_sizing(self) -> Sizing:
+        """`sizing`, or its default."""
+        return FIXED if self.sizing is UNSET else self.sizing
+
+    @property
+    def has_cpu_ceiling(self) -> bool:
+        """Whether its node chooses how many vCPUs the guest sees. Dedicated CPUs are counted one by one."""
+        return self.effective_sizing.is_cpu_unlimited and not self.cpu_pin
+
+    @property
+    def has_memory_ceiling(self) -> bool:
+        """Whether its node chooses how much memory the guest sees. With a GPU, all of it would stay resident."""
+        return self.effective_sizing.is_memory_unlimited and not self.gpus
 
     @property
     def host_ports(self) -> tuple[PortMap, ...]:
@@ -318,7 +359,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def resources(self) -> Resources:
-        """The node resources that the VM uses."""
+        """The VM's size."""
         return Resources(
             vcpus=self.vcpus,
             memory_mib=self.memory_mib,
@@ -326,6 +367,20 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             gpus=self.gpus,
             pinned_cpus=self.vcpus if self.cpu_pin else 0,
         )
+
+    def reserved(self, size: Resources | None = None) -> Resources:
+        """Return the part of a size that counts against a node's capacity. By default, that is the spec's size."""
+        size, sizing = self.resources if size is None else size, self.sizing
+        if sizing is UNSET:
+            return size
+        # A guest that is still larger than its spec has reserved all of that.
+        if sizing.reserved_memory_mib and size.memory_mib <= self.memory_mib and not self.gpus:
+            # A VM without a limit that sleeps when idle takes no memory for most of the time.
+            share = 2 if self.sleep_after_s and sizing.is_memory_unlimited else 1
+            size = msgspec.structs.replace(size, memory_mib=min(size.memory_mib, -(-sizing.reserved_memory_mib // share)))
+        if sizing.reserved_cpu_millis and size.vcpus <= self.vcpus and not self.cpu_pin:
+            size = with_cpu_millis(size, min(cpu_millis_of(size), sizing.reserved_cpu_millis))
+        return size
 
 
 class VmStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

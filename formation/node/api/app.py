@@ -61,6 +61,7 @@ from formation.node.cluster.voter_api import VoterApi
 from formation.node.dashboard.server import Dashboard
 from formation.node.http import consistency
 from formation.node.http.caller import Caller, caller_of, with_caller
+from formation.node.http.older_clients import VERSION_HEADER, for_client
 from formation.node.http.problem import MEDIA_TYPE, only_formation_error, problem_json
 from formation.node.http.request_body import RequestBody
 from formation.node.http.route import (
@@ -259,6 +260,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
         )
         if isinstance(answer, StreamedResponse) and route.takes_stream:
             wait_gone = stream.carry_to_end
+        answer = for_client(answer, request.headers.get(VERSION_HEADER, ""))
         response = _response(route, route_request, answer, wait_gone)
         response.headers[consistency.HEADER] = reached
         return response

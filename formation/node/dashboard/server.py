@@ -26,6 +26,7 @@ from typing import Any
 import structlog
 import trio
 
+from formation import __version__
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
@@ -187,7 +188,7 @@ class Dashboard:
         assert self._api is not None
         headers = [(name, value) for name, value in scope["headers"] if name == b"accept"]
         # The page polls, so it needs no round trip to the voters.
-        headers.append((b"formation-consistency", b"local"))
+        headers += [(b"formation-consistency", b"local"), (b"formation-version", __version__.encode())]
         if permit:
             headers.append((b"formation-permit", permit.encode()))
         # A session has neither operator nor account rights in the API.

@@ -84,14 +84,21 @@ class ShownVm(VmRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     warnings: tuple[FullDisk, ...] = ()
 
 
+class Promised(Resources, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Reserved resources."""
+
+    cpu_millis: int | msgspec.UnsetType = msgspec.UNSET
+    """The exact amount in thousandths of a vCPU, if `vcpus` is rounded up."""
+
+
 class ShownNode(NodeRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A node's advertised record, and whether this node can reach it."""
 
     live: bool
     silent_s: float
     vms: int
-    promised: Resources
-    """Resources allocated to VMs."""
+    promised: Promised
+    """What its VMs reserve."""
     feature_level: str = ""
     """A release whose features the cluster uses, whatever `version` this node advertises; may be empty."""
 

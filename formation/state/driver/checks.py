@@ -50,6 +50,7 @@ class WriteChecks:
             raise UsageError(
                 f"invalid intent: {exc.message}", hint="check that the client and the node run the same version"
             ) from exc
+        _check_fields(replica, event)
         self._check_target(replica, signed, event, object_id)
         self._check_time(replica, signed, event, object_id, now_ms)
         return event, object_id
@@ -116,6 +117,7 @@ class WriteChecks:
             check_event(event, object_id=request.object_id, node_id=self._node_id, account=account)
         except DecodeError as exc:
             raise UsageError(f"{request.verb[:40]}: {exc.message}", hint="schemas/core.cddl lists the events") from exc
+        _check_fields(replica, event)
         actor = Actor(node_id=self._node_id, account_id=account, is_delegated=bool(account))
         state = replica.state
         void = state.accounts.authorise(actor, event, request.object_id, state.time_ms)
@@ -124,3 +126,9 @@ class WriteChecks:
         if request.account is not None:
             return event.topic, delegated_op(event, request.object_id, account=request.account)
         return event.topic, event_op(event, request.object_id)
+
+
+def _check_fields(replica: Replica, event: Event) -> None:
+    """Raise `ConflictError` if some member knows the event's verb, but not all of its fields."""
+    if event.needed_release != event.since:
+        replica.view.check_known(event)

@@ -6,6 +6,8 @@ errors at once.
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 import msgspec
 
 from formation.core.codec import encode
@@ -34,6 +36,7 @@ from formation.core.event import (
 from formation.core.failover import policy_of
 from formation.core.model.restriction import NODE_ID_LENGTH
 from formation.core.spec import (
+    Definition,
     FailoverPolicy,
     SnapshotWish,
     VmSpec,
@@ -50,6 +53,8 @@ from formation.state.machine.redefinition import check_may_snapshot, check_no_sn
 # Bytes that a volume adds to a VM's record, with a path of typical length.
 VOLUME_CHARGE_BYTES = 256
 
+_Sized = TypeVar("_Sized", VmSpec, Definition)
+
 
 def grown_by(before: VmSpec, after: VmSpec) -> int:
     """Return the bytes that a change adds to a VM's record; negative if the record shrinks."""
@@ -58,7 +63,7 @@ def grown_by(before: VmSpec, after: VmSpec) -> int:
 
 def _charge_of(spec: VmSpec) -> int:
     env_size_bytes = sum(len(name.encode()) + len(value.encode()) for name, value in spec.env.items())
-    records = (spec.process, spec.guest, spec.job, spec.depends_on, spec.local_ports, spec.previous)
+    records = (spec.process, spec.guest, spec.job, spec.depends_on, spec.local_ports, spec.previous, spec.sizing)
     records_size_bytes = sum(len(encode(record)) for record in records if record)
     return VOLUME_CHARGE_BYTES * len(spec.volumes) + NODE_ID_LENGTH * len(spec.only_on) + env_size_bytes + records_size_bytes
 
@@ -71,7 +76,9 @@ def read_spec(fields: Fields) -> VmSpec:
 def write_spec(fields: Fields, before: VmSpec, after: VmSpec, stamp: Stamp) -> None:
     """Write the changed fields of a spec, in final order."""
     for name in VmSpec.__struct_fields__:
-        if getattr(after, name) != getattr(before, name):
+        if getattr(after, name) is msgspec.UNSET:
+            fields.remove(name)
+        elif getattr(after, name) != getattr(before, name):
             # The owner's starts and stops also write the generation. They must win even if the owner's clock is behind.
             kept = fields.stamp(name) if name == "generation" else None
             fields.replace(name, msgspec.to_builtins(getattr(after, name)), kept or stamp)
@@ -131,10 +138,9 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
     match event:
         case VmResized():
             _check_growth("the root disk", spec.disk_gib, event.disk_gib or spec.disk_gib)
-            size = {name: amount for name in ("vcpus", "memory_mib") if (amount := getattr(event, name))}
             # Neither a revert nor a rollback undoes a resize.
-            previous = spec.previous and msgspec.structs.replace(spec.previous, **size)
-            return msgspec.structs.replace(spec, **size, disk_gib=event.disk_gib or spec.disk_gib, previous=previous)
+            previous = spec.previous and _resized(spec.previous, event)
+            return msgspec.structs.replace(_resized(spec, event), disk_gib=event.disk_gib or spec.disk_gib, previous=previous)
         case VmRedefined():
             if event.expected_revision not in (None, spec.revision):
                 raise ConflictError(f"{spec.name} was changed by another request meanwhile", hint="try again")
@@ -172,6 +178,14 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
                 raise NotFoundError(f"{spec.name} has no snapshot {name!r}", hint=f"formation vm snapshot list {spec.name}")
             return msgspec.structs.replace(spec, snapshots=left)
     raise AssertionError(f"unhandled VM change {event.verb}")
+
+
+def _resized(sized: _Sized, event: VmResized) -> _Sized:
+    sizing = sized.sizing
+    if sizing is not msgspec.UNSET:
+        sizing = sizing.resized(cpu=event.vcpus > 0, memory=event.memory_mib > 0)
+    vcpus, memory_mib = event.vcpus or sized.vcpus, event.memory_mib or sized.memory_mib
+    return msgspec.structs.replace(sized, vcpus=vcpus, memory_mib=memory_mib, sizing=sizing)
 
 
 def _changed_networks(spec: VmSpec, event: NetworkAttached | NetworkDetached) -> tuple[str, ...]:

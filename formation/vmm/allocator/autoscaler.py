@@ -17,6 +17,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import FormationError
 from formation.core.event import VmUsed
 from formation.core.model.activity import parse_activity, rollout_key
+from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.cpu_meter import MEASURE_INTERVAL_S, Meter
 from formation.vmm.allocator.replicas import Replica, ScalingDecision, count_replicas, is_let_go, policy_of, read_replica
@@ -102,7 +103,8 @@ class Scaler:
             with trio.fail_after(USE_DEADLINE_S):
                 use = await vm.use()
             # Include the time spent waiting for a CPU, or replicas on a saturated host could never trigger a scale-out.
-            report = meter.read(use.cpu_s + use.waited_s, now_s=now_s, vcpus=record.spec.vcpus, scaling=scaling)
+            vcpus = record.spec.effective_sizing.cpu_limit_millis / MILLIS_PER_CPU or record.spec.vcpus
+            report = meter.read(use.cpu_s + use.waited_s, now_s=now_s, vcpus=vcpus, scaling=scaling)
             if report is not None:
                 event = VmUsed(
                     trace_id=record.trace_id,

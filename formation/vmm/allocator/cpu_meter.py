@@ -29,7 +29,7 @@ class Meter:
         self._readings: deque[tuple[float, int]] = deque(() if told is None else ((now_s, told[1]),))
         """(time, percent), for at most a day."""
 
-    def read(self, cpu_s: float, *, now_s: float, vcpus: int, scaling: Scaling) -> tuple[int, int] | None:
+    def read(self, cpu_s: float, *, now_s: float, vcpus: float, scaling: Scaling) -> tuple[int, int] | None:
         """Record a reading. Returns (percent, peak percent) to report, or None if the change is too small.
 
         Args:

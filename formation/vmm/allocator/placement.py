@@ -186,7 +186,8 @@ class Placer:
         if why := volume_blocker(self._state.view, record.owner, record.spec, nodes):
             return Decision(node_id=None, why=why)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
-        return place(record.vm_id, needs, nodes=nodes, promises=self._reservations.promises(but=record.vm_id), wants=wants)
+        promises = self._promises(record.vm_id)
+        return place(record.vm_id, record.spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
 
     def is_in_the_way(self, record: VmRecord) -> bool:
         """Whether the other nodes wait for this one to claim a VM that its unpublished policy rejects, and they could take."""
@@ -195,15 +196,15 @@ class Placer:
 
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""
-        nodes, promises = self.live_nodes(), self._reservations.promises(but=vm_id)
+        nodes, promises = self.live_nodes(), self._promises(vm_id)
         needs = without_stored(self._state.view, owner, spec, spec.resources)
         wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
-        decision = place(vm_id, needs, nodes=nodes, promises=promises, wants=wants)
+        decision = place(vm_id, spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
         if why := volume_blocker(self._state.view, owner, spec, nodes):
             decision = Decision(node_id=None, why=why)
         if (record := self._state.view.vm(vm_id)) is not None and (why := self._data_blocker(record)):
             decision = Decision(node_id=None, why=why)
-        return decision, verdicts(needs, nodes=nodes, promises=promises, wants=wants)
+        return decision, verdicts(spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
 
     def pick(self, record: VmRecord, to: str) -> NodeRecord:
         """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`."""
@@ -231,9 +232,9 @@ class Placer:
                 f"no {'such' if to else 'other live'} node uses the same hypervisor ({used})",
                 hint=f"stop it first: formation vm stop {name}",
             )
-        needs, promises = migrating_size(record), self._reservations.promises(but=record.vm_id)
+        needs, promises = migrating_size(record), self._promises(record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=alike, needs=needs)
-        decision = place(record.vm_id, needs, nodes=alike, promises=promises, wants=wants)
+        decision = place(record.vm_id, record.spec.reserved(needs), nodes=alike, promises=promises, wants=wants)
         if decision.node_id is None:
             raise ConflictError(f"cannot migrate {name}: {decision.why}", hint=f"formation vm why {name}")
         return others[decision.node_id]
@@ -270,9 +271,9 @@ class Placer:
     def rejection_reason(self, record: VmRecord) -> str:
         """Return why this node cannot receive a VM now; empty if it can."""
         own = [node for node in self.live_nodes() if node.node_id == self._node_id]
-        needs, promises = migrating_size(record), self._reservations.promises(but=record.vm_id)
+        needs, promises = migrating_size(record), self._promises(record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=own, needs=needs)
-        for verdict in verdicts(needs, nodes=own, promises=promises, wants=wants):
+        for verdict in verdicts(record.spec.reserved(needs), nodes=own, promises=promises, wants=wants):
             return "" if verdict.fits else f"{own[0].name}: {verdict.why}"
         return "the target node has not published its capacity yet"
 
@@ -315,6 +316,10 @@ class Placer:
 
     def _can_host(self, node_id: str) -> bool:
         return self.is_up(node_id) and not self._is_full(node_id)
+
+    def _promises(self, vm_id: str) -> dict[str, Resources]:
+        """Return what the other VMs take on each node."""
+        return self._reservations.promises(but=vm_id)
 
     def _totals(self) -> _Totals:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""

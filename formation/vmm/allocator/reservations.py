@@ -18,8 +18,9 @@ from formation.core.event.base import release_of
 from formation.core.failover import is_disposable
 from formation.core.ids import NodeId
 from formation.core.model.sharing import OPEN_POLICY, Sharing
+from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.model.workload.sleep import is_sleeping
-from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord
+from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord, VmSpec, cpu_millis_of, with_cpu_millis
 from formation.core.units import MIB, format_size
 from formation.vmm.allocator.limits import (
     NO_USAGE,
@@ -161,8 +162,12 @@ class Reservations:
         used[owner] = used.get(owner, NO_USAGE) + had
         return policy_violation(policy, owner, node_name=node.name, used=used, had=had, needs=needs)
 
-    def shortfall(self, record: VmRecord, *, had: Resources, needs: Resources) -> str:
-        """Return why a placed VM may not grow from `had` to `needs` on its node; empty if it may, or does not grow."""
+    def shortfall(self, record: VmRecord, *, had: Resources, needs: Resources, spec: VmSpec | None = None) -> str:
+        """Return why a placed VM may not grow from the size `had` to `needs` on its node; empty if it may, or does not grow.
+
+        Args:
+          spec: the spec that asks for `needs`, if the record does not have it yet.
+        """
         node = None if record.placement is None else self.node(record.placement.node_id)
         needs = without_stored(self._state.view, record.owner, record.spec, needs)
         if node is None or fits(needs, had):
@@ -174,7 +179,8 @@ class Reservations:
             return violation
         # The capacity may have shrunk, but the VM keeps what it has.
         free = free_of(node.capacity, self.promises(but=record.vm_id).get(node.node_id, NOTHING))
-        return describe_shortfall(needs, larger(free, had))
+        wanted = record.spec if spec is None else spec
+        return describe_shortfall(wanted.reserved(needs), larger(free, record.spec.reserved(had)))
 
     def wake_shortfall(self, vm_id: str) -> str:
         """Return why a sleeping VM does not fit beside this node's other VMs that are awake; empty if it does.
@@ -191,9 +197,11 @@ class Reservations:
             if (other := view.vm(other_id)) is None:
                 used_mib += 0 if runtime.is_dormant else runtime.sleep.memory_mib
             elif runtime.is_dormant:
-                used_mib -= _share(self.held(other), runtime.sleep.reserved_percent).memory_mib
+                used_mib -= _share(other.spec.reserved(self.held(other)), runtime.sleep.reserved_percent).memory_mib
         record, free_mib = view.vm(vm_id), max(0, node.capacity.memory_mib - used_mib)
-        needs_mib = self._runtimes[vm_id].sleep.memory_mib if record is None else self.held(record).memory_mib
+        needs_mib = (
+            self._runtimes[vm_id].sleep.memory_mib if record is None else record.spec.reserved(self.held(record)).memory_mib
+        )
         if needs_mib <= free_mib:
             return ""
         return f"it needs {format_size(needs_mib * MIB)} of memory, and {format_size(free_mib * MIB)} is free"
@@ -270,15 +278,18 @@ def migrating_size(record: VmRecord) -> Resources:
 
 
 def _holding(node_id: str, record: VmRecord, resources: Resources, snapshot_mib: int, percent: int = 100) -> Holding:
-    """A sleeping VM counts with `percent` against its node, and in full against its owner."""
-    return Holding(node_id, record.owner, _share(resources, percent), usage_of(resources, snapshot_mib=snapshot_mib))
+    """A VM's reservation counts against its node, with `percent` while it sleeps. Its size counts against its owner."""
+    reserved = _share(record.spec.reserved(resources), percent)
+    return Holding(node_id, record.owner, reserved, usage_of(resources, snapshot_mib=snapshot_mib))
 
 
 def _share(resources: Resources, percent: int) -> Resources:
     if percent >= 100:
         return resources
-    vcpus, memory_mib = resources.vcpus * percent // 100, resources.memory_mib * percent // 100
-    return msgspec.structs.replace(resources, vcpus=vcpus, memory_mib=memory_mib)
+    millis = cpu_millis_of(resources)
+    step = 1 if millis % MILLIS_PER_CPU else MILLIS_PER_CPU
+    smaller = msgspec.structs.replace(resources, memory_mib=resources.memory_mib * percent // 100)
+    return with_cpu_millis(smaller, millis * percent // 100 // step * step)
 
 
 @lru_cache(maxsize=_VERSION_COUNT_MAX)

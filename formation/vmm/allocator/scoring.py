@@ -2,7 +2,7 @@
 
 Rules:
 1. The function is pure, so every node computes the same result and normally only the chosen node claims the VM.
-2. No node is overcommitted. A stopped or failed VM holds only disk, and its node checks the rest when it starts.
+2. No node's reservations exceed its capacity. A stopped or failed VM holds only disk; its node checks the rest at its start.
 3. Rendezvous hashing (Thaler and Ravishankar 1998) picks among the nodes that fit, so a node joining or leaving changes only
 the choices that it wins or had won.
 4. The owner's named nodes, required labels and anti-affinity groups are hard constraints. A spread group is a preference.
@@ -21,8 +21,9 @@ import msgspec
 
 from formation.core.model.gpu import gpus_text
 from formation.core.model.sharing import is_growth_rejected
+from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_cpus
 from formation.core.share import ShareSpec, lacking_share
-from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord
+from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord, cpu_millis_of, with_cpu_millis
 from formation.core.units import MIB, format_size
 from formation.vmm.allocator.restriction import NOT_NAMED, NamedNode, no_named_node, restricted_to
 
@@ -275,7 +276,7 @@ def promises_of(vms: Iterable[VmRecord]) -> dict[str, Resources]:
     sums: dict[str, Resources] = {}
     for vm in vms:
         if vm.placement is not None:
-            sums[vm.placement.node_id] = add(sums.get(vm.placement.node_id, NOTHING), promised(vm))
+            sums[vm.placement.node_id] = add(sums.get(vm.placement.node_id, NOTHING), vm.spec.reserved(promised(vm)))
     return sums
 
 
@@ -289,24 +290,26 @@ def add(left: Resources, right: Resources) -> Resources:
     gpus = left.gpus
     if right.gpus:
         gpus = {model: left.gpus.get(model, 0) + right.gpus.get(model, 0) for model in left.gpus | right.gpus}
-    return Resources(
+    total = Resources(
         vcpus=left.vcpus + right.vcpus,
         memory_mib=left.memory_mib + right.memory_mib,
         disk_gib=left.disk_gib + right.disk_gib,
         gpus=gpus,
         pinned_cpus=left.pinned_cpus + right.pinned_cpus,
     )
+    return with_cpu_millis(total, cpu_millis_of(left) + cpu_millis_of(right))
 
 
 def larger(left: Resources, right: Resources) -> Resources:
     """Return the larger amount of each resource."""
-    return Resources(
+    found = Resources(
         vcpus=max(left.vcpus, right.vcpus),
         memory_mib=max(left.memory_mib, right.memory_mib),
         disk_gib=max(left.disk_gib, right.disk_gib),
         gpus={model: max(left.gpus.get(model, 0), right.gpus.get(model, 0)) for model in left.gpus | right.gpus},
         pinned_cpus=max(left.pinned_cpus, right.pinned_cpus),
     )
+    return with_cpu_millis(found, max(cpu_millis_of(left), cpu_millis_of(right)))
 
 
 def disk_only(resources: Resources) -> Resources:
@@ -316,13 +319,14 @@ def disk_only(resources: Resources) -> Resources:
 
 def less(whole: Resources, part: Resources) -> Resources:
     """Subtract resources, clamping at zero."""
-    return Resources(
+    rest = Resources(
         vcpus=max(0, whole.vcpus - part.vcpus),
         memory_mib=max(0, whole.memory_mib - part.memory_mib),
         disk_gib=max(0, whole.disk_gib - part.disk_gib),
         gpus=_gpus_less(whole, part),
         pinned_cpus=max(0, whole.pinned_cpus - part.pinned_cpus),
     )
+    return with_cpu_millis(rest, max(0, cpu_millis_of(whole) - cpu_millis_of(part)))
 
 
 def _gpus_less(whole: Resources, part: Resources) -> dict[str, int]:
@@ -334,25 +338,28 @@ def _gpus_less(whole: Resources, part: Resources) -> dict[str, int]:
 
 def free_of(capacity: Resources, promised: Resources) -> Resources:
     """Return a node's free resources, clamped at zero because its capacity can shrink below its reservations."""
-    vcpus, cpus, pinned_cpus = max(0, capacity.vcpus - promised.vcpus), capacity.pinned_cpus, 0
+    millis, cpus, pinned_cpus = max(0, cpu_millis_of(capacity) - cpu_millis_of(promised)), capacity.pinned_cpus, 0
     if cpus:
         # A pinned CPU costs `offered / cpus` vCPUs, and at least one.
         offered = max(capacity.vcpus, cpus)
-        vcpus = max(0, vcpus - -(-promised.pinned_cpus * (offered - cpus) // cpus))
-        pinned_cpus = max(0, min(cpus - promised.pinned_cpus - SHARED_CPU_COUNT_MIN, vcpus * cpus // offered))
-    return Resources(
-        vcpus=vcpus,
+        millis = max(0, millis - -(-promised.pinned_cpus * (offered - cpus) // cpus) * MILLIS_PER_CPU)
+        pinned_cpus = max(
+            0, min(cpus - promised.pinned_cpus - SHARED_CPU_COUNT_MIN, millis // MILLIS_PER_CPU * cpus // offered)
+        )
+    free = Resources(
+        vcpus=millis // MILLIS_PER_CPU,
         memory_mib=max(0, capacity.memory_mib - promised.memory_mib),
         disk_gib=max(0, capacity.disk_gib - promised.disk_gib),
         gpus=_gpus_less(capacity, promised),
         pinned_cpus=pinned_cpus,
     )
+    return with_cpu_millis(free, millis)
 
 
 def fits(needs: Resources, free: Resources) -> bool:
     """Whether the free resources cover every requirement."""
     return (
-        needs.vcpus <= free.vcpus
+        cpu_millis_of(needs) <= cpu_millis_of(free)
         and needs.memory_mib <= free.memory_mib
         and needs.disk_gib <= free.disk_gib
         and needs.pinned_cpus <= free.pinned_cpus
@@ -379,7 +386,8 @@ def describe_shortfall(needs: Resources, have: Resources) -> str:
 
 def _pairs(needs: Resources, have: Resources) -> Iterable[tuple[int, int, str]]:
     """Yield (requested, free, description) for each resource."""
-    yield needs.vcpus, have.vcpus, f"{needs.vcpus} vCPUs requested, {have.vcpus} free"
+    millis, free_millis = cpu_millis_of(needs), cpu_millis_of(have)
+    yield millis, free_millis, f"{format_cpus(millis)} vCPUs requested, {format_cpus(free_millis)} free"
     yield needs.pinned_cpus, have.pinned_cpus, f"{needs.pinned_cpus} dedicated CPUs requested, {have.pinned_cpus} free"
     yield needs.memory_mib, have.memory_mib, f"{_mib(needs.memory_mib)} memory requested, {_mib(have.memory_mib)} free"
     yield needs.disk_gib, have.disk_gib, f"{needs.disk_gib}GiB disk requested, {have.disk_gib}GiB free"
@@ -389,7 +397,9 @@ def _pairs(needs: Resources, have: Resources) -> Iterable[tuple[int, int, str]]:
 
 def _free_text(free: Resources) -> str:
     gpus = gpus_text(free.gpus)
-    return f"{free.vcpus} vCPUs, {_mib(free.memory_mib)}, {free.disk_gib}GiB disk" + (f", {gpus}" if gpus else "")
+    return f"{format_cpus(cpu_millis_of(free))} vCPUs, {_mib(free.memory_mib)}, {free.disk_gib}GiB disk" + (
+        f", {gpus}" if gpus else ""
+    )
 
 
 def _mib(mib: int) -> str:

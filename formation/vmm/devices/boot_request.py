@@ -11,7 +11,7 @@ from formation.core.spec import VmRecord, VmSpec, VolumeSpec
 from formation.net.service import NicLease
 from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.dependencies import Image
-from formation.vmm.hypervisor.hardware import Volume
+from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import BootRequest
 
 
@@ -24,7 +24,13 @@ def boot_digest(spec: VmSpec) -> str:
 
 
 def boot_request(
-    record: VmRecord, *, image: Image, nic: NicLease | None, runs_until_s: float, secrets: Secrets | None = None
+    record: VmRecord,
+    *,
+    image: Image,
+    nic: NicLease | None,
+    runs_until_s: float,
+    secrets: Secrets | None = None,
+    ceiling: Size | None = None,
 ) -> BootRequest:
     """Build the request for a VM's certified record.
 
@@ -32,14 +38,15 @@ def boot_request(
       nic: the VM's network device and reserved ports.
       runs_until_s: the lease deadline on trio's clock.
       secrets: passed at boot; a migrated guest already has them.
+      ceiling: what the guest sees, from `ceiling_of`; None: the spec's size.
     """
     spec = record.spec
     return BootRequest(
         vm_id=record.vm_id,
         generation=spec.generation,
         recipe=boot_digest(spec),
-        vcpus=spec.vcpus,
-        memory_mib=spec.memory_mib,
+        vcpus=(ceiling or spec).vcpus,
+        memory_mib=(ceiling or spec).memory_mib,
         disk_gib=spec.disk_gib,
         kernel_path=image.kernel_path,
         initrd_paths=image.initrd_paths,

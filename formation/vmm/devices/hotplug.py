@@ -122,7 +122,14 @@ async def apply_snapshots(
 
 
 async def apply_to_running(
-    hypervisor: Hypervisor, vm: BootedVm, spec: VmSpec, *, had: Resources, shortfall: str, removed: Collection[str] = ()
+    hypervisor: Hypervisor,
+    vm: BootedVm,
+    spec: VmSpec,
+    *,
+    had: Resources,
+    shortfall: str,
+    removed: Collection[str] = (),
+    ceiling: Size | None = None,
 ) -> HotplugResult:
     """Apply a spec to a running VM.
 
@@ -130,6 +137,7 @@ async def apply_to_running(
       had: its last known resources.
       shortfall: the capacity that the node lacks for the new spec; empty if it fits.
       removed: names of the volumes that the owner removed.
+      ceiling: what the guest should see; None: the spec's size.
     """
     # Only the previous total is known, and a removed volume can hide the growth of another disk.
     goes = _removed_volumes(hypervisor, vm.vm_id, spec, removed)
@@ -143,10 +151,15 @@ async def apply_to_running(
         rest.append(await _grow(vm, ROOT_DISK, spec.disk_gib))
         rest.append(await _try(_run_in_guest(vm, "grow"), "the file systems will grow"))
     # Dedicated CPUs are assigned at boot.
-    vcpus = had.vcpus if spec.cpu_pin else spec.vcpus
+    vcpus = had.vcpus if spec.cpu_pin else (ceiling or spec).vcpus
     # virtiofsd would not see hot-plugged memory.
-    wanted = Size(vcpus=vcpus, memory_mib=had.memory_mib if spec.shares else spec.memory_mib)
+    wanted = Size(vcpus=vcpus, memory_mib=had.memory_mib if spec.shares else (ceiling or spec).memory_mib)
     size = await _resize(vm, wanted, had)
+    # A ceiling is not part of the VM's size.
+    size = Size(
+        vcpus=spec.vcpus if spec.has_cpu_ceiling else size.vcpus,
+        memory_mib=spec.memory_mib if spec.has_memory_ceiling else size.memory_mib,
+    )
     has = msgspec.structs.replace(spec.resources, vcpus=size.vcpus, memory_mib=size.memory_mib)
     if size.vcpus != spec.vcpus:
         rest.append(f"the VM still has {_vcpus(size.vcpus)}, not {spec.vcpus}")

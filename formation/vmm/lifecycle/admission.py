@@ -21,8 +21,10 @@ from formation.core.units import MIB
 from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, larger
+from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.disks.catalog import DiskCatalog
 from formation.vmm.disks.retained import disk_sizes_gib
+from formation.vmm.hypervisor.hardware import Size
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
 
@@ -116,6 +118,11 @@ class Admission:
         if incoming is not None:
             sizes |= Counter(disk_sizes_gib(incoming))
         return msgspec.structs.replace(spec.resources, disk_gib=sizes.total())
+
+    def ceiling(self, record: VmRecord) -> Size:
+        """Return the vCPUs and memory that a VM's guest sees on this node."""
+        node, policy = self._reservations.node(self._node_id), self._reservations.sharing(self._node_id).policy
+        return ceiling_of(record.spec, record.owner, policy, offer=NOTHING if node is None else node.capacity)
 
     def release_surplus(self, record: VmRecord, has: Resources) -> None:
         """Release what a VM has neither now nor in its spec, after it has shrunk or stopped."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -201,6 +202,7 @@ class Provisioner:
             nic=self._net.lease(record.vm_id),
             runs_until_s=self._leases.runs_until_s(record.vm_id),
             secrets=secrets,
+            ceiling=self._admission.ceiling(record),
         )
         is_restored, resumed = self._is_to_be_restored(record), NOTHING
         if is_restored:
@@ -260,7 +262,7 @@ class Provisioner:
             record.vm_id,
             spec,
             runtime.vm,
-            memory_mib=had.memory_mib if runtime.vm is not None else 0,
+            memory_mib=await _saved_memory_mib(runtime.vm, spec, had),
             fitted_revision=max(self._observer.fitted_revision(record.vm_id), entry.began_at_revision),
             removed=entry.snapshots.removed,
             reserve=partial(self._admission.grant_snapshot, record),
@@ -276,8 +278,9 @@ class Provisioner:
             lack = self._admission.grant(record, self._admission.size_of(record))
             available, missing = (spec, "") if lack else await self._take_volumes(record)
             deferred = "; ".join(filter(None, (deferred, missing)))
+            ceiling, removed = self._admission.ceiling(record), entry.volumes.removed
             fitted = await apply_to_running(
-                self._hypervisor, vm, available, had=had, shortfall=lack, removed=entry.volumes.removed
+                self._hypervisor, vm, available, had=had, shortfall=lack, removed=removed, ceiling=ceiling
             )
         fitted = replace(fitted, rest="; ".join(filter(None, (deferred, fitted.rest))))
         await self._observer.retention.note_deleted(record.vm_id)
@@ -386,6 +389,14 @@ class Provisioner:
                 f"the VM's node has no snapshot {name} to clone from", hint="clone the VM again with: formation vm clone"
             )
         await self._hypervisor.bring_disks(record.vm_id, name, of=vm_id)
+
+
+async def _saved_memory_mib(vm: BootedVm | None, spec: VmSpec, had: Resources) -> int:
+    """Return the most memory that a snapshot has to save now."""
+    if vm is not None and spec.has_memory_ceiling:
+        with suppress(FormationError):
+            return max(had.memory_mib, (await vm.use()).memory_bytes // MIB)
+    return 0 if vm is None else had.memory_mib
 
 
 class _StepTimeoutError(FormationError):

@@ -33,6 +33,7 @@ from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.boot_request import boot_digest, boot_request
+from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, Hypervisor, need_feature
 from formation.vmm.leases import Leases
@@ -370,7 +371,8 @@ class MigrationTarget:
                 f"the target node could not fetch the image within {FETCH_S_MAX:.0f} s", hint="try again"
             ) from exc
         nic = await self._net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports)
-        request = boot_request(record, image=image, nic=nic, runs_until_s=trio.current_time() + MOVE_S_MAX)
+        ceiling = ceiling_of(record.spec, record.owner, self._state.view.sharing(self._node_id).policy, offer=None)
+        request = boot_request(record, image=image, nic=nic, runs_until_s=trio.current_time() + MOVE_S_MAX, ceiling=ceiling)
         came_as = replace(request, generation=offer.generation, boot_ms=record.status.boot_ms, hypervisor=offer.hypervisor)
         coming.arrival = await self._hypervisor.receive_vm(came_as)
         log.info("vm.comes", vm_id=vm_id, holder=coming.holder)

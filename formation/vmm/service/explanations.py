@@ -70,10 +70,10 @@ class Explanations:
         if record.placement is None or fits(spec.resources, larger(held, record.spec.resources)):
             return ""
         if held.vcpus:
-            return self._reservations.shortfall(record, had=held, needs=spec.resources)
+            return self._reservations.shortfall(record, had=held, needs=spec.resources, spec=spec)
         # A stopped VM gets its vCPUs and memory when it starts, which is possible only if the node has that many at all.
         node = self._state.view.node(record.placement.node_id)
-        too_large = "" if node is None else describe_shortfall(spec.resources, larger(node.capacity, record.spec.resources))
+        too_large = "" if node is None else describe_shortfall(spec.reserved(), larger(node.capacity, record.spec.reserved()))
         return self._reservations.shortfall(record, had=held, needs=disk_only(spec.resources)) or too_large
 
     def start_shortfall(self, record: VmRecord) -> str:

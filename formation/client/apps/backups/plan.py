@@ -161,8 +161,8 @@ def _choose_nodes(session: Session, target: Target, observed: Observed, here: st
     nodes = [row for row in session.nodes() if row["live"] and row["hypervisor"] and row["cordon"] == Cordon.OPEN]
     free = {row["node_id"]: row["capacity"]["memory_mib"] - row["promised"]["memory_mib"] for row in nodes}
     homes: dict[str, str] = {}
-    for service in sorted(target.services, key=lambda each: -each.spec.memory_mib):
-        spec = service.spec
+    for service in sorted(target.services, key=lambda each: -each.spec.reserved().memory_mib):
+        spec, needs_mib = service.spec, service.spec.reserved().memory_mib
         usable = [
             one
             for one in free
@@ -175,7 +175,7 @@ def _choose_nodes(session: Session, target: Target, observed: Observed, here: st
                 f"cannot restore {session.name}: no open node can run {service.name}", hint="formation node list"
             )
         present = {observed.volumes[name].node_id for name in spec.named_volumes if name in observed.volumes}
-        node_id = max((one in present, free[one] >= spec.memory_mib, one == here, one) for one in usable)[-1]
-        free[node_id] -= spec.memory_mib if spec.named_volumes and node_id not in present else 0
+        node_id = max((one in present, free[one] >= needs_mib, one == here, one) for one in usable)[-1]
+        free[node_id] -= needs_mib if spec.named_volumes and node_id not in present else 0
         homes |= dict.fromkeys(spec.named_volumes, node_id)
     return homes

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import service_of
 from formation.client.apps.planning.steps import Problem
-from formation.core.spec import VmSpec
+from formation.core.model.workload.sizing import format_cpus
+from formation.core.spec import VmSpec, cpu_millis_of
 from formation.core.units import GIB, MIB, format_size
 
 Amounts = tuple[int, int, int]
-"""vCPUs, memory in MiB, and disk in GiB."""
+"""Thousandths of a vCPU, memory in MiB, and disk in GiB."""
 _NAMED_COUNT_MAX = 3
 
 
@@ -47,19 +48,20 @@ class Estimate:
 
 def amounts_of(spec: VmSpec) -> Amounts:
     """Return what a VM reserves."""
-    return spec.vcpus, spec.memory_mib, spec.resources.disk_gib
+    reserved = spec.reserved()
+    return cpu_millis_of(reserved), reserved.memory_mib, reserved.disk_gib
 
 
 def total_of(amounts: Iterable[Amounts]) -> Amounts:
     """Add amounts."""
-    vcpus, memory_mib, disk_gib = map(sum, zip((0, 0, 0), *amounts, strict=True))
-    return vcpus, memory_mib, disk_gib
+    cpu_millis, memory_mib, disk_gib = map(sum, zip((0, 0, 0), *amounts, strict=True))
+    return cpu_millis, memory_mib, disk_gib
 
 
 def shortage(needs: Amounts, free: Amounts) -> str:
     """Describe the first resource of which too little is free; empty if there is enough."""
     if needs[0] > free[0]:
-        return f"{needs[0]} vCPUs, and {free[0]} are free"
+        return f"{format_cpus(needs[0])} vCPUs, and {format_cpus(free[0])} are free"
     for index, unit, what in ((1, MIB, "memory"), (2, GIB, "disk")):
         if needs[index] > free[index]:
             return f"{format_size(needs[index] * unit)} of {what}, and {format_size(free[index] * unit)} is free"
@@ -136,8 +138,8 @@ class _Cluster:
         if not (nodes := self.fitting(candidate)):
             return False
         node = max(nodes, key=lambda node: self.free[node][1])
-        vcpus, memory_mib, disk_gib = candidate.needs
-        held = (0, 0, -disk_gib) if candidate.spec.job else (-vcpus, -memory_mib, -disk_gib)
+        cpu_millis, memory_mib, disk_gib = candidate.needs
+        held = (0, 0, -disk_gib) if candidate.spec.job else (-cpu_millis, -memory_mib, -disk_gib)
         self.free[node] = total_of((self.free[node], held))
         self.taken |= {(node, key) for key in _exclusive(candidate.spec)}
         return True

@@ -20,6 +20,7 @@ from formation.core.event import (
 from formation.core.failover import policy_of
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import PortMap, VmSpec, VolumeSpec, definition_of
+from formation.core.spec.size_text import describe_size
 from formation.core.units import MIB, format_size
 
 # No event changes these.
@@ -129,6 +130,8 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             return both("vCPUs", str)
         case "memory_mib":
             return both("memory", lambda size_mib: format_size(size_mib * MIB))
+        case "sizing":
+            return f"size {describe_size(has)} -> {describe_size(wanted)}"
         case "publish":
             return both("ports", _ports_text)
         case "local_ports":

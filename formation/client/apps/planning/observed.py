@@ -150,6 +150,8 @@ class Observed:
     """The routes of all accounts."""
     node_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """By node id."""
+    nodes_without_sizing: tuple[str, ...] = ()
+    """The names of the members whose version keeps all sizes fixed."""
 
     @property
     def releases(self) -> tuple[AppRelease, ...]:

@@ -81,7 +81,7 @@ def plan_release(
             remaining[vm.spec.name] = _give_up_volumes(remaining[vm.spec.name], wanted, first)
     rest = dataclasses.replace(observed, vms=remaining)
 
-    plans, losses, notes = list[ServicePlan](), [loss for vm in surplus for loss in lost_with(vm)], list[str]()
+    plans, losses, notes = list[ServicePlan](), [loss for vm in surplus for loss in lost_with(vm)], list(target.notes)
     losses += [f"the VM {vm.spec.name} with its root disk; the app takes over its volumes" for vm in adopted]
     for service, after in _in_order(services, rest, is_revert=is_revert):
         reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}

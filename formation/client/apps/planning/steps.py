@@ -218,6 +218,8 @@ class Target:
     """Services that restart with a fresh root disk even if nothing has changed."""
     restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each service, those after whose update it restarts."""
+    notes: tuple[str, ...] = ()
+    """How it differs from its files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

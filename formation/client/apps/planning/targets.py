@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from formation.client.apps.planning.changes import loses_backups
 from formation.client.apps.planning.observed import Observed, has_failed, service_of
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
+from formation.client.apps.planning.sizes import with_usable_sizes
 from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, Target
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
@@ -31,6 +32,7 @@ def target_of_files(
     app: AppDefinition, services: Sequence[ServiceRelease], observed: Observed, *, recreated: Collection[str] = ()
 ) -> Target:
     """Return the target for an app's files. A service that is left out keeps its part of the current release."""
+    services, notes = with_usable_sizes(services, observed, recreated=recreated)
     newest = observed.releases[-1] if observed.releases else None
     current = observed.applied or (newest if newest and newest.outcome is not Outcome.REMOVED else None)
     carried = [service for service in (current.services if current else ()) if service.name in app.inactive_services]
@@ -45,6 +47,7 @@ def target_of_files(
         untouched=frozenset(app.inactive_services),
         recreated=frozenset(recreated),
         restarts_with={service.name: service.restarts_with for service in app.services},
+        notes=tuple(notes),
     )
 
 

@@ -1,7 +1,7 @@
 """The cluster's feature level: the release whose events and rules all replicas apply. Part of the final state. Pure.
 
 A node that skipped an unknown event, or applied an older rule, would diverge and stop at the next checkpoint. Each event
-therefore declares the release that introduced it (`Event.since`), and each changed rule asks `Features.has`.
+therefore declares the release that it needs (`Event.needed_release`), and each changed rule asks `Features.has`.
 
 1. `level.raised`, or any other event of a newer release, records that release as the level. It is void unless a quorum of
    voters advertises the release, and no member advertises an older one. A member that never started blocks nothing.
@@ -94,7 +94,7 @@ class Features:
 
     def require(self, event: Event, object_id: str) -> str:
         """Raise the level to what an event needs, if it is lower."""
-        level, without = (event.level, event.without) if isinstance(event, LevelRaised) else (event.since, ())
+        level, without = (event.level, event.without) if isinstance(event, LevelRaised) else (event.needed_release, ())
         if isinstance(event, LevelRaised) and (object_id != LEVEL_OBJECT_ID or release_of(level) < release_of(event.since)):
             return f"a feature level has the object id {LEVEL_OBJECT_ID!r}, and is a release from {event.since} on"
         if level == UNRECORDED_LEVEL or self.has(level):

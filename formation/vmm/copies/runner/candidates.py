@@ -14,7 +14,7 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.restriction import permits
 from formation.core.share import lacking_share
-from formation.core.spec import Cordon, NodeRecord, VmRecord
+from formation.core.spec import Cordon, NodeRecord, VmRecord, cpu_millis_of
 from formation.core.units import GIB
 from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
 from formation.vmm.copies.context import CopyContext
@@ -187,9 +187,9 @@ class Candidates:
             and not lacking_share(spec.shares, node.labels)
             and record.vm_id not in policy.evicted,
             has_capacity=node.cordon is Cordon.OPEN
-            and spec.vcpus <= free.vcpus
-            and spec.memory_mib <= free.memory_mib
-            and spec.resources.disk_gib <= free.disk_gib,
+            and cpu_millis_of(needs := spec.reserved()) <= cpu_millis_of(free)
+            and needs.memory_mib <= free.memory_mib
+            and needs.disk_gib <= free.disk_gib,
             has_data=has_data,
             domains=domains_of(node.labels, node.public_address),
         )

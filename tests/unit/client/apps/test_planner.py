@@ -235,15 +235,15 @@ def test_vms_that_fit_alone_may_not_fit_together():
         return [problem.message for problem in estimate(candidates, free).problems]
 
     specs = [service(name).spec for name in "abc"]
-    assert problems(*specs, free={"n1": (8, 1024, 9), "n2": (8, 512, 9)}) == []
-    assert "need 1.5GiB of memory, and 1GiB is free" in problems(*specs, free={"n1": (8, 1024, 9)})[0]
+    assert problems(*specs, free={"n1": (8000, 1024, 9), "n2": (8000, 512, 9)}) == []
+    assert "need 1.5GiB of memory, and 1GiB is free" in problems(*specs, free={"n1": (8000, 1024, 9)})[0]
     replicas = replicas_of(service("web", replicas=2, publish=HTTP).spec)
-    assert "because of port 8080/tcp" in problems(*replicas, free={"n1": (8, 4096, 9)})[0]
+    assert "because of port 8080/tcp" in problems(*replicas, free={"n1": (8000, 4096, 9)})[0]
 
 
 def test_stand_ins_take_turns_or_are_left_out_without_capacity():
     specs = [service(name, memory_mib=size, stands_in_for="x").spec for name, size in (("a", 512), ("b", 512), ("c", 1024))]
-    found = estimate([Candidate(spec=spec, needs=amounts_of(spec), nodes=("n1",)) for spec in specs], {"n1": (8, 600, 9)})
+    found = estimate([Candidate(spec=spec, needs=amounts_of(spec), nodes=("n1",)) for spec in specs], {"n1": (8000, 600, 9)})
     assert (found.is_serial, found.without_stand_in, found.problems) == (True, {"c"}, [])
 
 

@@ -55,7 +55,7 @@ def test_app_with_a_database_and_a_migration(tmp_path: Path) -> None:
     assert set(app.networks) == {"shop", "shop--back"}
     assert app.services[0].aliases == {"shop--back": ("my_db", "database")}
     assert app.services[2].aliases["shop"] == ("web", "front")
-    assert (db["publish"], db["memory_mib"], db["failover_s"], db["only_on"]) == ((), 1024, 120, ("attic",))
+    assert (db["publish"], db["memory_mib"], db["failover_s"], db["only_on"]) == ((), 512, 120, ("attic",))
     assert (db["copies"], "copies" in front) == (CopyPolicy(count=2, keep_deleted_s=30 * 86_400), False)
     assert (db["health"].command[-1], db["health"].interval_s, db["health"].retries) == ("mysqladmin ping", 1, 100)
     assert db["guest"].service_restart is ServiceRestart.ON_FAILURE
