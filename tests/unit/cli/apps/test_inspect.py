@@ -70,7 +70,7 @@ def test_list_and_show_give_each_services_state(run: Run) -> None:
     shown = run("app", "show").out
     states = {name: cells[1] for name, cells in rows(shown).items() if name in ("web", "db", "migrate", "cache")}
     assert states == {"web": "unhealthy", "db": "running", "migrate": "completed", "cache": "missing"}
-    assert rows(shown)["shop-data"][:3] == ["4GiB", "shop-db:/data", "n2"]
+    assert rows(shown)["shop-data"][:4] == ["4GiB", "-", "shop-db:/data", "n2"]
     assert "web did not become healthy" in shown
     assert "theirs" not in shown
     assert json.loads(run("app", "show", "shop", "-o", "json").out)["release"]["number"] == 2
