@@ -23,7 +23,7 @@ from formation.core.units import format_size
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
-from formation.pack.base.rootfs import BaseFiles, PrepareBase, prepare_base
+from formation.pack.base.rootfs import BaseFiles, PrepareBase, base_caches, prepare_base
 from formation.pack.builder.bases import Base, FindImage, base_of_image
 from formation.pack.builder.context import read_context, read_small_file
 from formation.pack.builder.env_expansion import expand_environment
@@ -49,7 +49,7 @@ from formation.pack.manifest import (
     manifest_bytes,
     parse_manifest,
 )
-from formation.pack.oci.convert import is_converted, oci_base
+from formation.pack.oci.convert import is_converted, oci_base, oci_caches
 from formation.pack.oci.import_export import ImageExchange, ImportedImage, name_of
 from formation.pack.oci.layout import ImageBundle
 from formation.pack.oci.mirrors import Mirror
@@ -59,6 +59,7 @@ from formation.pack.pull.protocol import PROTOCOL, BandwidthLimit, BlobServer
 from formation.pack.pull.resolver import LocalImage, PullProgress, Resolver, VerifyResult
 from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore, digest_of_file
+from formation.pack.store.caches import Caches
 from formation.pack.store.gc import ImageCollector, RemovalResult, StoreUsage
 from formation.pack.store.gc_policy import FindNeeds
 from formation.pack.store.index import ImageIndex, names_of
@@ -130,7 +131,12 @@ class PackService:
         self._mirrors = registry_mirrors
         self._store = BlobStore(data_dir)
         self._images = ImageIndex(data_dir, self._store)
-        self._collector = ImageCollector(self._images, self._store, quota_bytes=quota_bytes, drop=self._forget)
+        build_dir = data_dir.with_name("build")
+        self._builder = ImageBuilder(build_dir, cache_dir=cache_dir, store=self._store, debian_mirror=debian_mirror)
+        self.caches = Caches(
+            data_dir, cache_dir, (*base_caches(cache_dir), *oci_caches(cache_dir), *self._builder.caches()), build_dir=build_dir
+        )
+        self._collector = ImageCollector(self._images, self._store, self.caches, quota_bytes=quota_bytes, drop=self._forget)
         self._on_change: Callable[[], None] = lambda: None
         self._server = BlobServer(self._images.find_blob, BandwidthLimit(rate_bytes_per_s))
         self._resolver = Resolver(
@@ -143,9 +149,6 @@ class PackService:
             hold=self._hold,
             forget=self._forget,
         )
-        self._builder = ImageBuilder(
-            data_dir.with_name("build"), cache_dir=cache_dir, store=self._store, debian_mirror=debian_mirror
-        )
         self._file_digests: dict[Path, Digest] = {}
         self._exchange = ImageExchange(data_dir, self._store, self._resolver.lock_digest)
 
@@ -157,7 +160,7 @@ class PackService:
             self._p2p.provide(image_key(digest))
         log.info("pack.started", images=len(self._images.held))
         task_status.started(None)
-        await trio.sleep_forever()
+        await self._collector.run()
 
     # ---- local images
 
@@ -209,7 +212,7 @@ class PackService:
         return await self._collector.usage()
 
     async def prune_images(self, *, is_all: bool = False, is_dry: bool = False) -> RemovalResult:
-        """Remove unreferenced images and leftover files. Raises HostError on a disk error.
+        """Remove unreferenced images and leftover files, and empty the caches. Raises HostError on a disk error.
 
         Args:
           is_all: also remove named images that other nodes have and no local VM uses.

@@ -33,6 +33,10 @@ _USED_COLUMNS = (
     Column("USED", lambda image: since_text(image["used_ms"])),
     Column("KEPT BY", lambda image: ", ".join(image["kept_by"]) or "nothing"),
 )
+_CACHE_COLUMNS = (
+    Column("CACHE", lambda cache: str(cache["name"])),
+    Column("SIZE", lambda cache: format_size(cache["size_bytes"])),
+)
 
 
 def run_image_operation(cli: Cli, verb: str, query: Mapping[str, str], *, what: str = "") -> dict[str, Any]:
@@ -175,7 +179,7 @@ def _untag(cli: Cli, tag: str) -> None:
     group,
     "prune",
     examples=(
-        "formation image prune                  superseded builds and leftover files",
+        "formation image prune                  superseded builds, caches and leftover files",
         "formation image prune --all            also unused images that other nodes store",
         "formation image prune --dry-run        only show what would be removed",
     ),
@@ -187,7 +191,7 @@ def prune_images(
     dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Only show what would be removed.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Remove a node's unused images."""
+    """Remove a node's unused images and caches."""
     query = {"all": str(int(all_))}
     found = run_image_operation(cli, "prune", query | {"dry_run": "1"})
     if cli.out.is_for_people and found["images"]:
@@ -202,6 +206,8 @@ def prune_images(
     else:
         would = "could be" if dry_run else "were"
         _print_result(cli, found, f"{format_size(found['freed_bytes'])} {would} freed on {found['node']}.")
+    if busy := found.get("busy_caches"):
+        cli.out.remark(f"A build or import is using these caches, so they were kept: {', '.join(busy)}.")
 
 
 @command(
@@ -212,16 +218,22 @@ def prune_images(
     forwarded=True,
 )
 def show_usage(cli: Cli) -> None:
-    """Show image disk usage and retention."""
+    """Show the disk usage of images and caches."""
     usage = run_image_operation(cli, "usage", {})
     if not cli.out.is_for_people:
         cli.out.record(usage, (), name="node")
         return
     cli.out.rows(usage["images"], _USED_COLUMNS, name="digest", empty=f"No images on {usage['node']}.")
+    # A node of version 0.2.0 reports no caches.
+    caches = [cache for cache in usage.get("caches", ()) if cache["size_bytes"]]
+    if caches:
+        cli.out.line("")
+        cli.out.rows(caches, _CACHE_COLUMNS, name="name")
+    cached = f", and caches {format_size(sum(cache['size_bytes'] for cache in caches))}" if caches else ""
     limit = f" of {format_size(usage['quota_bytes'])}" if usage["quota_bytes"] else ""
     loose = f", {format_size(usage['loose_bytes'])} of it leftovers" if usage["loose_bytes"] else ""
     cli.out.line(
-        f"\nImages use {format_size(usage['size_bytes'])}{limit} on {usage['node']}{loose}; "
+        f"\nImages use {format_size(usage['size_bytes'])}{limit} on {usage['node']}{loose}{cached}; "
         f"{format_size(usage['free_bytes'])} are free."
     )
 

@@ -42,7 +42,7 @@ class ImageBuildApi:
     def __init__(self, reads: NodeQueries, pack: PackService, submitter: IntentSubmitter, key: KeyPair) -> None:
         self._reads, self._pack, self._submitter, self._key = reads, pack, submitter, key
         self._images = ImageQueries(reads)
-        self._contexts = ContextStore(reads.settings.data_dir)
+        self._contexts = ContextStore(reads.settings.data_dir, pack.caches)
         self._builds = trio.CapacityLimiter(1)
 
     def routes(self) -> tuple[ApiRoute, ...]:

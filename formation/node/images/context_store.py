@@ -2,9 +2,8 @@
 
 `contexts/HEX` is a complete file named by its SHA-256, and `contexts/HEX.part` is a partial upload.
 
-Rules: (1) a file gets its final name by rename, after its digest is verified; (2) files unused for KEPT_AGE_S are evicted, as
-are the least recently used beyond KEPT_SIZE_MAX_BYTES; (3) a Formfile is deleted after its build, because it may contain a
-password.
+Rules: (1) a file gets its final name by rename, after its digest is verified; (2) no file of a context is evicted between
+its offer and its build; (3) a Formfile is deleted after its build, because it may contain a password.
 """
 
 from __future__ import annotations
@@ -12,9 +11,10 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import secrets
 import shutil
 import time
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,11 +30,11 @@ from formation.core.model.build_context import (
     ContextItem,
     check_items,
 )
-from formation.core.units import GIB, KIB, MIB, format_size
+from formation.core.units import KIB, MIB, format_size
+from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, Caches
 
-KEPT_AGE_S = 7 * 24 * 3600.0
-# The context of the current build stays even if it is larger.
-KEPT_SIZE_MAX_BYTES = 4 * GIB
+# A client has this long to upload a context and start its build. Afterwards, the cached files may be evicted.
+UPLOAD_TIME_MAX_S = 3600.0
 # The disk also holds the VMs and the replicated state, so an upload must not fill it.
 FREE_DISK_MIN_BYTES = 512 * MIB
 # A path, a digest and a few numbers.
@@ -44,6 +44,8 @@ LIST_SIZE_MAX_BYTES = CONTEXT_COUNT_MAX * 256
 OPEN_COUNT_MAX = 8
 # Batch writes, because each one costs a switch to a thread.
 _WRITE_SIZE_BYTES = 1024 * KIB
+# Tells this process's scratch directories from those that a crash left.
+_SCRATCH_PREFIX = f"context-{secrets.token_hex(4)}-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +60,26 @@ class MissingFile:
 
 
 class ContextStore:
-    """The build contexts in a node's data directory."""
+    """The build contexts in a node's data directory. Their files are evicted through `caches`."""
 
-    def __init__(self, data_dir: Path) -> None:
-        self._data_dir, self._directory = data_dir, data_dir / "contexts"
+    def __init__(self, data_dir: Path, caches: Caches) -> None:
+        self._data_dir, self._directory, self._caches = data_dir, data_dir / "contexts", caches
+        self._awaited: dict[str, tuple[float, frozenset[str]]] = {}
+        """For each open context whose build has not ended: the time of its offer or last upload, and its files."""
         self._open: dict[str, tuple[ContextItem, ...]] = {}
         self._receiving = trio.Lock()
+        uploads = Cache(name="uploaded files", directory=self._directory, idle_max_s=WEEK_S, is_needed=self._is_awaited)
+        scratch = Cache(name=TEMPORARY, directory=data_dir, pattern="context-*", idle_max_s=0.0, is_needed=_is_own_scratch)
+        caches.add((uploads, scratch))
+
+    def _is_awaited(self, path: Path) -> bool:
+        is_receiving, now_s = self._receiving.locked(), time.monotonic()
+        awaited = tuple(self._awaited.values())
+        return any(path.stem in files and (is_receiving or now_s < at_s + UPLOAD_TIME_MAX_S) for at_s, files in awaited)
+
+    def _await_build(self, context_id: str) -> None:
+        if items := self._open.get(context_id):
+            self._awaited[context_id] = time.monotonic(), frozenset(item.content for item in items if item.kind == "file")
 
     async def offer(self, chunks: AsyncIterator[bytes]) -> tuple[str, tuple[MissingFile, ...]]:
         """Receive a context's file list, and return the context id and the missing files.
@@ -82,8 +98,12 @@ class ContextStore:
         self._open.pop(context_id, None)
         self._open[context_id] = items
         while len(self._open) > OPEN_COUNT_MAX:
-            self._open.pop(next(iter(self._open)))
-        return context_id, await trio.to_thread.run_sync(self._find_missing, items)
+            oldest = next(iter(self._open))
+            del self._open[oldest]
+            self._awaited.pop(oldest, None)
+        self._await_build(context_id)
+        async with self._caches.using():
+            return context_id, await trio.to_thread.run_sync(self._find_missing, items)
 
     async def receive(self, context_id: str, chunks: AsyncIterator[bytes]) -> int:
         """Receive files of a context, and return the byte count. Partial uploads are kept after a failure.
@@ -102,6 +122,7 @@ class ContextStore:
                 if content not in sizes or offset > sizes[content]:
                     raise UsageError("an uploaded file is not part of the build context", hint="run the build again")
                 await self._receive_file(content, offset, sizes[content], source)
+            self._await_build(context_id)
         return source.received_bytes
 
     @asynccontextmanager
@@ -118,6 +139,7 @@ class ContextStore:
                 await trio.to_thread.run_sync(self._lay_out, items, directory)
                 yield directory
             finally:
+                self._awaited.pop(context_id, None)
                 for item in items:
                     if item.path == formfile:
                         (self._directory / item.content).unlink(missing_ok=True)
@@ -129,7 +151,7 @@ class ContextStore:
             raise NotFoundError(f"unknown build context {context_id[:19]!r}", hint="run the build again") from None
 
     def _find_missing(self, items: Sequence[ContextItem]) -> tuple[MissingFile, ...]:
-        """Return the missing files, mark the cached ones as used, and evict old ones. Blocks."""
+        """Return the missing files, and mark the cached ones as used. Blocks."""
         wanted = {item.content: item.size_bytes for item in items if item.kind == "file"}
         missing = []
         with _disk():
@@ -141,7 +163,6 @@ class ContextStore:
                     partial_file = self._part(content)
                     offset = partial_file.stat().st_size if partial_file.exists() else 0
                     missing.append(MissingFile(content, min(offset, size_bytes), size_bytes))
-            self._evict(wanted.keys())
             free_bytes = shutil.disk_usage(self._directory).free
         needed_bytes = sum(one.size_bytes - one.offset for one in missing)
         if needed_bytes > MIB and needed_bytes + FREE_DISK_MIN_BYTES > free_bytes:
@@ -150,16 +171,6 @@ class ContextStore:
                 hint="free space with formation image prune, or add unneeded files to .formignore",
             )
         return tuple(missing)
-
-    def _evict(self, wanted: Collection[str]) -> None:
-        """Evict files by age and total size, except those in `wanted`."""
-        now_s, total_bytes = time.time(), 0
-        found = [(entry.stat().st_mtime, entry.stat().st_size, entry.name) for entry in os.scandir(self._directory)]
-        for used_s, size_bytes, name in sorted(found, reverse=True):
-            total_bytes += size_bytes
-            is_too_much = now_s - used_s > KEPT_AGE_S or total_bytes > KEPT_SIZE_MAX_BYTES
-            if is_too_much and name.removesuffix(".part") not in wanted:
-                (self._directory / name).unlink()
 
     def _part(self, content: str) -> Path:
         return self._directory / f"{content}.part"
@@ -258,6 +269,10 @@ class _Source:
         return False
 
 
+def _is_own_scratch(path: Path) -> bool:
+    return path.name.startswith(_SCRATCH_PREFIX)
+
+
 def _parse(data: bytes) -> tuple[ContextItem, ...]:
     try:
         items = tuple(msgspec.json.decode(line, type=ContextItem) for line in data.splitlines())
@@ -290,7 +305,7 @@ def _disk() -> Iterator[None]:
 async def scratch_directory(parent: Path) -> AsyncIterator[Path]:
     """Yield a temporary directory for a build context, or raise `HostError` if it cannot be created."""
     try:
-        directory = TemporaryDirectory(prefix="context-", dir=parent, ignore_cleanup_errors=True)
+        directory = TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent, ignore_cleanup_errors=True)
     except OSError as exc:
         raise HostError(f"cannot store the build context: {exc.strerror}", hint="check free space on the node's disk") from exc
     try:

@@ -226,6 +226,8 @@ class ImageApi:
                 "quota_bytes": usage.quota_bytes,
                 "free_bytes": usage.free_bytes,
                 "images": [_used(image) for image in usage.images],
+                "caches": msgspec.to_builtins(usage.caches),
+                "total_bytes": usage.size_bytes + sum(cache.size_bytes for cache in usage.caches),
             }
             await send({"result": result})
 
@@ -247,7 +249,8 @@ class ImageApi:
         }
 
     def _removed(self, removed: RemovalResult) -> dict[str, Any]:
-        return {"freed_bytes": removed.freed_bytes, "images": [_used(image) for image in removed.images]}
+        images = [_used(image) for image in removed.images]
+        return {"freed_bytes": removed.freed_bytes, "images": images, "busy_caches": list(removed.busy_caches)}
 
 
 def declared_by(manifest: ImageManifest) -> dict[str, Any]:

@@ -18,15 +18,16 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import structlog
 
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
-from formation.core.units import GIB
 from formation.pack.base.apt_sources import DEBIAN, KEYRINGS, find_keyring, host_network_settings, mirrors_for
 from formation.pack.host_tools import run_tool
+from formation.pack.store.caches import DAY_S, MONTH_S, TEMPORARY, Cache
 
 SUITES = ("bookworm", "trixie")
 # Debian publishes four times a day. The first build on the next day picks up security updates.
@@ -34,8 +35,6 @@ INDEX_AGE_MAX_S = 24 * 3600
 # The lists are 9 MB, and a slow mirror delivers 100 KB/s.
 UPDATE_TIMEOUT_S = 600
 DOWNLOAD_TIMEOUT_S = 3600
-# The most recently used packages are kept up to this size.
-ARCHIVE_SIZE_MAX_BYTES = 4 * GIB
 # The largest Debian tasks install about 2000 packages.
 PACKAGE_COUNT_MAX = 4000
 _INSTALLED = re.compile(r"^Inst ([a-z0-9][a-z0-9+.-]*(?::[a-z0-9]+)?) (?:\[\S+\] )?\(([A-Za-z0-9.+:~-]+) ", re.MULTILINE)
@@ -45,6 +44,19 @@ log = structlog.get_logger(__name__)
 
 Package = tuple[str, str]
 """Name and version."""
+
+
+def debian_caches(cache_dir: Path) -> Iterator[Cache]:
+    """Describe what `DebianSuite` and the builds of Debian bases leave in the cache directory."""
+    for suite in SUITES:
+        directory = cache_dir / "debian" / suite
+        cache = partial(Cache, name="Debian packages", directory=directory, lock_file=directory / "build.lock")
+        yield cache(pattern="archives/*.deb", idle_max_s=MONTH_S)
+        yield cache(pattern="bases/*", idle_max_s=MONTH_S)
+        yield cache(pattern="*.bin", idle_max_s=DAY_S)
+        # Each update replaces the lists, and a build falls back to them when the mirror is unreachable.
+        yield cache(name="package lists", pattern="lists", idle_max_s=None)
+        yield cache(name=TEMPORARY, pattern="update-*", idle_max_s=0.0)
 
 
 class DebianSuite:
@@ -183,7 +195,6 @@ class DebianSuite:
             for path in found:
                 assert path is not None
                 os.utime(path)
-            self._trim()
         return tuple(path for path in found if path is not None)
 
     def _find(self, package: Package) -> Path | None:
@@ -191,13 +202,6 @@ class DebianSuite:
         # apt escapes the epoch's colon in file names.
         pattern = f"{name.partition(':')[0]}_{version.replace(':', '%3a')}_*.deb"
         return next(iter(self.archive.glob(pattern)), None)
-
-    def _trim(self) -> None:
-        held_bytes = 0
-        for path in sorted(self.archive.glob("*.deb"), key=lambda p: p.stat().st_mtime, reverse=True):
-            held_bytes += path.stat().st_size
-            if held_bytes > ARCHIVE_SIZE_MAX_BYTES:
-                path.unlink()
 
     def _apt(self, *words: str, timeout_s: float, cwd: Path | None = None, program: str = "apt-get") -> str:
         options = {
@@ -211,6 +215,8 @@ class DebianSuite:
             "Dir::State::Lists": self.lists,
             "Dir::State::status": self.folder / "status",
             "Dir::Cache": self.folder,
+            # With no packages installed, it would be a second copy of pkgcache.bin.
+            "Dir::Cache::srcpkgcache": "",
             "Dir::Cache::archives": self.archive,
             "APT::Architecture": "amd64",
             "APT::Architectures": "amd64",

@@ -11,6 +11,7 @@ renamed into place.
 from __future__ import annotations
 
 import fcntl
+import filecmp
 import hashlib
 import json
 import os
@@ -19,8 +20,9 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -39,6 +41,7 @@ from formation.pack.guest import layer_serial
 from formation.pack.host_tools import run_tool
 from formation.pack.manifest import LAYER_COUNT_MAX
 from formation.pack.store.blobs import digest_of_file
+from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, mark_used
 
 BASE_SUITE = "bookworm"
 # The kernels of that suite. An older node may have cached the packages of its host's release instead.
@@ -47,6 +50,7 @@ KERNEL_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX_PACKAGE = "busybox-static"
 # Increment this when the same packages should give different output. Guest files are already part of the key.
 BASE_VERSION = 2
+_KEY_PATTERN = "[0-9a-f]" * 16
 _BASE_FILES = ("vmlinux", "initramfs.cpio", "ssh.cpio", "nfs.cpio")
 # A JSON object with the digest of each of these files.
 _SUMS_FILE = "sums.json"
@@ -119,11 +123,31 @@ def prepare_base(cache_dir: Path, *, report: Callable[[str], None], mirror: Sequ
             if not base.cached:
                 report("unpacking kernel and busybox")
                 _build_base(packages, place)
+            mark_used(place)
             return base
     except OSError as exc:
         raise HostError(
             f"cannot prepare the base image in {cache_dir}: {exc}", hint="check that the disk has 200 MiB free and is writable"
         ) from exc
+
+
+def base_caches(cache_dir: Path) -> tuple[Cache, ...]:
+    """Describe what `prepare_base` and `runtime_upgrade` leave in the cache directory."""
+    pattern = f"base/{_KEY_PATTERN}"
+
+    def is_current(place: Path) -> bool:
+        return place == max(cache_dir.glob(pattern), key=lambda path: path.stat().st_ctime_ns)
+
+    cache = partial(Cache, name="guest kernel", directory=cache_dir, lock_file=cache_dir / "base.lock")
+    return (
+        cache(pattern=pattern, idle_max_s=WEEK_S, is_needed=is_current),
+        # Another download could bring a newer kernel, which would change the digest of every image that is built again.
+        cache(pattern="packages", idle_max_s=None),
+        # A VM reads its runtime archive at every boot.
+        cache(pattern="runtime", idle_max_s=None),
+        cache(name=TEMPORARY, pattern="download-*", idle_max_s=0.0),
+        cache(name=TEMPORARY, pattern="base/building-*", idle_max_s=0.0),
+    )
 
 
 def find_base_file(cache_dir: Path, *, size_bytes: int) -> tuple[Path, ...]:
@@ -186,6 +210,7 @@ def _build_base(packages: tuple[Path, ...], place: Path) -> None:
         if vmlinuz is None:
             raise HostError(f"{packages[0].name} contains no kernel", hint=_CACHE_HINT)
         _write(result / "vmlinux", extract_vmlinux(vmlinuz.read_bytes()))
+        _share_file(result / "vmlinux", place.parent.glob(f"{_KEY_PATTERN}/vmlinux"))
         agent = compile_agent(agent_sources(), Path(name))
         _write(result / "initramfs.cpio", write_cpio(with_parents(_base_entries(tree, agent))))
         _write(result / "ssh.cpio", write_cpio(with_parents(ssh_server.ssh_entries(tree, guest_file))))
@@ -350,6 +375,16 @@ def _write(path: Path, data: bytes) -> None:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
+
+
+def _share_file(path: Path, others: Iterable[Path]) -> None:
+    """Replace a file with a hard link to an equal one. Each release makes a new base with the kernel that images have."""
+    for other in others:
+        with suppress(OSError):
+            if filecmp.cmp(other, path, shallow=False):
+                (link := path.with_suffix(".link")).hardlink_to(other)
+                link.replace(path)
+                return
 
 
 def _only(paths: Iterable[Path]) -> Path | None:

@@ -2,25 +2,24 @@
 
 | path | content |
 |---|---|
-| `steps/KEY` | a `StepResult` as JSON; its mtime is the time of last use |
+| `steps/KEY` | a `StepResult` as JSON |
 | `layers/HEX.erofs` | a layer, hard-linked with the image's blob |
 | `trees/HEX` | the extracted layer, for steps on top of it; extracted again if missing |
 | `work/…` | scratch space, cleared at the start of each build |
 | `furniture` | the mount points that commands need |
 | `logs/NAME.log` | recent build logs |
 
-One process runs one build at a time. Entries are renamed into place, so they are always complete. The least recently used
-entries are evicted first.
+One process runs one build at a time. Entries are renamed into place, so they are always complete.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -28,15 +27,12 @@ import msgspec
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import Digest
-from formation.core.units import GIB
 from formation.pack.builder.sandbox.idmap import chown_to_image_root
 from formation.pack.builder.sandbox.job import Job, Outcome, RemoveTrees
 from formation.pack.builder.sandbox.namespaces import MOUNT_POINT_FILES, MOUNT_POINTS
 from formation.pack.builder.sandbox.runner import run_job
 from formation.pack.store.blobs import digest_of_file
-
-# Enough for two Debian bases with a few dozen steps each.
-CACHE_SIZE_MAX_BYTES = 20 * GIB
+from formation.pack.store.caches import DAY_S, GONE, MONTH_S, TEMPORARY, Cache, mark_used
 
 
 class StepResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +42,6 @@ class StepResult(msgspec.Struct, frozen=True, kw_only=True):
     """The layer's digest; empty if the step changed nothing."""
     size_bytes: int
     """The layer's size."""
-    tree_bytes: int
 
 
 class BuildCache:
@@ -107,26 +102,20 @@ class BuildCache:
         finally:
             self.remove(folder)
 
-    def trim(self) -> None:
-        """Evict the least recently used entries until the cache fits its size limit."""
-        steps: list[tuple[float, Path, StepResult]] = []
-        for path in (self.root / "steps").iterdir():
-            found = self.find(path.name, is_used=False)
-            if found is None:
-                path.unlink(missing_ok=True)
-            else:
-                steps.append((path.stat().st_mtime, path, found))
-        size_bytes = sum({step.layer: step.size_bytes + step.tree_bytes for _, _, step in steps}.values())
-        # On a small disk, use at most half of the space that would be free without the cache.
-        limit_bytes = min(CACHE_SIZE_MAX_BYTES, (shutil.disk_usage(self.root).free + size_bytes) // 2)
-        held: dict[str, int] = {}
-        for _, path, step in sorted(steps, key=lambda s: s[0], reverse=True):
-            if sum(held.values()) + step.size_bytes + step.tree_bytes > limit_bytes and step.layer not in held:
-                path.unlink(missing_ok=True)
-            elif step.layer:
-                held[step.layer] = step.size_bytes + step.tree_bytes
-        layers, trees = {self.layer_path(d) for d in held}, {self.tree_path(d) for d in held}
-        self.remove(*({*(self.root / "layers").iterdir()} - layers), *({*(self.root / "trees").iterdir()} - trees))
+    def caches(self) -> tuple[Cache, ...]:
+        """Describe the directory's content for eviction."""
+        cache = partial(Cache, name="build steps", directory=self.root)
+        return (
+            cache(pattern="layers/*", idle_max_s=MONTH_S),
+            cache(pattern="steps/*", idle_max_s=MONTH_S, is_needed=self._has_layer),
+            cache(name="unpacked layers", pattern="trees/*", idle_max_s=DAY_S, remove=self.remove),
+            cache(name="build logs", pattern="logs/*", idle_max_s=MONTH_S),
+            cache(name=TEMPORARY, pattern="work/*", idle_max_s=0.0, remove=self.remove),
+        )
+
+    def _has_layer(self, step: Path) -> bool:
+        found = self.find(step.name, is_used=False)
+        return found is not None and bool(found.layer)
 
     # ---- steps
 
@@ -135,10 +124,10 @@ class BuildCache:
         path = self.root / "steps" / key
         try:
             found = msgspec.json.decode(path.read_bytes(), type=StepResult)
-            if is_used:
-                os.utime(path)
         except (OSError, msgspec.MsgspecError):
             return None
+        if is_used:
+            mark_used(self.layer_path(found.layer) if found.layer else path)
         return found if not found.layer or self.layer_path(found.layer).is_file() else None
 
     def note(self, key: str, result: StepResult) -> None:
@@ -148,7 +137,7 @@ class BuildCache:
     def keep(self, folder: Path, outcome: Outcome) -> StepResult:
         """Move a job's layer and tree into the cache. Raises OSError on failure."""
         if not outcome.has_changed:
-            return StepResult(layer="", size_bytes=0, tree_bytes=0)
+            return StepResult(layer="", size_bytes=0)
         made = folder / "layer.erofs"
         digest = digest_of_file(made)
         if os.geteuid() == 0:
@@ -157,7 +146,7 @@ class BuildCache:
         if not self.tree_path(digest).exists():
             (folder / "upper").rename(self.tree_path(digest))
         made.replace(self.layer_path(digest))
-        return StepResult(layer=digest, size_bytes=size_bytes, tree_bytes=outcome.tree_bytes)
+        return StepResult(layer=digest, size_bytes=size_bytes)
 
     def digest_of(self, layer: Path) -> Digest:
         """Return the digest of an external layer file, hashing it again only if it has changed."""
@@ -170,7 +159,14 @@ class BuildCache:
     def forget(self, digest: str) -> None:
         """Remove a corrupt layer, so that its step runs again."""
         self.layer_path(digest).unlink(missing_ok=True)
-        self.remove(self.tree_path(digest))
+        self.discard_trees([digest])
+
+    def discard_trees(self, digests: Iterable[str]) -> None:
+        """Remove the trees of these layers. They are renamed first, so that a crash leaves no incomplete tree."""
+        trees = [tree for tree in map(self.tree_path, dict.fromkeys(digests)) if tree.exists()]
+        gone = [tree.with_suffix(GONE) for tree in trees]
+        self.remove(*gone)
+        self.remove(*map(Path.rename, trees, gone))
 
     def layer_path(self, digest: str) -> Path:
         """Return a layer's path, whether or not it exists."""

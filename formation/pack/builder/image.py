@@ -17,7 +17,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.ids import Digest
-from formation.pack.base.apt import DebianSuite
+from formation.pack.base.apt import DebianSuite, debian_caches
 from formation.pack.builder.bases import Base
 from formation.pack.builder.cache import BuildCache
 from formation.pack.builder.executor import BuildStep, StepBuilder
@@ -30,6 +30,7 @@ from formation.pack.fs.erofs_metadata import FileMetadata
 from formation.pack.fs.tree import write_tree
 from formation.pack.manifest import BUSYBOX, MEDIA_LAYER, BlobRef, ImageConfig
 from formation.pack.store.blobs import BlobStore, digest_of_file
+from formation.pack.store.caches import Cache
 
 FreeSpace = Callable[[int], Awaitable[None]]
 _BUSYBOX_DIRECTORY = "base/"
@@ -59,6 +60,10 @@ class ImageBuilder:
     def __init__(self, folder: Path, *, cache_dir: Path, store: BlobStore, debian_mirror: Sequence[str] = ()) -> None:
         self._cache, self._cache_dir, self._store = BuildCache(folder), cache_dir, store
         self._debian_mirror = debian_mirror
+
+    def caches(self) -> tuple[Cache, ...]:
+        """Describe what builds leave in `folder` and, for Debian, in the cache directory."""
+        return (*debian_caches(self._cache_dir), *self._cache.caches())
 
     def make_plain(
         self, plan: BuildPlan, files: Sequence[ContextFile], built_from: Digest, *, make_room: FreeSpace
@@ -164,7 +169,9 @@ class ImageBuilder:
         new = {step.layer: step.size_bytes for step in made if not self._store.has_blob(Digest(step.layer))}
         trio.from_thread.run(make_room, sum(new.values()))
         refs = tuple(self._add(self._cache.layer_path(step.layer), Digest(step.layer)) for step in made)
-        self._cache.trim()
+        if not plan.steps:
+            # An import unpacks its base only to add a few files, and the trees are twice as large as the image.
+            self._cache.discard_trees(step.layer for step in made)
         return ImageParts(config=msgspec.structs.replace(config, built_from=built_from, history=history), layers=refs)
 
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from formation.core.errors import FormationError, UsageError
 from formation.core.units import format_size
 from formation.pack.builder.cache import BuildCache, StepResult
-from formation.pack.builder.cache_keys import base_key
 from formation.pack.builder.log import BuildLog
 from formation.pack.builder.sandbox.idmap import chown_to_image_root
 from formation.pack.builder.sandbox.job import Action, Job, Limits, Outcome, UnpackLayer
 from formation.pack.builder.sandbox.runner import run_job
 from formation.pack.formfile.lexer import Place
 from formation.pack.manifest import BLOB_SIZE_MAX_BYTES
+from formation.pack.store.caches import mark_used
 
 
 class BuildStack:
@@ -55,7 +55,7 @@ class BuildStack:
         if not kept.exists():
             shutil.copyfile(path, kept.with_suffix(".new"))
             kept.with_suffix(".new").replace(kept)
-        return StepResult(layer=digest, size_bytes=path.stat().st_size, tree_bytes=0)
+        return StepResult(layer=digest, size_bytes=path.stat().st_size)
 
     def tree_of(self, step: StepResult) -> str:
         """Return a layer's tree, extracting it if necessary."""
@@ -66,10 +66,9 @@ class BuildStack:
                 shutil.copyfile(self.cache.layer_path(step.layer), copy)
                 chown_to_image_root(copy)
                 job = Job(folder=str(folder.relative_to(self.cache.root)), action=UnpackLayer())
-                outcome = run_job(self.cache.root, job, on_output=self.log.write, keep_going=self._keep_going)
+                run_job(self.cache.root, job, on_output=self.log.write, keep_going=self._keep_going)
                 (folder / "upper").rename(place)
-            unpacked = StepResult(layer=step.layer, size_bytes=step.size_bytes, tree_bytes=outcome.tree_bytes)
-            self.cache.note(base_key("unpacked", step.layer), unpacked)
+        mark_used(place)
         return str(place.relative_to(self.cache.root))
 
     def make(

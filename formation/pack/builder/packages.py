@@ -23,6 +23,7 @@ from formation.pack.builder.sandbox.job import MakeDebian, RunCommand
 from formation.pack.builder.sandbox.namespaces import GIVEN
 from formation.pack.formfile.lexer import Place
 from formation.pack.formfile.model import Install
+from formation.pack.store.caches import mark_used
 
 _APT = (
     *("apt-get", "-y", "-q", "--no-install-recommends", "-o", "APT::Sandbox::User=root", "-o", "Dpkg::Use-Pty=0"),
@@ -58,8 +59,10 @@ class DebianPackages:
                 made = self._stack.make(MakeDebian(suite=suite), key=key, given=given)
             place.parent.mkdir(exist_ok=True)
             temporary = place.with_suffix(f".{os.getpid()}")
-            shutil.copyfile(self._stack.cache.layer_path(made.layer), temporary)
+            temporary.unlink(missing_ok=True)
+            _link_or_copy(self._stack.cache.layer_path(made.layer), temporary)
             temporary.replace(place)
+        mark_used(place)
         return place
 
     def find_index(self, step: Install) -> tuple[DebianSuite, str]:
@@ -173,10 +176,13 @@ def _read_inside(tree: Path, name: str) -> str | None:
 
 def _bring_files(files: Mapping[str, Path], folder: Path) -> None:
     for name, file in files.items():
-        target = folder / name
-        try:
-            os.link(file, target)
-        except OSError:  # different filesystem or owner
-            shutil.copyfile(file, target)
+        _link_or_copy(file, folder / name)
         if not file.stat().st_mode & stat.S_IROTH:
             raise HostError(f"{file} is not world-readable", hint=f"chmod a+r {file}")
+
+
+def _link_or_copy(file: Path, target: Path) -> None:
+    try:
+        os.link(file, target)
+    except OSError:  # different filesystem or owner
+        shutil.copyfile(file, target)

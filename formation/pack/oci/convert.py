@@ -20,7 +20,6 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -33,7 +32,7 @@ import trio
 from formation.core.errors import HostError, UnavailableError, UsageError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.ids import Digest, check_digest, digest_of
-from formation.core.units import GIB, format_size
+from formation.core.units import format_size
 from formation.pack.fs.erofs import make_erofs
 from formation.pack.manifest import BLOB_SIZE_MAX_BYTES, LAYER_COUNT_MAX
 from formation.pack.oci.blob import BlobFile, ByteProgress, open_layer
@@ -52,15 +51,11 @@ from formation.pack.oci.split import split_files
 from formation.pack.oci.tar import TarReader
 from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
+from formation.pack.store.caches import MONTH_S, TEMPORARY, WEEK_S, Cache, mark_used
 
 # A guest mounts six layers, which leaves two for the Formfile's steps before any are merged.
 BASE_LAYER_COUNT_MAX = 4
 SPLIT_LAYER_COUNT_MAX = LAYER_COUNT_MAX - 1
-# The cache size for downloaded layers. Debian with Python takes 50 MB.
-KEPT_SIZE_MAX_BYTES = 2 * GIB
-# The cache size for converted images (about twenty). Recent ones are kept, because builds read them without the lock.
-MADE_SIZE_MAX_BYTES = 8 * GIB
-MADE_AGE_MIN_S = 6 * 3600.0
 # Increment this when the same image should give different layers or a different `run.json`.
 _VERSION = 4
 _LOCK_POLL_S = 0.2
@@ -76,6 +71,17 @@ class OciBase:
     """EROFS files in the cache, lowest first. Copy or link them to keep them."""
     run: RunDefaults
     """The image's run settings."""
+
+
+def oci_caches(cache_dir: Path) -> tuple[Cache, ...]:
+    """Describe what `oci_base` leaves in the cache directory."""
+    cache = partial(Cache, directory=cache_dir / "oci", lock_file=cache_dir / "oci" / "lock")
+    return (
+        cache(name="downloaded layers", pattern="blobs/*/*", idle_max_s=WEEK_S),
+        cache(name="downloaded layers", pattern="partial/*", idle_max_s=WEEK_S),
+        cache(name="converted images", pattern="images/*", idle_max_s=MONTH_S),
+        cache(name=TEMPORARY, pattern="work", idle_max_s=0.0),
+    )
 
 
 async def oci_base(
@@ -257,9 +263,7 @@ def _find_converted(directory: Path, digest: Digest) -> OciBase | None:
         run = msgspec.json.decode((made / "run.json").read_bytes(), type=RunDefaults)
     except (OSError, msgspec.MsgspecError):
         return None
-    with suppress(OSError):
-        # Record the last use. This fails if another user's node owns the directory.
-        os.utime(made)
+    mark_used(made)
     own = Digest(f"sha256:{made.name.partition('-')[0]}")
     return OciBase(digest=own, layers=tuple(sorted(made.glob("*.erofs"))), run=run)
 
@@ -276,37 +280,19 @@ def _link(directory: Path, aliases: Iterable[Digest], digest: Digest) -> None:
 
 
 def _publish(work: Path, directory: Path, run: RunDefaults, digest: Digest) -> OciBase:
-    """Move a converted image into the cache, and evict old entries."""
+    """Move a converted image into the cache, and remove the aliases of evicted ones."""
     (work / "made" / "run.json").write_bytes(msgspec.json.encode(run))
     target = _converted_directory(directory, digest)
     target.parent.mkdir(exist_ok=True)
     # Remove an unreadable earlier entry.
     shutil.rmtree(target, ignore_errors=True)
     publish_directory(work / "made", target)
-    layers = [path for path in (directory / "blobs").rglob("*") if path.is_file()]
-    _forget_oldest(layers, work, size_max_bytes=KEPT_SIZE_MAX_BYTES, age_min_s=0.0)
-    _forget_oldest(target.parent.iterdir(), work, size_max_bytes=MADE_SIZE_MAX_BYTES, age_min_s=MADE_AGE_MIN_S)
     for link in target.parent.iterdir():
         if not link.exists():
             link.unlink(missing_ok=True)
     made = _find_converted(directory, digest)
     assert made is not None
     return made
-
-
-def _forget_oldest(places: Iterable[Path], aside: Path, *, size_max_bytes: int, age_min_s: float) -> None:
-    """Move the least recently used files or directories to `aside` until the rest fit the limit."""
-    found = [
-        (place.stat().st_mtime, place, sum(path.stat().st_size for path in (place, *place.rglob("*")) if path.is_file()))
-        for place in places
-        if not place.is_symlink()
-    ]
-    left_bytes = sum(size_bytes for _, _, size_bytes in found)
-    for used_s, place, size_bytes in sorted(found):
-        if left_bytes <= size_max_bytes or used_s > time.time() - age_min_s:
-            return
-        place.rename(aside / f"old-{place.name}")
-        left_bytes -= size_bytes
 
 
 @asynccontextmanager

@@ -44,6 +44,7 @@ from formation.pack.oci.schema import (
 from formation.pack.oci.tar import TarReader
 from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
+from formation.pack.store.caches import mark_used
 
 # Ample for 127 layers and a layout's other files.
 _MEMBER_COUNT_MAX = 10_000
@@ -111,6 +112,7 @@ class RegistrySource:
                         self._report(f"{format_size(reported_bytes)} of {format_size(size_bytes)}")
 
                 await self._registry.fetch_blob(digest, partial, on_bytes)
+        mark_used(self._store.path_of(digest))
         return BlobFile(path=self._store.path_of(digest), size_bytes=size_bytes)
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import UnavailableError
+from formation.core.errors import HostError, UnavailableError
 from formation.core.ids import Digest, NodeId
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
@@ -194,7 +194,7 @@ class Resolver:
         digest = Digest(blob.digest)
         if not self._store.check_blob(digest, size_bytes=blob.size_bytes):
             candidates = find_base_file(self._cache_dir, size_bytes=blob.size_bytes)
-            if not any(digest_of_file(path) == digest and self._store.add_file(path, digest=digest) for path in candidates):
+            if not any(self._take(path, digest) for path in candidates):
                 return False
         if blob.chunks and self._images.list_chunks(blob).chunks != blob.chunks:
             # Peers that pulled this blob from us would report us for sending corrupt chunks.
@@ -202,6 +202,13 @@ class Resolver:
                 f"the image is invalid: the chunk list of blob {digest[:19]} does not match its content", hint="build it again"
             )
         return True
+
+    def _take(self, path: Path, digest: Digest) -> bool:
+        """Store a cached file if it has this digest. It may be evicted meanwhile, and the pull reports a real disk error."""
+        try:
+            return digest_of_file(path) == digest and self._store.add_file(path, digest=digest)
+        except (OSError, HostError):
+            return False
 
     def _paths_of(self, blobs: Sequence[BlobRef]) -> tuple[Path, ...]:
         return tuple(self._store.path_of(Digest(blob.digest)) for blob in blobs)

@@ -29,12 +29,11 @@ from formation.core.files.reserve import make_directory
 from formation.core.ids import Digest, digest_of
 from formation.core.units import MIB, format_size
 from formation.pack.store.chunks import CHUNK_SIZE_MAX_BYTES, ChunkList
+from formation.pack.store.disk_usage import BLOCK_SIZE_BYTES
 from formation.pack.store.partial_blob import ChunkedBlob
 
 # Always left free, because a full disk would also break the node's state store.
 DISK_RESERVE_BYTES = 64 * MIB
-# The unit of `st_blocks`, stat(2).
-_BLOCK_SIZE_BYTES = 512
 _READ_SIZE_BYTES = 1 * MIB
 
 
@@ -91,6 +90,10 @@ class BlobStore:
         """Return a blob's path, whether or not the blob exists."""
         text = digest.removeprefix("sha256:")
         return self._root / "blobs" / text[:2] / text[2:]
+
+    def partial_path_of(self, name: str) -> Path:
+        """Return the path of a partial download that `scan` has listed."""
+        return self._root / "partial" / name
 
     def has_blob(self, digest: Digest) -> bool:
         """Whether the blob's file exists."""
@@ -177,33 +180,35 @@ class BlobStore:
                 for directory in (self._root / "blobs").iterdir()
                 for path in directory.iterdir()
             }
-            blobs = {name: status.st_blocks * _BLOCK_SIZE_BYTES for name, status in found.items()}
+            blobs = {name: status.st_blocks * BLOCK_SIZE_BYTES for name, status in found.items()}
             # Linking or renaming updates ctime, whereas mtime can be years old.
             named_ns = {name: status.st_ctime_ns for name, status in found.items()}
             left = {path.name: path.stat() for path in (self._root / "partial").iterdir()}
             return StoreScan(
                 blobs=blobs,
                 named_ns=named_ns,
-                partial={name: status.st_blocks * _BLOCK_SIZE_BYTES for name, status in left.items()},
+                partial={name: status.st_blocks * BLOCK_SIZE_BYTES for name, status in left.items()},
                 partial_ns={name: status.st_mtime_ns for name, status in left.items()},
                 free_bytes=shutil.disk_usage(self._root).free,
             )
 
-    def set_aside(self, names: Iterable[Digest], partial_names: Iterable[str], *, before_ns: int) -> None:
+    def set_aside(self, names: Iterable[Digest], partial_names: Iterable[str], *, before_ns: int) -> list[Path]:
         """Remove partial downloads, and blobs that were not added since `before_ns`. Raises HostError on a disk error.
 
-        This only renames the files, so it is fast. `empty_aside` frees the space.
+        This only renames the files, so it is fast, and returns their new paths. `empty_aside` frees the space.
         """
+        moved = []
         with disk_errors(self._root), self._naming:
             for name in names:
                 path = self.path_of(name)
                 if path.is_file() and path.stat().st_ctime_ns < before_ns:
                     self._checked.pop(name, None)
-                    path.rename(self._root / "new" / f"{name.removeprefix('sha256:')}.gone")
+                    moved.append(path.rename(self._root / "new" / f"{name.removeprefix('sha256:')}.gone"))
             for partial_name in partial_names:
-                path = self._root / "partial" / partial_name
+                path = self.partial_path_of(partial_name)
                 if path.is_file():
-                    path.rename(self._root / "new" / f"{partial_name}.gone")
+                    moved.append(path.rename(self._root / "new" / f"{partial_name}.gone"))
+        return moved
 
     def empty_aside(self) -> None:
         """Delete the files that `set_aside` removed. Raises HostError on a disk error."""
@@ -226,7 +231,7 @@ class BlobStore:
         """Start or resume a chunked download, verifying the chunks already present. Raises HostError on a disk error."""
         path = self._chunked_path(digest)
         with disk_errors(self._root):
-            here_bytes = path.stat().st_blocks * _BLOCK_SIZE_BYTES if path.is_file() else 0
+            here_bytes = path.stat().st_blocks * BLOCK_SIZE_BYTES if path.is_file() else 0
             self._require_space(chunks.size_bytes - here_bytes)
 
         def keep(path: Path) -> None:

@@ -1,6 +1,7 @@
 """Disk usage accounting and garbage collection for a node's images.
 
-Every removal also deletes loose blobs, which no image needs, and partial downloads idle for `PARTIAL_IDLE_S`.
+Every removal also deletes loose blobs, which no image needs, and partial downloads idle for `PARTIAL_IDLE_S`, and
+the cache entries that are hard links to them.
 
 1. There is no await between deciding to remove files and renaming them aside, so no task can start to use them. Only the slow
 deletion runs in a thread.
@@ -13,9 +14,11 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 import structlog
 import trio
@@ -25,6 +28,7 @@ from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.core.ids import Digest
 from formation.core.units import format_size
 from formation.pack.store.blobs import BlobStore, StoreScan
+from formation.pack.store.caches import Caches, CacheUsage, Eviction, Scope
 from formation.pack.store.gc_policy import FindNeeds, ImageNeed, ImageUse, Protection, plan_removal
 from formation.pack.store.index import ImageIndex
 
@@ -32,6 +36,10 @@ from formation.pack.store.index import ImageIndex
 PARTIAL_IDLE_S = 3600.0
 # File timestamps are rounded to the kernel tick (4 ms), and network filesystems use another host's clock.
 CLOCK_SLACK_NS = 1_000_000_000
+# How often the limits of the caches are applied, besides after each build.
+TRIM_INTERVAL_S = 3600.0
+# Measuring the caches takes up to a second, so the builds of one app share one pass.
+TRIM_DELAY_S = 30.0
 
 log = structlog.get_logger(__name__)
 
@@ -50,6 +58,8 @@ class StoreUsage:
     """0: no quota."""
     free_bytes: int
     """Free space on the filesystem."""
+    caches: tuple[CacheUsage, ...]
+    """The space that is used in addition to `size_bytes`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +68,9 @@ class RemovalResult:
 
     images: tuple[ImageUse, ...]
     freed_bytes: int
-    """The size of the removed files. A file shared with the build cache uses space until the cache evicts it too."""
+    """The space that became free. A file that another node has also linked frees none."""
+    busy_caches: tuple[str, ...]
+    """The caches that were skipped, because a build or import is using them."""
 
 
 class ImageCollector:
@@ -69,23 +81,41 @@ class ImageCollector:
       drop: called to stop listing and serving a removed image.
     """
 
-    def __init__(self, images: ImageIndex, store: BlobStore, *, quota_bytes: int, drop: Callable[[Digest], None]) -> None:
-        self._images, self._store, self._quota_bytes, self._drop = images, store, quota_bytes, drop
+    def __init__(
+        self, images: ImageIndex, store: BlobStore, caches: Caches, *, quota_bytes: int, drop: Callable[[Digest], None]
+    ) -> None:
+        self._images, self._store, self._caches, self._quota_bytes, self._drop = images, store, caches, quota_bytes, drop
+        self._evicting = trio.Lock()
+        """Keeps one eviction from taking another for a build."""
         self.find_needs: FindNeeds = lambda _: {}
         """Returns the node's reasons to keep images, such as VMs and names."""
         self._in_work: Counter[Digest] = Counter()
         self._building = trio.Lock()
         self._build_began_ns: int | None = None
 
+    async def run(self) -> None:
+        """Apply the limits of the caches regularly, until cancelled."""
+        while True:
+            with trio.move_on_after(TRIM_INTERVAL_S):
+                await self._caches.wait_used()
+            await trio.sleep(TRIM_DELAY_S)
+            async with self._building:
+                await self._evict(Scope.EXCESS)
+
+    async def _evict(self, scope: Scope, *, removed: Sequence[Path] = (), is_dry: bool = False) -> Eviction:
+        async with self._evicting:
+            return await trio.to_thread.run_sync(partial(self._caches.evict, scope, removed=removed, is_dry=is_dry))
+
     # ---- work in progress
 
     @asynccontextmanager
     async def building(self) -> AsyncIterator[None]:
-        """Serialise builds, and protect every blob added during one."""
+        """Serialise builds, and protect the caches and every blob added during one."""
         async with self._building:
             self._build_began_ns = time.time_ns() - CLOCK_SLACK_NS
             try:
-                yield
+                async with self._caches.using():
+                    yield
             finally:
                 self._build_began_ns = None
 
@@ -103,6 +133,7 @@ class ImageCollector:
 
     async def usage(self) -> StoreUsage:
         """Return disk usage and the reasons to keep each image. Raises HostError on a disk error."""
+        caches = await trio.to_thread.run_sync(self._caches.usage)
         found = await trio.to_thread.run_sync(self._store.scan)
         images = self.uses()
         held = {name for image in images for name in image.blobs}
@@ -113,6 +144,7 @@ class ImageCollector:
             loose_bytes=loose_bytes,
             quota_bytes=self._quota_bytes,
             free_bytes=found.free_bytes,
+            caches=caches,
         )
 
     def uses(self) -> tuple[ImageUse, ...]:
@@ -141,12 +173,12 @@ class ImageCollector:
     # ---- removing
 
     async def prune(self, *, is_all: bool, is_dry: bool) -> RemovalResult:
-        """Remove unreferenced images, and with `is_all` also named ones that other nodes have. Raises HostError on failure."""
+        """Remove unreferenced images and empty the caches; see `PackService.prune_images`."""
         hold_max = Protection.NAMED if is_all else Protection.NONE
         found = await trio.to_thread.run_sync(self._store.scan)
         images = self.uses()
         going = plan_removal(images, hold_max=hold_max, wanted_bytes=None)
-        return await self._remove(going, found, is_dry=is_dry)
+        return await self._remove(going, found, Scope.ALL, is_dry=is_dry)
 
     async def remove(self, digest: Digest, *, is_forced: bool) -> RemovalResult:
         """Remove one image; see `PackService.remove_image`."""
@@ -158,15 +190,20 @@ class ImageCollector:
             firmest = next(need for need in image.needs if need.hold == image.hold)
             hint = "delete the VM first" if image.hold is Protection.USED else "use --force to remove it anyway"
             raise ConflictError(f"image {image.name} ({digest[:19]}) is kept by {firmest.reason}", hint=hint)
-        return await self._remove((image,), found, is_dry=False)
+        return await self._remove((image,), found, Scope.REMOVED)
 
     async def make_room(self, size_bytes: int) -> None:
         """Ensure that `size_bytes` more fit, by removing unused images that other nodes have, least recently used first.
 
+        If the disk is too full, the caches are emptied first.
+
         Raises:
-          HostError: not enough space can be freed. Nothing is removed in that case.
+          HostError: not enough space can be freed. No image is removed in that case.
         """
         found = await trio.to_thread.run_sync(self._store.scan)
+        if size_bytes > found.spare_bytes:
+            await self._evict(Scope.ALL)
+            found = await trio.to_thread.run_sync(self._store.scan)
         room_bytes = found.spare_bytes
         if self._quota_bytes:
             room_bytes = min(room_bytes, self._quota_bytes - found.size_bytes)
@@ -180,7 +217,7 @@ class ImageCollector:
         free_bytes = sum(found.blobs[name] for name in self._loose(found, self._images.held.keys() - names))
         if free_bytes < lacking_bytes:
             raise self._full(size_bytes, found.size_bytes, room_bytes + free_bytes)
-        await self._remove(going, found, is_dry=False)
+        await self._remove(going, found, Scope.REMOVED)
 
     def _full(self, size_bytes: int, used_bytes: int, room_bytes: int) -> HostError:
         limit = f"node.image_gib allows {format_size(self._quota_bytes)}" if self._quota_bytes else "the disk is nearly full"
@@ -217,18 +254,22 @@ class ImageCollector:
         """Return the time after which added blobs are protected."""
         return time.time_ns() + CLOCK_SLACK_NS if self._build_began_ns is None else self._build_began_ns
 
-    async def _remove(self, images: tuple[ImageUse, ...], found: StoreScan, *, is_dry: bool) -> RemovalResult:
-        """Remove these images and all blobs that no remaining image needs."""
+    async def _remove(
+        self, images: tuple[ImageUse, ...], found: StoreScan, scope: Scope, *, is_dry: bool = False
+    ) -> RemovalResult:
+        """Remove these images, all blobs that no remaining image needs, and the cache entries in `scope`."""
         going = {image.digest for image in images}
         loose = self._loose(found, self._images.held.keys() - going)
         idle = self._idle(found)
-        freed_bytes = sum(found.blobs[name] for name in loose) + sum(found.partial[name] for name in idle)
         if is_dry:
-            return RemovalResult(images=images, freed_bytes=freed_bytes)
-        for image in images:
-            self._images.unmark(image.digest)
-            self._drop(image.digest)
-        self._store.set_aside(loose, idle, before_ns=self._before_ns())
-        log.info("images.removed", images=[image.digest for image in images], freed_bytes=freed_bytes)
-        await trio.to_thread.run_sync(self._store.empty_aside)
-        return RemovalResult(images=images, freed_bytes=freed_bytes)
+            paths = [*map(self._store.path_of, loose), *map(self._store.partial_path_of, idle)]
+            evicted = await self._evict(scope, removed=paths, is_dry=True)
+        else:
+            for image in images:
+                self._images.unmark(image.digest)
+                self._drop(image.digest)
+            evicted = await self._evict(scope, removed=self._store.set_aside(loose, idle, before_ns=self._before_ns()))
+            await trio.to_thread.run_sync(self._store.empty_aside)
+            if images or evicted.freed_bytes:
+                log.info("images.removed", images=[image.digest for image in images], freed_bytes=evicted.freed_bytes)
+        return RemovalResult(images=images, freed_bytes=evicted.freed_bytes, busy_caches=evicted.busy)

@@ -1,9 +1,10 @@
-"""The garbage collection policy for images.
+"""The garbage collection policy for images and caches.
 
 1. An image is removed only if its strongest `Protection` is within the requested level. An image in use is never removed.
 2. Holds are derived from the records at decision time. A reference count that missed one event would stay wrong forever.
 3. Images with the weakest hold go first, and among those the least recently used.
 4. Images share blobs, so removing one frees only the blobs that no other image uses.
+5. A cache entry goes when it has been unused for too long, or when more recently used ones fill the size limit.
 """
 
 from __future__ import annotations
@@ -14,6 +15,12 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from formation.core.ids import Digest
+from formation.core.units import GIB
+
+# For all caches on one filesystem. It is enough for a few large images, or two Debian bases with a dozen steps each.
+CACHE_SIZE_MAX_BYTES = 10 * GIB
+# On a small disk, the caches use at most this share of the space that would be free without them.
+CACHE_SHARE_MAX = 0.25
 
 
 class Protection(IntEnum):
@@ -85,3 +92,24 @@ def plan_removal(images: Iterable[ImageUse], *, hold_max: Protection, wanted_byt
         freed_bytes += sum(size for name, size in image.blobs.items() if not users[name])
         removed.append(image)
     return tuple(removed)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CacheEntry:
+    """A file or tree that can be downloaded or made again."""
+
+    size_bytes: int
+    idle_s: float
+    idle_max_s: float
+
+
+def plan_eviction(entries: Sequence[CacheEntry], *, free_bytes: int) -> list[int]:
+    """Return the indices of the entries to evict from a filesystem that has `free_bytes` free."""
+    room_bytes = min(CACHE_SIZE_MAX_BYTES, (free_bytes + sum(entry.size_bytes for entry in entries)) * CACHE_SHARE_MAX)
+    evicted = []
+    for index, entry in sorted(enumerate(entries), key=lambda pair: pair[1].idle_s):
+        if entry.idle_s >= entry.idle_max_s or entry.size_bytes > room_bytes:
+            evicted.append(index)
+        else:
+            room_bytes -= entry.size_bytes
+    return evicted

@@ -324,8 +324,9 @@ class FakeNode:
                 return [{"result": about | {"freed_bytes": 1 << 20, "images": [used], "still_on": ["n1"] * (node != "n1")}}]
             case "prune":
                 return [{"result": {"node": node, "freed_bytes": 1 << 20, "images": [used | {"kept_by": []}]}}]
+        caches = [{"name": "downloaded layers", "size_bytes": 131 << 20}, {"name": "build steps", "size_bytes": 0}]
         sizes = {"size_bytes": 34 << 20, "loose_bytes": 1 << 20, "quota_bytes": 20 << 30, "free_bytes": 50 << 30}
-        return [{"result": {"node": node} | sizes | {"images": [used]}}]
+        return [{"result": {"node": node} | sizes | {"images": [used], "caches": caches}}]
 
     def status(self) -> dict[str, Any]:
         return {

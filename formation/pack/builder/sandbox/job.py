@@ -112,4 +112,3 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     hint: str = ""
     has_changed: bool = False
     """Whether `upper` contains anything."""
-    tree_bytes: int = 0

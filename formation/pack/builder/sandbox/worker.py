@@ -72,7 +72,7 @@ def _do(job: Job) -> Outcome:
             return Outcome()
         case UnpackLayer():
             extract_erofs(Path(job.folder, "layer.erofs"), Path(tree))
-            return Outcome(tree_bytes=build_tree.measure_tree(tree)[0])
+            return Outcome()
         case MergeTrees(trees=trees):
             os.mkdir(tree)
             build_tree.merge_trees(trees, tree)
@@ -85,7 +85,7 @@ def _do(job: Job) -> Outcome:
     has_changed = build_tree.settle_tree(tree, job.lowers)
     if has_changed:
         make_erofs(Path(tree), Path(job.folder, "layer.erofs"))
-    return Outcome(has_changed=has_changed, tree_bytes=build_tree.measure_tree(tree)[0])
+    return Outcome(has_changed=has_changed)
 
 
 def _change_tree(job: Job) -> Outcome | None:

@@ -11,10 +11,15 @@ import trio
 
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.build_context import ContextItem
-from formation.node.images.context_store import KEPT_AGE_S, ContextStore, MissingFile
+from formation.node.images.context_store import ContextStore, MissingFile
+from formation.pack.store.caches import Caches, Scope
 
 Clock = trio.abc.Clock
 FORMFILE, PAGE, TOOL = b"NAME a\nUSER username:a passwd:secret\n", b"page" * 1000, b"#!/bin/sh\n"
+
+
+def caches_in(data_dir: Path) -> Caches:
+    return Caches(data_dir / "images", data_dir / "cache", (), build_dir=data_dir / "build")
 
 
 def sha(data: bytes) -> str:
@@ -51,7 +56,7 @@ def sent(data: bytes, *, offset: int = 0, content: str = "") -> bytes:
 
 async def test_context_files_are_uploaded_only_once(tmp_path: Path) -> None:
     """The Formfile is the exception: it may contain a password, so it is not kept."""
-    store = ContextStore(tmp_path)
+    store = ContextStore(tmp_path, caches_in(tmp_path))
     context_id, missing = await store.offer(listed(ITEMS))
     assert {m.content for m in missing} == {sha(FORMFILE), sha(PAGE), sha(TOOL)}
     body = sent(FORMFILE) + sent(PAGE) + sent(TOOL)
@@ -69,11 +74,11 @@ async def test_context_files_are_uploaded_only_once(tmp_path: Path) -> None:
 
 async def test_an_interrupted_upload_resumes(tmp_path: Path) -> None:
     """This works across a node restart."""
-    store = ContextStore(tmp_path)
+    store = ContextStore(tmp_path, caches_in(tmp_path))
     context_id, _ = await store.offer(listed(ITEMS))
     with pytest.raises(UsageError, match="was interrupted"):
         await store.receive(context_id, stream(sent(TOOL) + sent(PAGE)[:1040]))
-    store = ContextStore(tmp_path)
+    store = ContextStore(tmp_path, caches_in(tmp_path))
     with pytest.raises(NotFoundError):
         await store.receive(context_id, stream())
     context_id, missing = await store.offer(listed(ITEMS))
@@ -87,7 +92,7 @@ async def test_an_interrupted_upload_resumes(tmp_path: Path) -> None:
 
 
 async def test_content_that_does_not_match_the_offer_is_rejected(tmp_path: Path) -> None:
-    store = ContextStore(tmp_path)
+    store = ContextStore(tmp_path, caches_in(tmp_path))
     context_id, _ = await store.offer(listed(ITEMS))
     for body, message in (
         (sent(PAGE[::-1], content=sha(PAGE)), "changed during the upload"),
@@ -117,18 +122,22 @@ async def test_content_that_does_not_match_the_offer_is_rejected(tmp_path: Path)
 async def test_an_unsafe_file_list_is_rejected(items: list[ContextItem], tmp_path: Path) -> None:
     """Paths must stay inside the context, and no item may be written through or over another."""
     with pytest.raises(UsageError):
-        await ContextStore(tmp_path).offer(listed(items))
+        await ContextStore(tmp_path, caches_in(tmp_path)).offer(listed(items))
     with pytest.raises(UsageError, match="invalid file list"):
-        await ContextStore(tmp_path).offer(stream(b"[1]\n"))
+        await ContextStore(tmp_path, caches_in(tmp_path)).offer(stream(b"[1]\n"))
 
 
-async def test_files_unused_for_long_are_deleted(tmp_path: Path) -> None:
-    """Files of the context that is being uploaded are kept."""
-    store = ContextStore(tmp_path)
+async def test_files_are_evicted_only_after_their_build(tmp_path: Path) -> None:
+    """The scratch directory of a running build stays too, unlike one that a crash left."""
+    caches = caches_in(tmp_path)
+    store = ContextStore(tmp_path, caches)
+    (tmp_path / "context-left" / "www").mkdir(parents=True)
     context_id, _ = await store.offer(listed(ITEMS))
-    await store.receive(context_id, stream(sent(PAGE) + sent(TOOL)))
-    old_s = (tmp_path / "contexts" / sha(PAGE)).stat().st_mtime - KEPT_AGE_S - 1
-    for data in (PAGE, TOOL):
-        os.utime(tmp_path / "contexts" / sha(data), (old_s, old_s))
-    await store.offer(listed(ITEMS[:4]))
-    assert {path.name for path in (tmp_path / "contexts").iterdir()} == {sha(PAGE)}
+    await store.receive(context_id, stream(sent(FORMFILE) + sent(PAGE) + sent(TOOL)))
+    caches.evict(Scope.ALL)
+    async with store.opened(context_id, formfile="Formfile") as context:
+        caches.evict(Scope.ALL)
+        assert (context / "www/index.html").read_bytes() == PAGE
+        assert list(tmp_path.glob("context-*")) == [context]
+    assert caches.evict(Scope.ALL).freed_bytes > len(PAGE)
+    assert not list((tmp_path / "contexts").iterdir())

@@ -244,15 +244,3 @@ def test_a_cancelled_build_kills_its_processes(builds: BuildDirectory) -> None:
     with pytest.raises(EnoughError):
         builds.build("RUN echo begun; sleep 543210\n", keep_going=stop_when_it_runs)
     assert not [command for command in command_lines().values() if b"543210" in command]
-
-
-@pytest.mark.deep("guests")
-def test_the_cache_evicts_the_least_recently_used_steps(builds: BuildDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
-    builds.build("RUN dd if=/dev/zero bs=1M count=5 >/old\n")
-    layers, _ = builds.build("RUN dd if=/dev/urandom bs=1M count=5 >/new\n")
-    monkeypatch.setattr("formation.pack.builder.cache.CACHE_SIZE_MAX_BYTES", 14 << 20)
-    builds.cache.trim()
-    assert builds.build("RUN dd if=/dev/urandom bs=1M count=5 >/new\n")[0] == layers
-    assert builds.cached() == [True]
-    builds.build("RUN dd if=/dev/zero bs=1M count=5 >/old\n")
-    assert builds.cached() == [False]

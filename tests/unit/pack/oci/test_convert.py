@@ -381,21 +381,3 @@ async def test_concurrent_builds_convert_an_image_once(tmp_path: Path) -> None:
         nursery.start_soon(one)
     assert bases[0] == bases[1]
     assert sum("layer 1 of 2" in line for line in said) == 1
-
-
-async def test_the_cache_evicts_the_least_recently_used_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Recently used images are kept, because a build may be reading them."""
-    layout = Layout(tmp_path / "image")
-    for tag in ("a", "b", "c", "d"):
-        layout.add_image(make_tar(member(tag, tag)), tag=tag)
-    monkeypatch.setattr(oci_base_module, "MADE_SIZE_MAX_BYTES", 1)
-    first, second = await make(tmp_path, "oci:./image:a"), await make(tmp_path, "oci:./image:b")
-    third = await make(tmp_path, "oci:./image:c")
-    for base, age_s in ((first, 9e5), (second, 8e5)):
-        used_s = base.layers[0].stat().st_mtime - age_s
-        os.utime(base.layers[0].parent, (used_s, used_s))
-    # Using an image refreshes its time.
-    assert await make(tmp_path, "oci:./image:b") == second
-    await make(tmp_path, "oci:./image:d")
-    assert [base.layers[0].exists() for base in (first, second, third)] == [False, True, True]
-    assert await make(tmp_path, "oci:./image:a") == first

@@ -110,7 +110,8 @@ async def test_removing_a_needed_image_reports_what_needs_it(tmp_path: Path) -> 
         with pytest.raises(ConflictError, match="kept by VM web"):
             await node.pack.remove_image(built.digest, is_forced=True)
         keep(node.pack, {})
-        assert (await node.pack.remove_image(built.digest, is_forced=True)).freed_bytes > 1_000_000
+        # The kernel stays in the cache.
+        assert 0 < (await node.pack.remove_image(built.digest, is_forced=True)).freed_bytes < 100_000
         assert not node.pack.has_image(built.digest)
         with pytest.raises(NotFoundError):
             await node.pack.remove_image(built.digest)

@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 from formation.core.ids import Digest, digest_of
-from formation.pack.store.gc_policy import ImageNeed, ImageUse, Protection, plan_removal
+from formation.core.units import GIB
+from formation.pack.store.gc_policy import CacheEntry, ImageNeed, ImageUse, Protection, plan_eviction, plan_removal
 
 KERNEL = digest_of(b"kernel")
 
@@ -43,3 +44,11 @@ def test_an_image_used_by_a_vm_is_never_removed() -> None:
     assert plan_removal([used], hold_max=Protection.KEPT, wanted_bytes=1 << 40) == ()
     assert used.hold is Protection.USED
     assert Digest(used.digest) == digest_of(b"a")
+
+
+def test_cache_entries_go_by_age_and_then_least_recently_used_first() -> None:
+    entries = [CacheEntry(size_bytes=4 * GIB, idle_s=idle_s, idle_max_s=100) for idle_s in (30, 100, 10, 20)]
+    assert plan_eviction(entries[1:], free_bytes=1000 * GIB) == [0]
+    assert plan_eviction(entries, free_bytes=1000 * GIB) == [0, 1]
+    # The caches may use a quarter of what they use and what is free.
+    assert plan_eviction(entries, free_bytes=0) == [3, 0, 1]
