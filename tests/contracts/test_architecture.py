@@ -47,6 +47,7 @@ PLANNING_PURE = [name for name in MODULES if name.startswith("client/apps/planni
 OTHER_PURE = """
     core/clock core/codec core/errors core/event/__init__ core/grants core/histogram core/ids core/intent
     core/model/restriction core/model/sharing vmm/allocator/limits vmm/allocator/restriction
+    core/model/workload/sizing vmm/devices/ceiling vmm/allocator/pressure
     core/spec/checks core/spec/definition core/spec/records state/machine/redefinition
     core/model/guest_exec core/units net/config/egress net/config/firewall net/config/ipam net/config/plan
     net/config/ports net/dns/cache net/dns/index net/dns/records net/dns/scope net/dns/wire net/dns/zone net/wireguard/device

@@ -157,7 +157,7 @@ GOLDEN = {
         encode(UseReport({"b": VmUse(cpu_percent=1, memory_bytes=2)})),
         "81a16162a3" + "656469736b7380" + "6b6370755f70657263656e7401" + "6c6d656d6f72795f627974657302",
     ),
-    "node_condition": (encode(Condition(Space.FULL, ("b",))), "82" + "01" + "81" + "6162"),
+    "node_condition": (encode(Condition(Space.FULL, ("b",), True, 128)), "84" + "01" + "81" + "6162" + "f5" + "1880"),
     "hold_request": (
         encode(HoldRequest("vm-" + "a" * 16, b"r" * 32, 7, False, (b"h" * 32,))),
         "85" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "5820" + "72" * 32 + "07" + "f4" + "81" + "5820" + "68" * 32,

@@ -353,6 +353,11 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.effective_sizing.is_memory_unlimited and not self.gpus
 
     @property
+    def may_borrow_memory(self) -> bool:
+        """Whether its guest may see more memory than it reserves."""
+        return self.has_memory_ceiling or self.reserved().memory_mib < self.memory_mib
+
+    @property
     def host_ports(self) -> tuple[PortMap, ...]:
         """The published ports and the local ones, which share the node's port numbers."""
         return (*self.publish, *self.local_ports)
@@ -368,15 +373,18 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             pinned_cpus=self.vcpus if self.cpu_pin else 0,
         )
 
-    def reserved(self, size: Resources | None = None) -> Resources:
-        """Return the part of a size that counts against a node's capacity. By default, that is the spec's size."""
+    def reserved(self, size: Resources | None = None, *, is_awake: bool = False) -> Resources:
+        """Return the part of a size that counts against a node's capacity. By default, that is the spec's size.
+
+        Args:
+          is_awake: return what the running guest is entitled to. That is more for a VM without a limit that sleeps when idle.
+        """
         size, sizing = self.resources if size is None else size, self.sizing
         if sizing is UNSET:
             return size
         # A guest that is still larger than its spec has reserved all of that.
         if sizing.reserved_memory_mib and size.memory_mib <= self.memory_mib and not self.gpus:
-            # A VM without a limit that sleeps when idle takes no memory for most of the time.
-            share = 2 if self.sleep_after_s and sizing.is_memory_unlimited else 1
+            share = 2 if self.sleep_after_s and sizing.is_memory_unlimited and not is_awake else 1
             size = msgspec.structs.replace(size, memory_mib=min(size.memory_mib, -(-sizing.reserved_memory_mib // share)))
         if sizing.reserved_cpu_millis and size.vcpus <= self.vcpus and not self.cpu_pin:
             size = with_cpu_millis(size, min(cpu_millis_of(size), sizing.reserved_cpu_millis))

@@ -8,7 +8,7 @@ from dataclasses import replace
 from formation.core.clock import COUNTER_BITS
 from formation.core.failover import EMPTY_DISKS, failover_source, reports_empty_disks
 from formation.core.model.copies import CopyState, CopySummary
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_kill_for_memory
 from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
@@ -32,7 +32,8 @@ def vm_problems(
     vm: VmRecord, phase: VmPhase, reason: str, copies: CopySummary, *, node_name: str, now_ms: int
 ) -> Iterator[Problem]:
     """Return a VM's problems, given its reported phase and reason, and the name of its node."""
-    for one in (_service(vm, phase, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms), _copies(vm, copies)):
+    found = (_service(vm, phase, reason), _memory(vm, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms))
+    for one in (*found, _copies(vm, copies)):
         if one is not None:
             yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, is_shared=True)
 
@@ -61,6 +62,18 @@ def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:
     if phase is VmPhase.RUNNING:
         return None
     return replace(problem(f"is still {phase.value}"), delay_s=START_DELAY_S, is_expected=True)
+
+
+def _memory(vm: VmRecord, reason: str) -> Problem | None:
+    if not reports_kill_for_memory(reason):
+        return None
+    return Problem(
+        kind="memory",
+        text=f"{vm.spec.name} was killed because it used more memory than was left",
+        hint=f"see formation vm show {vm.spec.name}; reserve more with mem_reservation, or limit other services with mem_limit",
+        delay_s=0,
+        is_event=True,
+    )
 
 
 def _last_failure(vm: VmRecord) -> JobRun | None:

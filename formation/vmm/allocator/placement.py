@@ -74,6 +74,8 @@ class Placer:
       arrivals: returns the `MigrationTarget`; a callable, because the two depend on each other.
       is_live: whether another node is reachable from this one.
       is_full: whether a node's disk is full.
+      why_closed: why a node takes no new VM now; empty if it does.
+      borrowed_mib: the memory that a node's VMs use beyond their reservations.
       is_needed: False for a replica that its service does not need.
     """
 
@@ -89,6 +91,8 @@ class Placer:
         arrivals: Callable[[], MigrationTarget],
         is_live: Callable[[NodeId], bool],
         is_full: Callable[[str], bool],
+        why_closed: Callable[[str], str],
+        borrowed_mib: Callable[[str], int],
         is_needed: Callable[[VmRecord], bool],
         clock: Clock,
     ) -> None:
@@ -99,7 +103,7 @@ class Placer:
         self._reservations = reservations
         self._arrivals = arrivals
         self._is_live = is_live
-        self._is_full = is_full
+        self._is_full, self._why_closed, self._borrowed_mib = is_full, why_closed, borrowed_mib
         self._is_needed = is_needed
         self._clock = clock
         self._cached: _Totals | None = None
@@ -318,8 +322,12 @@ class Placer:
         return self.is_up(node_id) and not self._is_full(node_id)
 
     def _promises(self, vm_id: str) -> dict[str, Resources]:
-        """Return what the other VMs take on each node."""
-        return self._reservations.promises(but=vm_id)
+        """Return what the other VMs reserve on each node, plus the memory that they use beyond that."""
+        promises = self._reservations.promises(but=vm_id)
+        for node_id, promised in promises.items():
+            if borrowed_mib := self._borrowed_mib(node_id):
+                promises[node_id] = msgspec.structs.replace(promised, memory_mib=promised.memory_mib + borrowed_mib)
+        return promises
 
     def _totals(self) -> _Totals:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""
@@ -383,7 +391,7 @@ class Placer:
             copy_ranks=copy_ranks(start_points_of(self._state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self._state.view, owner, spec, nodes)
-            | {node.node_id: "its disk is full" for node in nodes if self._is_full(node.node_id)},
+            | {node.node_id: why for node in nodes if (why := self._why_closed(node.node_id))},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:

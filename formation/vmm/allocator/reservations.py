@@ -70,6 +70,7 @@ class Reservations:
     Args:
       incoming: yields (VM id, resources) for each incoming migration.
       own_sharing: returns this node's policy and unused disks, which may not be published yet.
+      is_exhausted: whether the host is low on memory, and no VM can give any back.
     """
 
     def __init__(
@@ -80,12 +81,13 @@ class Reservations:
         runtimes: Mapping[str, RuntimeState],
         incoming: Callable[[], Iterable[tuple[str, Resources]]],
         own_sharing: Callable[[], Sharing],
+        is_exhausted: Callable[[], bool],
     ) -> None:
         self._node_id = node_id
         self._state = state
         self._runtimes = runtimes
         self._incoming = incoming
-        self._own_sharing = own_sharing
+        self._own_sharing, self._is_exhausted = own_sharing, is_exhausted
         self._cached: _Totals | None = None
 
     def sharing(self, node_id: str) -> Sharing:
@@ -182,6 +184,10 @@ class Reservations:
         wanted = record.spec if spec is None else spec
         return describe_shortfall(wanted.reserved(needs), larger(free, record.spec.reserved(had)))
 
+    def must_wait_for_memory(self, record: VmRecord) -> bool:
+        """Whether a VM may not get a process now. One that has reserved all of its memory always may."""
+        return record.spec.may_borrow_memory and self._is_exhausted()
+
     def wake_shortfall(self, vm_id: str) -> str:
         """Return why a sleeping VM does not fit beside this node's other VMs that are awake; empty if it does.
 
@@ -190,6 +196,8 @@ class Reservations:
         view, node = self._state.view, self.node(self._node_id)
         if node is None:
             return ""
+        if (record := view.vm(vm_id)) is not None and self.must_wait_for_memory(record):
+            return "the host is low on memory"
         used_mib = self.promises(but=vm_id).get(self._node_id, NOTHING).memory_mib
         for other_id, runtime in self._runtimes.items():
             if other_id == vm_id or runtime.vm is None:
@@ -198,7 +206,7 @@ class Reservations:
                 used_mib += 0 if runtime.is_dormant else runtime.sleep.memory_mib
             elif runtime.is_dormant:
                 used_mib -= _share(other.spec.reserved(self.held(other)), runtime.sleep.reserved_percent).memory_mib
-        record, free_mib = view.vm(vm_id), max(0, node.capacity.memory_mib - used_mib)
+        free_mib = max(0, node.capacity.memory_mib - used_mib)
         needs_mib = (
             self._runtimes[vm_id].sleep.memory_mib if record is None else record.spec.reserved(self.held(record)).memory_mib
         )

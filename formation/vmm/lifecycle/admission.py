@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX, GROWTH_REJECTED, UnusedDisk
 from formation.core.model.workload.reasons import NO_ROOM_FOR_OWNER
@@ -92,7 +92,10 @@ class Admission:
 
         Raises:
           ConflictError: the VM does not fit at its previous size either.
+          UnavailableError: the host has no memory for it at present.
         """
+        if self._reservations.must_wait_for_memory(record):
+            raise UnavailableError("its node is low on memory", hint="stop other VMs or programs there, or add a node")
         spec, had, replace = record.spec, self.granted(record), msgspec.structs.replace
         shortfall = self.grant(record, self.size_of(record, incoming=incoming))
         if not shortfall:

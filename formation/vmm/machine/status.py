@@ -18,6 +18,7 @@ class Notice(Enum):
     DEPENDENCIES = auto()
     MEMORY = auto()
     MIGRATION = auto()
+    PRESSURE = auto()
     SLEEP = auto()
 
 
@@ -36,7 +37,7 @@ def derive_status(guest: Present, notices: Mapping[Notice, str]) -> Status:
     troubles = (service.problem, service.check_error) if is_crashing else (service.check_error, service.problem)
     parts = [stall and STALLED + stall, *troubles]
     is_up = not isinstance(guest, Booting) and (service.health is Health.HEALTHY or service.has_passed)
-    parts += [notices.get(subject, "") for subject in Notice if is_up or subject is Notice.MIGRATION]
+    parts += [notices.get(subject, "") for subject in Notice if is_up or subject in (Notice.MIGRATION, Notice.PRESSURE)]
     return Status(VmPhase.RUNNING if is_up else VmPhase.BOOTING, "; ".join(filter(None, parts)))
 
 

@@ -45,6 +45,7 @@ from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.eviction import migration_blocker
+from formation.vmm.host.memory import HostMemory
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities, Hypervisor, need_feature
 from formation.vmm.leases import Leases
@@ -71,6 +72,7 @@ from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
+from formation.vmm.service.pressure import PressureMonitor
 from formation.vmm.service.use import Uses
 
 log = structlog.get_logger(__name__)
@@ -98,6 +100,7 @@ class VmmService:
       key: the node's key. Without it, other nodes reject this node's receipts for copies.
       copy_rate_bytes_per_s: the bandwidth limit of background copies in each direction; 0: unlimited.
       sleep_reserved_percent: the share of a sleeping VM's memory and vCPUs that stays reserved.
+      read_host_memory: measures the host; None if that is not possible.
 
     Raises:
       UnreadableFileError: a node-wide file in `data_dir` cannot be read.
@@ -123,6 +126,7 @@ class VmmService:
         key: KeyPair | None = None,
         copy_rate_bytes_per_s: int = 0,
         sleep_reserved_percent: int = 100,
+        read_host_memory: Callable[[], HostMemory | None] = lambda: None,
     ) -> None:
         self.secrets = SecretStore(folder=data_dir / SECRETS_FOLDER, node_id=node_id, view=lambda: state.view, peers=streams)
         """The secrets that owners uploaded for their VMs."""
@@ -156,6 +160,7 @@ class VmmService:
             runtimes=self._runtimes,
             incoming=lambda: self._arrivals.promised(),
             own_sharing=self._current_sharing,
+            is_exhausted=lambda: self._pressure.is_exhausted,
         )
         """What VMs hold, by node and by account."""
         self.copies = Copies(
@@ -183,7 +188,13 @@ class VmmService:
         )
         """The copies and backups of disks."""
         self.conditions = Conditions(
-            node_id=node_id, state=state, streams=streams, data_dir=data_dir, is_live=is_live, copied=self.copies.copier.copied
+            node_id=node_id,
+            state=state,
+            streams=streams,
+            data_dir=data_dir,
+            is_live=is_live,
+            copied=self.copies.copier.copied,
+            memory=lambda: (self._pressure.is_low, self._pressure.borrowed_mib),
         )
         self._admission = Admission(
             node_id=node_id,
@@ -203,6 +214,8 @@ class VmmService:
             arrivals=lambda: self._arrivals,
             is_live=is_live,
             is_full=self.conditions.is_full,
+            why_closed=self.conditions.why_closed,
+            borrowed_mib=lambda node_id: self.conditions.of(node_id).borrowed_mib,
             is_needed=self._scaler.is_needed,
             clock=clock,
         )
@@ -319,6 +332,9 @@ class VmmService:
             ),
         )
         self.deadlines: GuardDeadlines = GuardDeadlines(context)
+        self._pressure: PressureMonitor = PressureMonitor(
+            context, read_host=read_host_memory, offer_mib=capacity.memory_mib, policy=lambda: self.sharing.current.policy
+        )
         self._steps = steps = StepRunner(
             context,
             pack=pack,
@@ -356,6 +372,7 @@ class VmmService:
                     await self._host_devices.spread(self._observer.running().values())
                 nursery.start_soon(self._leases.run)
                 nursery.start_soon(self._scaler.run)
+                nursery.start_soon(self._pressure.run)
                 nursery.start_soon(self._places.watch_holders)
                 nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)

@@ -1,6 +1,6 @@
-"""What nodes tell each other outside the replicated state: a full disk, and which copies are current.
+"""What nodes tell each other outside the replicated state: a full disk, used memory, and which copies are current.
 
-The state cannot carry either. A node without space may be unable to write it, and an idle VM must not write to it for ever. A
+The state can carry none of it. A node without space may be unable to write it, and an idle VM must not write to it for ever. A
 condition has no timestamps and expires, so neither a wrong clock nor silence can keep a copy current. A node speaks only for
 itself and its own VMs, and gains nothing by lying that it would not gain by going offline.
 """
@@ -20,6 +20,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError
 from formation.core.files.space import FULL_END_FACTOR, Space, describe_disk, headroom_bytes
 from formation.core.ids import NodeId
+from formation.core.model.sharing import AMOUNT_MAX
 from formation.vmm.dependencies import State, Streams
 
 log = structlog.get_logger(__name__)
@@ -42,13 +43,16 @@ class Condition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     space: Space = Space.ENOUGH
     copied: Annotated[tuple[str, ...], msgspec.Meta(max_length=VM_COUNT_MAX)] = ()
     """The ids of its VMs whose disks have equalled a copy within the last two intervals."""
+    is_low_on_memory: bool = False
+    borrowed_mib: Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)] = 0
+    """The memory that its VMs use beyond their reservations."""
 
 
 _DEFAULT = Condition()
 
 
 class Conditions:
-    """Sends this node's condition to the other members, and keeps theirs."""
+    """Sends this node's condition to the other members, and keeps theirs. `memory` returns the last two fields."""
 
     def __init__(
         self,
@@ -59,9 +63,11 @@ class Conditions:
         data_dir: Path,
         is_live: Callable[[NodeId], bool],
         copied: Callable[[], Iterable[str]],
+        memory: Callable[[], tuple[bool, int]],
     ) -> None:
         self._node_id, self._state, self._streams = node_id, state, streams
         self._data_dir, self._is_live, self._copied = data_dir, is_live, copied
+        self._memory = memory
         self._own = _DEFAULT
         self._received: dict[str, tuple[Condition, float]] = {}
         """Member -> its condition, and when that expires."""
@@ -80,6 +86,12 @@ class Conditions:
         """Whether a node has no space for VMs."""
         return self.of(node_id).space >= Space.FULL
 
+    def why_closed(self, node_id: str) -> str:
+        """Return why a node takes no new VM now; empty if it does."""
+        if self.is_full(node_id):
+            return "its disk is full"
+        return "it is low on memory" if self.of(node_id).is_low_on_memory else ""
+
     def is_blocked(self, node_id: str) -> bool:
         """Whether a node can neither vote nor report on its VMs."""
         return self.of(node_id).space is Space.EXHAUSTED
@@ -88,7 +100,7 @@ class Conditions:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                own = self._own = Condition(self._measure(), tuple(sorted(self._copied())[:VM_COUNT_MAX]))
+                own = self._own = Condition(self._measure(), tuple(sorted(self._copied())[:VM_COUNT_MAX]), *self._memory())
                 now_s, members = trio.current_time(), (NodeId(node.node_id) for node in self._state.view.nodes())
                 peers = [one for one in members if one != self._node_id and self._is_live(one)]
                 self._received = {one: known for one, known in self._received.items() if now_s < known[1]}

@@ -24,6 +24,7 @@ LAPSED_REASON = "its lease could not be renewed: no quorum"
 SPARE_REASON = "its service does not need it now"
 EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
+OVER_RESERVATION = "over its reservation: "
 
 
 class Reason(Enum):
@@ -100,6 +101,11 @@ def describe_restart(cause: str, *, pause: str, count: int) -> str:
 def reports_unusable_disk(text: str) -> bool:
     """Whether any part of a status reason or a copy's problem says that one of the VM's disks is missing or damaged."""
     return MISSING_ON in text or DAMAGED_ON in text
+
+
+def reports_kill_for_memory(text: str) -> bool:
+    """Whether any part of a status reason says that the VM's node has killed something in it to free memory."""
+    return OVER_RESERVATION in text
 
 
 def reports_arrival(text: str) -> bool:

@@ -1,0 +1,134 @@
+"""Measures the memory of the host and its VMs, and carries out what `Relief` decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+import structlog
+import trio
+
+from formation.core.errors import FormationError
+from formation.core.model.sharing import SharingPolicy
+from formation.core.model.workload.reasons import OVER_RESERVATION
+from formation.core.spec import VmRecord
+from formation.core.units import MIB, format_size
+from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
+from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.host.memory import HostMemory
+from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.machine.restart import Cause
+from formation.vmm.machine.states import End
+from formation.vmm.machine.status import Notice
+from formation.vmm.machine.transition import Failed
+
+log = structlog.get_logger(__name__)
+
+# The kernel's own killer is the backstop for a guest that is faster than this; see `BootedVm.set_priority`.
+POLL_S = 1.0
+TIGHT_POLL_S = 0.25
+REQUEST_TIMEOUT_S = 10.0
+# How long a VM's status tells of a kill. Its events keep the record.
+NOTICE_S = 24 * 3600.0
+# Other nodes learn the borrowed memory in these steps, so that it is not sent again for each small change.
+BORROWED_STEP_MIB = 128
+
+
+class PressureMonitor:
+    """Protects the node, and the VMs within their reservations.
+
+    Args:
+      read_host: returns the host's memory, or None if it is unknown. Blocks.
+      offer_mib: the memory that the node offers to VMs.
+      policy: returns the node's sharing policy.
+    """
+
+    def __init__(
+        self,
+        context: LifecycleContext,
+        *,
+        read_host: Callable[[], HostMemory | None],
+        offer_mib: int,
+        policy: Callable[[], SharingPolicy],
+    ) -> None:
+        self._context, self._observer = context, context.observer
+        self._read_host, self._offer_mib, self._policy = read_host, offer_mib, policy
+        self._relief = Relief()
+        self._notices_until_s: dict[str, float] = {}
+        self.is_low = False
+        """Whether the host has too little memory left for a new VM."""
+        self.is_exhausted = False
+        """The host is low on memory, and no VM is far enough above its reservation to give some back."""
+        self.borrowed_mib = 0
+        """What the VMs use beyond their reservations."""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                guests, view = self._observer.running(), self._context.state.view
+                records = {vm: record for vm in guests.values() if (record := view.vm(vm.vm_id)) is not None}
+                host, vms = await trio.to_thread.run_sync(self._measure, records)
+                pools = list(pools_of(vms, host=host, offer_mib=self._offer_mib, policy=self._policy()))
+                if self.is_low != is_low(host):
+                    log.warning("node.memory_changed", is_low=is_low(host), available_mib=host and host.available_mib)
+                self.is_low, self.is_exhausted = is_low(host), is_low(host) and pools[-1].victim is None
+                self.borrowed_mib = sum(vm.excess_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
+                for action in self._relief.step(pools, now_s=trio.current_time()):
+                    nursery.start_soon(self._act, guests[action.vm.vm_id], action)
+                self._expire_notices()
+                await trio.sleep(TIGHT_POLL_S if any(pool.is_tight and pool.victim for pool in pools) else POLL_S)
+
+    def _measure(self, records: Mapping[BootedVm, VmRecord]) -> tuple[HostMemory | None, list[VmMemory]]:
+        found = []
+        # Without a sizing, every VM has reserved all that it can use.
+        for vm, record in records.items() if any(record.spec.sizing for record in records.values()) else ():
+            spec = record.spec
+            reserved = spec.reserved(record.status.has, is_awake=True)
+            # The process may have just exited.
+            with suppress(FormationError):
+                memory = VmMemory(
+                    vm_id=vm.vm_id,
+                    owner=record.owner,
+                    used_mib=vm.footprint().memory_bytes // MIB,
+                    reserved_mib=reserved.memory_mib,
+                    size_mib=spec.memory_mib,
+                    may_borrow=spec.may_borrow_memory,
+                )
+                found.append(memory)
+        return self._read_host(), found
+
+    async def _act(self, vm: BootedVm, action: Action) -> None:
+        remedy, memory, pool = action
+        if remedy is Remedy.RECLAIM:
+            log.info("vm.cache_reclaimed", vm_id=vm.vm_id, used_mib=memory.used_mib, left_mib=pool.left_mib)
+            await _request(vm, RECLAIM_PROGRAM)
+            return
+        what = "its largest process" if remedy is Remedy.KILL_PROCESS else "the VM"
+        used, reserved = format_size(memory.used_mib * MIB), format_size(memory.reserved_mib * MIB)
+        reason = f"{OVER_RESERVATION}{pool.name} ran out of memory, so {what} was killed"
+        reason += f" (it used {used}, and reserves {reserved})"
+        log.warning("vm.killed_for_memory", vm_id=vm.vm_id, reason=reason)
+        if remedy is Remedy.KILL_VM:
+            self._context.post(vm, Failed(End(Cause.CRASHED, reason)))
+            # The worker may be busy, or wait for a quorum.
+            with suppress(FormationError):
+                await vm.stop(ask_guest=False)
+            return
+        self._observer.runtime(vm.vm_id).notices[Notice.PRESSURE] = reason
+        self._notices_until_s[vm.vm_id] = trio.current_time() + NOTICE_S
+        self._context.workers.schedule(vm.vm_id)
+        await _request(vm, KILL_LARGEST_PROGRAM)
+
+    def _expire_notices(self) -> None:
+        for vm_id in [vm_id for vm_id, until_s in self._notices_until_s.items() if trio.current_time() >= until_s]:
+            del self._notices_until_s[vm_id]
+            if (runtime := self._observer.runtimes.get(vm_id)) is not None and runtime.notices.pop(Notice.PRESSURE, ""):
+                self._context.workers.schedule(vm_id)
+
+
+async def _request(vm: BootedVm, program: tuple[str, ...]) -> None:
+    """Run a program in a guest. The next measurements show whether it has helped."""
+    with suppress(FormationError, trio.TooSlowError):
+        await vm.agent.run(program, timeout_s=REQUEST_TIMEOUT_S)
