@@ -1,8 +1,9 @@
 """Time from `formation vm create` to a ready guest, by step, compared with starting QEMU directly.
 
-Each round creates one VM, then runs QEMU with the same arguments, kernel and initrd until the guest reports `ready`. The
-difference is Formation's overhead. The VM is placed on the node that has its image, so no transfer is included. Each round also
-times running `true` in the guest, from request to exit status.
+Each round creates one VM, then runs QEMU with the same arguments, kernel and initrd until the guest reports `ready`.
+Formation starts the VM from a template, while QEMU boots it. The first create, which makes that template, is reported
+separately. The VM is placed on the node that has its image, so no transfer is included. Each round also times running `true` in
+the guest, from request to exit status.
 """
 
 from __future__ import annotations
@@ -51,10 +52,11 @@ def record(plan: Plan, sheet: Sheet) -> None:
     with formation_network(voter_count=plan.voter_count, settings=settings) as voters, tempfile.TemporaryDirectory() as folder:
         network = voters.local
         _formation(network, "image", "build", str(ROOT / "examples" / "hello"))
+        sheet.add("command to ready, without a template yet", _time_create(network, "first"), "s")
+        _formation(network, "vm", "delete", "first", "--yes")
         for number in sheet.rounds(plan.rounds):
-            name, started_s = f"bench{number}", time.monotonic()
-            _formation(network, "vm", "create", "hello", name, "--require", f"node={network.nodes[0].name}")
-            whole_s = time.monotonic() - started_s
+            name = f"bench{number}"
+            whole_s = _time_create(network, name)
             vm = network.nodes[0].client.get(f"/v1/vms/{name}")
             sheet.add("command to ready", whole_s, "s")
             sheet.add("command to ready, excluding guest boot", whole_s - vm["status"]["boot_ms"] / 1000, "s")
@@ -72,6 +74,12 @@ def record(plan: Plan, sheet: Sheet) -> None:
 def _formation(network: LocalCluster, *arguments: str) -> None:
     command = [sys.executable, "-m", "formation", *arguments]
     subprocess.run(command, env=network.env, check=True, capture_output=True, timeout=READY_TIMEOUT_S * 2)
+
+
+def _time_create(network: LocalCluster, name: str) -> float:
+    started_s = time.monotonic()
+    _formation(network, "vm", "create", "hello", name, "--require", f"node={network.nodes[0].name}")
+    return time.monotonic() - started_s
 
 
 def _time_exec(network: LocalCluster, vm_id: str) -> float:

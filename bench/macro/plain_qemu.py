@@ -35,7 +35,8 @@ def copy_guest(vm: dict[str, Any], folder: Path) -> list[str]:
     with disk.open("wb") as file:
         file.truncate(DISK_GIB << 30)
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-F", str(disk)], check=True)
-    return [argument for argument in command if argument != "-S"]
+    # The baseline boots, even if the VM started from a template.
+    return [argument for argument in command if argument not in ("-S", "-incoming", "defer")]
 
 
 @contextmanager

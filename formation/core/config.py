@@ -164,6 +164,9 @@ SETTINGS: dict[str, Setting] = {
         "hypervisor for new VMs; auto: Cloud Hypervisor if it is installed and KVM works, otherwise QEMU",
         choices=("auto", "qemu", "cloud-hypervisor", "none"),
     ),
+    "node.vm_templates": Setting(
+        str, "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off")
+    ),
     "node.accelerator": Setting(str, "hardware virtualisation (kvm) or emulation (tcg)", choices=("auto", "kvm", "tcg")),
     "node.vcpus": Setting(int, "vCPUs offered to VMs; 0: twice the host's cores"),
     "node.memory_mib": Setting(
@@ -281,6 +284,7 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         "node.api_tcp": "",
         "node.api_certificate": "",
         "node.hypervisor": "auto",
+        "node.vm_templates": "on",
         "node.accelerator": "auto",
         "node.vcpus": 0,
         "node.memory_mib": 0,

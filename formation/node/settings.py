@@ -109,6 +109,7 @@ class NodeSettings:
     sleep_reserved_percent: int = 100
     vm_mbit: int = 0
     """Bandwidth limit per VM in each direction, in Mbit/s; 0 is unlimited."""
+    has_vm_templates: bool = True
     vm_disk_mib: int = 0
     """Disk throughput limit per VM, in MiB/s; 0 is unlimited."""
     vm_reach: tuple[EgressTarget, ...] = ()
@@ -140,6 +141,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
     return NodeSettings(
         name=check_label(name, what="node.name"),
         data_dir=_absolute(value("data_dir")),
+        has_vm_templates=value("vm_templates") == "on",
         cache_dir=_absolute(value("cache_dir")),
         debian_mirror=check_mirror(value("debian_mirror")),
         registry_mirrors=parse_mirrors(value("registry_mirrors")),

@@ -160,6 +160,7 @@ async def build_node(settings: NodeSettings) -> Node:
     hypervisor = await choose_hypervisor(
         settings.hypervisor,
         accelerator=settings.accelerator,
+        uses_templates=settings.has_vm_templates,
         data_dir=settings.data_dir,
         quota=Quota(line_mbit=settings.vm_mbit, disk_mib=settings.vm_disk_mib, reach=settings.vm_reach),
     )

@@ -39,6 +39,9 @@ SHUTDOWN_FILE = "node/shutdown"
 """Lines: nanoseconds before the deadline; the agent's socket; then messages in hex, each sent after a response to the last."""
 ASKED_FILE = "node/shutdown-requested"
 """An empty marker: the guard requested the shutdown, so it was not the guest's own decision."""
+BASE_FOLDER = "base"
+BASE_LIBRARY = f"{BASE_FOLDER}/map_base.so"
+"""If it exists, it is preloaded into the hypervisor; see `hypervisor.qemu.memory.base`."""
 _READ_SIZE_BYTES = 64 * 1024
 # poll(2) does not count suspended time, so the clock is polled. This is a quarter of the margin for killing a VM.
 POLL_S = 0.125
@@ -245,6 +248,8 @@ def _become(argv: list[str], *, fd_max: int, tap_fd: int) -> None:
     os.closerange(TAP_FD + (tap_fd >= 0), max(fd_max, tap_fd) + 1)
     # The hypervisor does not need systemd's socket.
     os.environ.pop("XDG_RUNTIME_DIR", None)
+    if os.path.exists(BASE_LIBRARY):
+        os.environ["LD_PRELOAD"] = BASE_LIBRARY
     try:
         os.execvp(argv[0], argv)
     except OSError as exc:

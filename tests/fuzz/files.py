@@ -6,6 +6,7 @@ import io
 import socket
 import stat
 import struct
+import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +36,7 @@ from formation.vmm.hypervisor.process.file_sync import END_OF_ROUND, RemoteDisk,
 from formation.vmm.hypervisor.process.migrate import LineReader
 from formation.vmm.hypervisor.process.seed import receive_digests
 from formation.vmm.hypervisor.qemu import nbd
+from formation.vmm.hypervisor.qemu.memory.stream import split_stream, subtract_base
 from formation.vmm.hypervisor.qemu.nbd_client import NbdDisk
 from formation.vmm.hypervisor.qemu.nbd_server import serve_disk
 from formation.vmm.hypervisor.qemu.topology import parse_shape
@@ -42,6 +44,7 @@ from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
 from tests.fuzz.wires import KEY
 from tests.unit.backup.archives import OWNER, archive_of, read_archive
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
+from tests.unit.vmm.hypervisor.qemu.streams import write_stream
 from tests.wire.state_values import MANIFEST
 
 _EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -165,6 +168,15 @@ def _both(value: object) -> tuple[bytes, bytes]:
     return encode_plain(value), msgspec.json.encode(value)
 
 
+def _take_memory(data: bytes) -> None:
+    with tempfile.TemporaryFile() as base:
+        base.truncate(1 << 18)
+        split_stream(io.BytesIO(data), io.BytesIO(), base.fileno())
+        subtract_base(io.BytesIO(data), left := io.BytesIO(), base.fileno())
+        assert base.seek(0, io.SEEK_END) == 1 << 18
+    assert len(left.getvalue()) <= len(data)
+
+
 def _short(tar: bytes) -> bytes:
     return tar.rstrip(b"\0") + bytes(3 * _TAR_BLOCK_BYTES)
 
@@ -221,6 +233,7 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "provenance": (refusing(read_provenance, DeniedError), (_PROVENANCE,)),
     "provenance's statement": (_take_statement, _both(_STATEMENT)),
     "machine's shape": (refusing(lambda data: parse_shape(json_of(data), what="it"), ConflictError), _both(_SHAPE)),
+    "saved memory": (_take_memory, (write_stream([[(b"pc.ram", index, 7 * (index == 5)) for index in range(9)]]),)),
     "moving files": (refusing(_take_round, HostError, UnavailableError), (_ROUND,)),
     "seed's digests": (refusing(_take_digests, HostError, UnavailableError), (struct.pack(">II32xI", 1, 3, 0),)),
     "NBD replies": (refusing(_take_nbd_replies, HostError), (_NBD_REPLIES,)),

@@ -5,6 +5,7 @@
 | `init` | the first PID 1: modules, disks and the overlay root, then network and volumes; later the console's shell |
 | `mounts.early`, `mounts` | the filesystems that `init` mounts |
 | `main.c`, `home.c`, `agent.h` | the agent's subcommands and shared code; see `compile_agent` |
+| `setup/template.c` | `agent template`: waits to be saved as a template; gives a clone its randomness and configuration |
 | `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |
@@ -23,7 +24,8 @@
 | `setup/volumes.c`, `setup/volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
 | `net/nfs_server.c`, `net/nfs_client.c` | `agent export`, the service of an app's file server; the mounts of its volumes |
 
-The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`):
+The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`), which a clone of a template
+unpacks later:
 
 | path | from | content |
 |---|---|---|

@@ -79,6 +79,15 @@ void log_flush(void);
 /* Do the work that is due. Returns the milliseconds until the next call, or -1. */
 int log_advance(bool is_host_here);
 
+/* ---- refresh.c */
+
+enum { SEED_SIZE = 32 };
+
+/* Set the clock and reseed the random generator from the host's message. */
+void refresh_guest(const uint8_t *data, size_t size);
+/* Give the kernel's random generator a new key that depends on `seed`. */
+bool reseed(const uint8_t *seed);
+
 /* ---- service.c */
 
 /* Start the service with `output` as its standard output and error. Returns its main process, or -1. */
@@ -147,8 +156,8 @@ int join_mesh(void);
 int answer_ports(char **arguments);
 /* button.c: `agent button` sends SIGTERM to its parent when the power button is pressed. */
 int watch_power_button(void);
-/* refresh.c: set the clock and reseed the random generator from the host's message. */
-void refresh_guest(const uint8_t *data, size_t size);
+/* setup/template.c: `agent template HOME` waits until this guest is a clone with a configuration. */
+int wait_as_template(void);
 /* use.c: `agent use` prints the guest's resource usage, once for each line of standard input. */
 int print_use(void);
 /* net/listeners.c: print the sockets that wait for connections or datagrams. */

@@ -98,9 +98,10 @@ static bool wait_for_ports(void) {
 }
 
 static void report_ready(void) {
-    const char *kernel_s = getenv("kernel_s");
+    const char *kernel_s = getenv("kernel_s"), *template_s = getenv("template_s");
+    double ready_s = now_ms() / 1000.0 - (template_s ? atof(template_s) : 0);
     write_text(in_home("ready"), "");
-    report("note ready after %.2f s, of which the kernel took %s s", now_ms() / 1000.0, kernel_s ? kernel_s : "0");
+    report("note ready after %.2f s, of which the kernel took %s s", ready_s, kernel_s ? kernel_s : "0");
     report("ready");
 }
 

@@ -10,7 +10,6 @@
 
 enum {
     TIME_SIZE = 8,
-    SEED_SIZE = 32,
     /* Smaller differences are left to formation/vmm/guest/timekeeper.py, as is a clock that is ahead. */
     LAG_MS_MIN = 200,
 };
@@ -27,17 +26,17 @@ static void advance_clock(uint64_t host_ms) {
     clock_settime(CLOCK_REALTIME, &(struct timespec){host_ms / 1000, host_ms % 1000 * 1000000});
 }
 
-static void reseed(const uint8_t *seed) {
+bool reseed(const uint8_t *seed) {
     struct {
         int bit_count, size;
         uint8_t seed[SEED_SIZE];
     } entropy = {SEED_SIZE * 8, SEED_SIZE, {0}};
     memcpy(entropy.seed, seed, SEED_SIZE);
     int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
-    if (fd < 0) return;
-    ioctl(fd, ADD_ENTROPY, &entropy);
-    ioctl(fd, RESEED, 0);
+    if (fd < 0) return false;
+    bool is_reseeded = !ioctl(fd, ADD_ENTROPY, &entropy) && !ioctl(fd, RESEED, 0);
     close(fd);
+    return is_reseeded;
 }
 
 /* Milliseconds since the Unix epoch, big-endian, then the seed. */

@@ -43,6 +43,7 @@ def boot_request(
     spec = record.spec
     return BootRequest(
         vm_id=record.vm_id,
+        owner=record.owner,
         generation=spec.generation,
         recipe=boot_digest(spec),
         vcpus=(ceiling or spec).vcpus,

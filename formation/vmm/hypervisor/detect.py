@@ -49,13 +49,16 @@ class _NoResponseError(HostError):
     """A hypervisor is installed, but did not print its version in time."""
 
 
-async def choose_hypervisor(kind: str, *, accelerator: str, data_dir: Path, quota: Quota = NO_QUOTA) -> Hypervisor:
+async def choose_hypervisor(
+    kind: str, *, accelerator: str, data_dir: Path, quota: Quota = NO_QUOTA, uses_templates: bool = True
+) -> Hypervisor:
     """Return this node's hypervisor, or a `MissingHypervisor` if the host has none.
 
     Args:
       kind: `auto`, `qemu`, `cloud-hypervisor` or `none`.
       accelerator: `auto`, `kvm` or `tcg`.
       data_dir: the node's data directory; VMs are stored in its `vms`.
+      uses_templates: whether QEMU may start VMs from templates.
 
     Raises:
       HostError: the host lacks a hypervisor, accelerator or limit that was explicitly requested, or is too busy to tell.
@@ -63,7 +66,7 @@ async def choose_hypervisor(kind: str, *, accelerator: str, data_dir: Path, quot
     folder = data_dir / "vms"
     if kind != "none":
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    hypervisor = await _choose(kind, accelerator, folder, quota)
+    hypervisor = await _choose(kind, accelerator, folder, quota, uses_templates=uses_templates)
     can = hypervisor.capabilities
     if can.name and quota.line_mbit:
         await trio.to_thread.run_sync(_need_line_limits)
@@ -79,7 +82,7 @@ async def examine_hypervisor(kind: str, *, accelerator: str, data_dir: Path) -> 
         return MissingHypervisor(exc.message, hint=exc.hint).capabilities
 
 
-async def _choose(kind: str, accelerator: str, folder: Path, quota: Quota) -> Hypervisor:
+async def _choose(kind: str, accelerator: str, folder: Path, quota: Quota, *, uses_templates: bool = False) -> Hypervisor:
     if kind == "none":
         return MissingHypervisor("chosen by the node's settings", hint="formation node --hypervisor auto")
     drivers: dict[str, Hypervisor] = {}
@@ -87,7 +90,7 @@ async def _choose(kind: str, accelerator: str, folder: Path, quota: Quota) -> Hy
     for one, examine in {CLOUD_HYPERVISOR: _cloud_hypervisor, QEMU: _qemu}.items():
         try:
             if kind in (one, "auto"):
-                drivers[one] = _driver(one, *await examine(folder, accelerator), folder, quota)
+                drivers[one] = _driver(one, *await examine(folder, accelerator), folder, quota, uses_templates=uses_templates)
         except HostError as exc:
             if kind == one:
                 raise
@@ -116,9 +119,13 @@ async def adopting_driver(kind: str, folder: Path, quota: Quota = NO_QUOTA) -> H
     return _driver(kind, path, _capabilities(kind, version, "kvm", why="it runs VMs that were started earlier"), folder, quota)
 
 
-def _driver(kind: str, path: Path, can: Capabilities, folder: Path, quota: Quota) -> Hypervisor:
+def _driver(
+    kind: str, path: Path, can: Capabilities, folder: Path, quota: Quota, *, uses_templates: bool = False
+) -> Hypervisor:
     if kind == QEMU:
-        return QemuHypervisor(root=folder, program=path, capabilities=can, clock=SystemClock(), quota=quota)
+        return QemuHypervisor(
+            root=folder, program=path, capabilities=can, clock=SystemClock(), quota=quota, uses_templates=uses_templates
+        )
     # Imported lazily, because httpx takes 0.1 s to load.
     from formation.vmm.hypervisor.cloud_hypervisor.driver import CloudHypervisor
 

@@ -129,6 +129,8 @@ class BootRequest:
     """Whether its disks will be captured at intervals, which may decide the hypervisor."""
     may_sleep: bool = False
     """Whether it is put to sleep when idle, which may decide the hypervisor too."""
+    owner: str = ""
+    """The account whose templates the VM may start from; empty: it always boots."""
 
 
 OpenChannel = Callable[[str], Awaitable[ByteStream]]

@@ -98,6 +98,7 @@ class ProcessHypervisor(Generic[V]):
         """Prepare the VM's directory for a process. Blocks."""
         folder.make()
         folder.drop_saved_memory()
+        folder.drop_base()
 
     def _started_ms(self, request: BootRequest) -> int:
         """Return when the guest of a starting process was booted."""

@@ -37,7 +37,7 @@ from formation.core.linux.private_ranges import own_addresses
 from formation.core.linux.user_namespaces import GENERAL_FIX, find_restriction
 from formation.net.config.egress import EgressTarget, reach_rules
 from formation.net.host.resolver import machine_resolvers
-from formation.vmm.guard import LEASE_FILE
+from formation.vmm.guard import BASE_FOLDER, LEASE_FILE
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.process.handle import guard_arguments
 from formation.vmm.hypervisor.process.layout import RUN_FOLDER
@@ -60,6 +60,8 @@ _LIBRARIES = ("/usr/lib64", "/usr/share/qemu", "/usr/share/seabios", "/etc/ld.so
 _RESOLVER = "/etc/resolv.conf"
 # QEMU reads this to decide whether to reserve hot-pluggable memory.
 _OVERCOMMIT = "/proc/sys/vm/overcommit_memory"
+_SYSTEM_PREFIXES = (Path("/"), Path("/usr"))
+_PREFIX_FOLDERS = ("lib", "lib64", "share/qemu")
 _DEVICES = ("/dev/null", "/dev/urandom")
 _PCI_FOLDER = "/sys/bus/pci/devices"
 _LOW_PORT_COUNT = 1024
@@ -215,6 +217,14 @@ def make_sandbox(
     return sandbox
 
 
+def show_prefix(sandbox: Sandbox | None, program: Path) -> Sandbox | None:
+    """Add the libraries and firmware of a QEMU below another prefix, such as /usr/local."""
+    prefix = program.resolve().parent.parent
+    if sandbox is not None and prefix not in _SYSTEM_PREFIXES:
+        sandbox.read += [str(prefix / name) for name in _PREFIX_FOLDERS if (prefix / name).is_dir()]
+    return sandbox
+
+
 def _add_pci(sandbox: Sandbox, addresses: Iterable[str]) -> None:
     """Grant access to the devices' VFIO groups. Raises `HostError` if a device has no IOMMU group."""
     try:
@@ -235,7 +245,7 @@ def _sandbox(jail: Jail, folder: Path, program: Path, reach: Iterable[EgressTarg
     libraries = f"/usr/lib/{getattr(sys.implementation, '_multiarch', '')}"
     # Without Debian's multiarch directory, expose all of /usr/lib.
     sandbox.read = [libraries if Path(libraries, "libc.so.6").exists() else "/usr/lib", str(program), str(folder / NODE_FOLDER)]
-    sandbox.read += [path for path in (*_LIBRARIES, _RESOLVER, _OVERCOMMIT) if Path(path).exists()]
+    sandbox.read += [path for path in (*_LIBRARIES, _RESOLVER, _OVERCOMMIT, str(folder / BASE_FOLDER)) if Path(path).exists()]
     sandbox.device = list(_DEVICES)
     if jail.has_groups:
         sandbox.place, sandbox.is_scope = str(cgroup_of(folder)), find_groups().is_systemds

@@ -14,9 +14,10 @@ from pathlib import Path
 import msgspec
 
 from formation.core.errors import HostError
-from formation.core.files.atomic_write import disk_errors, publish_directory, replace_durably
+from formation.core.files.atomic_write import disk_errors, publish_directory, replace_durably, sync_directory, sync_file
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
 from formation.core.units import MIB, format_size
+from formation.vmm.guard import BASE_FOLDER
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_files import SCRATCH_RESERVE_BYTES, open_disks, settle
 from formation.vmm.hypervisor.process.vm_directory import SLEEP_FOLDER, SLEEP_SCRATCH_FOLDER, VmDirectory, remove_tree
@@ -42,7 +43,12 @@ def finish_saving(folder: VmDirectory, saved: SavedGuest) -> SavedGuest:
     scratch = folder.path / SLEEP_SCRATCH_FOLDER
     with disk_errors(scratch), ExitStack() as stack:
         settle(open_disks(folder.path, (ROOT_DISK, *folder.volume_names()), stack), frozenset())
-        saved = msgspec.structs.replace(saved, marks=(*disk_marks(folder).values(), *_file_marks(scratch)))
+        if files := _base_files(folder):
+            # The saved memory has only the differences from these files.
+            for file in files:
+                sync_file(file)
+            sync_directory(folder.path / BASE_FOLDER)
+        saved = msgspec.structs.replace(saved, marks=(*disk_marks(folder).values(), *_file_marks(scratch, folder)))
         folder.sleep_record.parent.mkdir(mode=0o700, exist_ok=True)
         replace_durably(folder.sleep_record, encode_file(saved))
         publish_directory(scratch, folder.path / SLEEP_FOLDER)
@@ -62,7 +68,7 @@ def read_saved(folder: VmDirectory) -> SavedGuest | None:
 def check_saved(folder: VmDirectory, saved: SavedGuest) -> dict[str, str]:
     """Return `disk_marks`. Raises `UnusableMemoryError` unless all files are as they were when the guest was saved."""
     try:
-        disks, others = disk_marks(folder), _file_marks(folder.path / SLEEP_FOLDER)
+        disks, others = disk_marks(folder), _file_marks(folder.path / SLEEP_FOLDER, folder)
     except FileNotFoundError as exc:
         raise UnusableMemoryError("its files are missing") from exc
     if (*disks.values(), *others) != saved.marks:
@@ -76,6 +82,10 @@ def disk_marks(folder: VmDirectory) -> dict[str, str]:
         return {file.name: file.mark for file in open_disks(folder.path, (ROOT_DISK, *folder.volume_names()), stack)}
 
 
-def _file_marks(path: Path) -> list[str]:
-    stats = ((file.name, file.stat()) for file in sorted(path.iterdir()))
+def _base_files(folder: VmDirectory) -> list[Path]:
+    return sorted((folder.path / BASE_FOLDER).glob("*"))
+
+
+def _file_marks(path: Path, folder: VmDirectory) -> list[str]:
+    stats = ((file.name, file.stat()) for file in (*sorted(path.iterdir()), *_base_files(folder)))
     return [f"{name} {stat.st_size} {stat.st_mtime_ns}" for name, stat in stats]

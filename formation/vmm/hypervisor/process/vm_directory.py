@@ -13,6 +13,8 @@
 | `paused` | until resumed | marker: paused on request, not by a full disk |
 | `arriving` | incoming migration | marker: the files are an incomplete copy and may be deleted |
 | `sleep/`, `sleep.tmp/` | until the guest runs | its saved memory; the second is incomplete or outdated |
+| `base/` | process, sleep | hard links to the memory of the template that the guest started from; read-only |
+| `node/cloning` | until a clone has its configuration | marker: the guest has not used its disks, and cannot be adopted |
 | `node/seed/` | incoming migration | disks from a point, until they become the VM's |
 | `node/lease` | process | the guard's deadline, in nanoseconds of CLOCK_BOOTTIME |
 | `node/shutdown` | process | when and how the guard asks the guest to shut down before that |
@@ -44,7 +46,7 @@ from formation.core.files.reserve import is_out_of_space
 from formation.core.ids import check_label, is_vm_id
 from formation.core.linux.packages import install_hint
 from formation.core.units import GIB
-from formation.vmm.guard import LEASE_FILE, SHUTDOWN_FILE
+from formation.vmm.guard import BASE_FOLDER, LEASE_FILE, SHUTDOWN_FILE
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder
@@ -60,6 +62,7 @@ SLEEP_FOLDER = "sleep"
 SLEEP_SCRATCH_FOLDER = "sleep.tmp"
 SLEEP_RECORDS_FOLDER = "sleeping"
 """Beside the VMs' directories, because a record names files to put into the sandbox, and a rootless process could edit it."""
+CLONING_FILE = f"{NODE_FOLDER}/cloning"
 SEED_FOLDER = f"{NODE_FOLDER}/seed"
 # Files that exist only while the process does.
 RUNTIME_FILES = (SPEC_FILE, STATE_FILE, PAUSED_FILE, INITRD_FILE, NODE_FOLDER, RUN_FOLDER)
@@ -377,6 +380,8 @@ class VmDirectory:
         """Remove the files that exist only while the process does."""
         self._drop_entries((*RUNTIME_FILES, *self._names_like(sending_socket("*"))))
         self.drop_scratch_files()
+        if not self.is_marked(SLEEP_FOLDER):
+            self._drop_entries((BASE_FOLDER,))
 
     def retire_saved_memory(self) -> None:
         """Durably make the saved memory unusable, before the guest changes its disks. Raises `HostError`."""
@@ -388,10 +393,18 @@ class VmDirectory:
 
     def drop_saved_memory(self) -> None:
         """Retire the saved memory, and free its space. Raises `HostError`."""
+        was_sleeping = self.is_marked(SLEEP_FOLDER)
         self.retire_saved_memory()
+        if was_sleeping:
+            self.drop_base()
         with disk_errors(self.path):
             remove_tree(self.path / SLEEP_SCRATCH_FOLDER)
             self.sleep_record.unlink(missing_ok=True)
+
+    def drop_base(self) -> None:
+        """Remove the links to a template's memory. Raises `HostError`."""
+        with disk_errors(self.path):
+            self._drop_entries((BASE_FOLDER,))
 
     def _names_like(self, pattern: str) -> list[str]:
         # `Path.glob` raises if another task removes the directory meanwhile.

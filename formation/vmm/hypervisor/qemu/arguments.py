@@ -36,6 +36,7 @@ DISKS_SOCKET = f"{RUN_FOLDER}/disks.sock"
 ARRIVAL_SOCKET = f"{RUN_FOLDER}/arrival.sock"
 """The sockets on which a migration target receives the disks and the memory."""
 MESH_NIC = "mesh0"
+AGENT_CHARDEV = "agent0"
 
 MACHINE_PREFIX = "pc-q35-"
 MACHINE_VERSION = "7.2"
@@ -150,12 +151,7 @@ def qemu_arguments(machine: Machine) -> tuple[str, ...]:
         *("-boot", "strict=on"),
         *_serial(),
         *_agent(),
-        *(_disk() if machine.has_disk else ()),
-        *(argument for index, path in enumerate(machine.layers) for argument in _layer(index, path)),
-        *(_nic(machine) if machine.netdev else ()),
-        *("-object", "rng-random,id=entropy0,filename=/dev/urandom"),
-        *("-device", "virtio-rng-pci,rng=entropy0"),
-        *("-device", f"pci-bridge,id={PLUG_BUS},chassis_nr=1"),
+        *_main_devices(machine),
         *(_added_memory(machine.version) if ADDED_MEMORY in machine.extras else ()),
         *(_balloon() if BALLOON in machine.extras else ()),
         *(argument for slot, volume in sorted(machine.volumes.items()) for argument in _volume(volume, slot)),
@@ -170,6 +166,22 @@ def qemu_arguments(machine: Machine) -> tuple[str, ...]:
         *(("-incoming", "defer") if machine.is_taken_over else ()),
         *confinement_arguments(),
     )
+
+
+def _main_devices(machine: Machine) -> tuple[str, ...]:
+    own = (
+        *(_disk() if machine.has_disk else ()),
+        *(argument for index, path in enumerate(machine.layers) for argument in _layer(index, path)),
+        *(_nic(machine) if machine.netdev else ()),
+    )
+    common = (
+        *("-object", "rng-random,id=entropy0,filename=/dev/urandom"),
+        *("-device", "virtio-rng-pci,rng=entropy0"),
+        *("-device", f"pci-bridge,id={PLUG_BUS},chassis_nr=1"),
+    )
+    # The order decides the PCI addresses. A template's devices come first, so that they are the same in all of its clones.
+    # Guests of Formation 0.2.0, which have no balloon, keep their addresses.
+    return (*common, *own) if BALLOON in machine.extras else (*own, *common)
 
 
 def _kernel_command_line(machine: Machine) -> str:
@@ -212,9 +224,9 @@ def _serial() -> tuple[str, ...]:
 
 def _agent() -> tuple[str, ...]:
     return (
-        *("-chardev", f"socket,id=agent0,path={AGENT_SOCKET},server=on,wait=off"),
+        *("-chardev", f"socket,id={AGENT_CHARDEV},path={AGENT_SOCKET},server=on,wait=off"),
         *("-device", "virtio-serial-pci,id=ports0,max_ports=2"),
-        *("-device", f"virtserialport,bus=ports0.0,chardev=agent0,name={AGENT_PORT_NAME}"),
+        *("-device", f"virtserialport,bus=ports0.0,chardev={AGENT_CHARDEV},name={AGENT_PORT_NAME}"),
     )
 
 

@@ -1,37 +1,53 @@
 """QEMU driver, on top of `ProcessHypervisor`.
 
 A guest that resumes from a snapshot, a migration or a sleep needs exactly the virtual hardware that it had. It is started from
-a `ResumeRequest`, which carries that `Shape`, and its memory is loaded in place of a boot.
+a `ResumeRequest`, which carries that `Shape`, and its memory is loaded in place of a boot. A new guest starts from a
+template if it can, and boots otherwise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import trio
 
+from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError
 from formation.net.held_traffic import HeldTraffic, temporary_forwards
 from formation.net.service import NicLease
+from formation.p2p.transport import TaskStatus
 from formation.vmm.guest.console import FileLog
-from formation.vmm.hypervisor.hardware import Feature, Volume
-from formation.vmm.hypervisor.interface import BootedVm, BootRequest
+from formation.vmm.hypervisor.hardware import NO_QUOTA, Feature, Quota, Volume
+from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_copy import restore_disks
 from formation.vmm.hypervisor.process.driver import ProcessHypervisor
 from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.jail import show_prefix
 from formation.vmm.hypervisor.process.layout import INITRD_FILE
 from formation.vmm.hypervisor.process.saved_memory import check_saved, read_saved
-from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, PAUSED_FILE, SLEEP_FOLDER, VmDirectory, VmState
+from formation.vmm.hypervisor.process.vm_directory import (
+    ARRIVING_FILE,
+    CLONING_FILE,
+    PAUSED_FILE,
+    SLEEP_FOLDER,
+    VmDirectory,
+    VmState,
+)
 from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
+from formation.vmm.hypervisor.qemu.memory.base import MAPPED_FILE, check_mapped, link_base
 from formation.vmm.hypervisor.qemu.migrate_in import QemuArrival, await_guest
 from formation.vmm.hypervisor.qemu.sleep import buffer_traffic, track_changes
 from formation.vmm.hypervisor.qemu.snapshot import load_memory, read_snapshot_shape
+from formation.vmm.hypervisor.qemu.templates.handoff import hand_off
+from formation.vmm.hypervisor.qemu.templates.maker import TemplateMaker
+from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER, Templates
 from formation.vmm.hypervisor.qemu.topology import Shape, check_shape, volumes_of
 from formation.vmm.hypervisor.qemu.transfer import close_fdsets
 from formation.vmm.hypervisor.qemu.vm import QemuVm
@@ -40,10 +56,6 @@ from formation.vmm.sandbox.confine import Sandbox
 
 FEATURES = frozenset(Feature) - {Feature.REMOVE_VCPUS}
 """The supported features, with either accelerator."""
-
-# A QEMU below another prefix, such as /usr/local, has its own libraries and firmware, which its sandbox must show.
-_SYSTEM_PREFIXES = (Path("/"), Path("/usr"))
-_PREFIX_FOLDERS = ("lib", "lib64", "share/qemu")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +71,15 @@ class WakeRequest(ResumeRequest):
 
     sleeping: SleepingVm
     disk_marks: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CloneRequest(BootRequest):
+    """A request to start a guest from a template. It has no initrd."""
+
+    template: Path
+    handed_cpio: bytes = field(repr=False)
+    """The configuration, which the guest receives once it runs."""
 
 
 class SleepingQemuVm(SleepingVm):
@@ -78,14 +99,87 @@ class SleepingQemuVm(SleepingVm):
 
 
 class QemuHypervisor(ProcessHypervisor[QemuVm]):
-    """Runs VMs in QEMU."""
+    """Runs VMs in QEMU; see `ProcessHypervisor` for the other arguments.
+
+    Args:
+      uses_templates: whether new guests may start from templates. Otherwise the existing templates are removed.
+    """
+
+    def __init__(
+        self,
+        *,
+        root: Path,
+        program: Path,
+        capabilities: Capabilities,
+        clock: Clock,
+        quota: Quota = NO_QUOTA,
+        uses_templates: bool = False,
+    ) -> None:
+        super().__init__(root=root, program=program, capabilities=capabilities, clock=clock, quota=quota)
+        folder = self._root / TEMPLATES_FOLDER
+        self._maker = TemplateMaker(root=folder, program=program, capabilities=capabilities, clock=clock)
+        self._templates = Templates(folder, save=self._maker.save, describe=self._maker.describe, is_enabled=uses_templates)
+        self._pending: dict[str, BootRequest] = {}
+        """The VMs that are starting, with their latest deadlines. One may wait for its template for longer than a lease."""
+
+    async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """See `Hypervisor`."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._maker.run)
+            await nursery.start(self._templates.run)
+            await super().run(task_status=task_status)
 
     async def boot_vm(self, request: BootRequest) -> QemuVm:
         """See `Hypervisor`."""
         if request.snapshot is not None:
             shape = await trio.to_thread.run_sync(read_snapshot_shape, request.snapshot)
             return await self._resume(request, shape, what=f"the snapshot {request.snapshot.name}")
-        return await super().boot_vm(request)
+        if request.vm_id in self._pending:
+            raise ConflictError(f"{request.vm_id} is already starting", hint="formation vm list")
+        self._pending[request.vm_id] = request
+        try:
+            return await self._clone_or_boot(request.vm_id)
+        finally:
+            del self._pending[request.vm_id]
+
+    def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
+        """See `Hypervisor`."""
+        if vm_id in self._pending:
+            self._pending[vm_id] = replace(self._pending[vm_id], runs_until_s=runs_until_s)
+        super().extend_lease(vm_id, runs_until_s)
+
+    async def _clone_or_boot(self, vm_id: str) -> QemuVm:
+        template, why = await self._templates.find(self._pending[vm_id]), ""
+        if template is not None:
+            request = self._pending[vm_id]
+            values = _values_of(request) | {"initrd_paths": (), "config_cpio": b""}
+            try:
+                return await super().boot_vm(CloneRequest(**values, template=template, handed_cpio=request.config_cpio))
+            except HostError as exc:
+                if exc.retryable:
+                    raise
+                why = exc.message
+        vm = await super().boot_vm(self._pending[vm_id])
+        if template is not None:
+            await self._templates.reject(template, why)
+        return vm
+
+    async def _begin_clone(self, vm: QemuVm, request: CloneRequest) -> None:
+        folder = VmDirectory(self._root, request.vm_id)
+        await self._load(vm, request.template)
+        await vm.let_run()
+        await hand_off(vm.early_port, vm.control, request.handed_cpio, self._clock)
+        folder.unmark(CLONING_FILE)
+        vm.connect_agent()
+        await close_fdsets(vm.control)
+
+    async def _load(self, vm: QemuVm, saved: Path) -> None:
+        """Load memory that may depend on the VM's base. Raises `HostError`."""
+        check_mapped(VmDirectory(self._root, vm.vm_id))
+        try:
+            await load_memory(vm.control, saved)
+        except HostError as exc:
+            raise HostError(f"QEMU could not load it: {await vm.end_failed(exc)}", hint=exc.hint) from exc
 
     async def _resume(self, request: BootRequest, shape: Shape, *, what: str) -> QemuVm:
         versions = await trio.to_thread.run_sync(machine_versions, self._program)
@@ -106,6 +200,9 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
 
     async def _adopt(self, vm_id: str) -> QemuVm | SleepingVm | None:
         folder = VmDirectory(self._root, vm_id)
+        if vm_id not in self._starting and folder.is_marked(CLONING_FILE):
+            # The guest still waits for its configuration.
+            await self._end_processes(vm_id)
         if (saved := await trio.to_thread.run_sync(read_saved, folder)) is None:
             return await super()._adopt(vm_id)
         # Any process was saving or loading this memory, and its guest has not run since.
@@ -146,16 +243,14 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             raise UnusableMemoryError(exc.message) from exc
         if not all(path.exists() for path in (request.kernel_path, *request.layer_paths)):
             raise UnusableMemoryError("the files of its image are missing")
-        resumed = _takeover(request, shape)
-        values = {field.name: getattr(resumed, field.name) for field in fields(resumed)}
-        return WakeRequest(**values, sleeping=sleeping, disk_marks=marks)
+        return WakeRequest(**_values_of(_takeover(request, shape)), sleeping=sleeping, disk_marks=marks)
 
     async def _begin_waking(self, vm: QemuVm, request: WakeRequest) -> None:
         folder = VmDirectory(self._root, request.vm_id)
         try:
-            await load_memory(vm.control, folder.path / SLEEP_FOLDER)
+            await self._load(vm, folder.path / SLEEP_FOLDER)
         except HostError as exc:
-            raise UnusableMemoryError(f"QEMU could not load it: {await vm.end_failed(exc)}") from exc
+            raise UnusableMemoryError(exc.message) from exc
         await track_changes(vm.control, request.shape, request.disk_marks)
         if request.nic is not None:
             await buffer_traffic(vm.control, request.shape)
@@ -173,6 +268,11 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             folder.make()
         else:
             super()._make_folder(folder, request)
+        folder.unmark(MAPPED_FILE)
+        folder.unmark(CLONING_FILE)
+        if isinstance(request, CloneRequest):
+            folder.mark(CLONING_FILE)
+            link_base(request.template, folder)
 
     def _started_ms(self, request: BootRequest) -> int:
         return request.sleeping.started_ms if isinstance(request, WakeRequest) else super()._started_ms(request)
@@ -195,7 +295,9 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
         return await trio.to_thread.run_sync(folder.make_empty_disks, {d.name: d.size_bytes for d in request.shape.disks})
 
     async def _begin(self, vm: QemuVm, request: BootRequest) -> None:
-        if not isinstance(request, ResumeRequest):
+        if isinstance(request, CloneRequest):
+            await self._begin_clone(vm, request)
+        elif not isinstance(request, ResumeRequest):
             await vm.let_run()
         elif isinstance(request, WakeRequest):
             await self._begin_waking(vm, request)
@@ -231,20 +333,19 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 volumes=_volumes(request),
                 # A GPU would keep writing to the pages that the balloon has returned.
                 extras=shape.extras if shape else () if request.gpus else (BALLOON,),
-                is_taken_over=shape is not None,
+                is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
             )
         )
 
     def _sandbox(self, folder: VmDirectory, request: BootRequest) -> Sandbox | None:
-        sandbox, prefix = super()._sandbox(folder, request), self._program.resolve().parent.parent
-        if sandbox is not None and prefix not in _SYSTEM_PREFIXES:
-            sandbox.read += [str(prefix / name) for name in _PREFIX_FOLDERS if (prefix / name).is_dir()]
+        sandbox = show_prefix(super()._sandbox(folder, request), self._program)
         if sandbox is not None and sandbox.tap and isinstance(request, WakeRequest) and request.sleeping.traffic.tap_fd >= 0:
             sandbox.tap, sandbox.tap_fd = "", request.sleeping.traffic.tap_fd
         return sandbox
 
     def _make_vm(self, folder: VmDirectory, process: ProcessHandle, state: VmState, request: BootRequest | None) -> QemuVm:
-        vm = QemuVm(folder, process, state, self._clock, self.capabilities, disk_mib=self._quota.disk_mib)
+        has_agent = not isinstance(request, CloneRequest)
+        vm = QemuVm(folder, process, state, self._clock, self.capabilities, disk_mib=self._quota.disk_mib, has_agent=has_agent)
         vm.agent.is_resuming = isinstance(request, WakeRequest)
         return vm
 
@@ -257,7 +358,11 @@ def _takeover(request: BootRequest, shape: Shape) -> ResumeRequest:
     if request.nic is not None and not shape.is_on_mesh:
         # The guest was booted without a mesh interface.
         request = replace(request, nic=msgspec.structs.replace(request.nic, mesh=None))
-    return ResumeRequest(**{field.name: getattr(request, field.name) for field in fields(request)}, shape=shape)
+    return ResumeRequest(**_values_of(request), shape=shape)
+
+
+def _values_of(request: BootRequest) -> dict[str, Any]:
+    return {each.name: getattr(request, each.name) for each in fields(request)}
 
 
 def _netdev(request: BootRequest) -> str:

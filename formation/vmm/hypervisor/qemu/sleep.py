@@ -1,6 +1,7 @@
 """Saves a QEMU guest so that its process can end, and lets it run again in the next one.
 
-The disks stay where they are, so only the memory is written. No client may be lost at either end:
+The disks stay where they are, so only the memory is written, and of a clone only what differs from its template. No client may
+be lost at either end:
 
 - QEMU accepts connections even while its guest is paused. The save is therefore abandoned if traffic arrives, and the last
   check is made with the process stopped. The node has its listeners and its tap before it ends.
@@ -20,14 +21,17 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.errors import HostError
-from formation.core.files.atomic_write import disk_errors, sync_file
+from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import encode_file
 from formation.net.held_traffic import HeldTraffic
 from formation.net.service import NicLease
-from formation.vmm.guard import TAP_FD
+from formation.vmm.guard import BASE_FOLDER, TAP_FD
 from formation.vmm.hypervisor.process.descriptors import copy_descriptor, copy_listeners, tcp_sockets
 from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import MESH_NIC, disk_id
+from formation.vmm.hypervisor.qemu.memory.base import BASE_MEMORY
+from formation.vmm.hypervisor.qemu.memory.stream import subtract_base
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 from formation.vmm.hypervisor.qemu.snapshot import MEMORY_FILE, SHAPE_FILE, pass_memory_file
 from formation.vmm.hypervisor.qemu.topology import Shape
@@ -40,6 +44,7 @@ TRAFFIC_POLL_S = 0.05
 BUFFER_S_MAX = 15
 
 _NETDEVS = ("nic0", MESH_NIC)
+_WHOLE_STREAM = "stream"
 _BUFFER_PREFIX = "waking-"
 # TCP_ESTABLISHED, and TCP_CLOSE_WAIT: a client that has finished sending may still wait for the response.
 _OPEN_STATES = (1, 8)
@@ -83,19 +88,38 @@ def _access_error(exc: OSError) -> HostError:
     )
 
 
-async def write_memory(qmp: QmpConnection, shape: Shape, target: Path) -> None:
+async def write_memory(qmp: QmpConnection, shape: Shape, folder: VmDirectory, target: Path) -> None:
     """Pause the guest, and write its memory into a directory. After a `HostError` the caller must call `end_transfer`."""
     with disk_errors(target):
         (target / SHAPE_FILE).write_bytes(encode_file(shape))
-        fd = os.open(target / MEMORY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    await write_stream(qmp, target / _WHOLE_STREAM)
+    with disk_errors(target), ExitStack() as stack:
+        # An abandoned thread must not find the files of the next attempt, so they are opened here.
+        source = stack.enter_context((target / _WHOLE_STREAM).open("rb"))
+        output = stack.enter_context(open(target / MEMORY_FILE, "xb", opener=partial(os.open, mode=0o600)))  # noqa: ASYNC230
+        base = stack.enter_context((folder.path / BASE_MEMORY).open("rb")) if folder.is_marked(BASE_FOLDER) else None
+        (target / _WHOLE_STREAM).unlink()
+        files = stack.pop_all()
+
+        def keep_changes() -> None:
+            with files:
+                subtract_base(source, output, base.fileno() if base else None)
+                output.flush()
+                os.fsync(output.fileno())
+
+        await trio.to_thread.run_sync(keep_changes, abandon_on_cancel=True)  # type: ignore[call-arg]
+
+
+async def write_stream(qmp: QmpConnection, path: Path) -> None:
+    """Pause the guest, and write its migration stream to a new file. Raises `HostError`."""
+    with disk_errors(path):
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         uri = await pass_memory_file(qmp, fd, fdset_id=0)
     finally:
         os.close(fd)
     # Paused throughout, as under emulation, so that no page is written twice.
     await transfer(qmp, {}, uri, is_answered=False, is_emulated=True, on_standstill=lambda: None)
-    with disk_errors(target):
-        await trio.to_thread.run_sync(partial(sync_file, target / MEMORY_FILE), abandon_on_cancel=True)  # type: ignore[call-arg]
 
 
 async def track_changes(qmp: QmpConnection, shape: Shape, marks: Mapping[str, str]) -> None:

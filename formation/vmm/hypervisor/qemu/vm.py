@@ -90,17 +90,35 @@ class QemuVm(MutableVm):
         can: Capabilities,
         *,
         disk_mib: int = 0,
+        has_agent: bool = True,
     ) -> None:
         super().__init__(folder, process, state, clock, can)
         self._qmp: QmpConnection | None = None
         self._disk_full = trio.Event()
         self._disk_mib = disk_mib
+        self._agent_may_start = trio.Event()
+        if has_agent:
+            self._agent_may_start.set()
 
     @property
     def control(self) -> QmpConnection:
         """The QMP connection."""
         assert self._qmp is not None, "watch() first"
         return self._qmp
+
+    @property
+    def early_port(self) -> trio.SocketStream:
+        """The agent's port in a template or a new clone, which were created without `has_agent`."""
+        assert self._agent is not None, "watch() first"
+        return self._agent
+
+    def connect_agent(self) -> None:
+        """Leave `early_port` to the agent."""
+        self._agent_may_start.set()
+
+    async def _read_agent(self, stream: trio.SocketStream) -> None:
+        await self._agent_may_start.wait()
+        await super()._read_agent(stream)
 
     async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
         return await begin_capture(self.control, self._folder, since, stack, clock=self._clock, open_socket=self.open_socket)
@@ -231,7 +249,7 @@ class QemuVm(MutableVm):
         memory_mib = shape.memory_mib + shape.added_memory_mib
         target = await trio.to_thread.run_sync(partial(begin_saving, self._folder, memory_mib=memory_mib))
         try:
-            await run_while(partial(write_memory, self.control, shape, target), watch)
+            await run_while(partial(write_memory, self.control, shape, self._folder, target), watch)
         except CallerGoneError:
             raise InUseError("it is receiving traffic", hint="try again when it is idle") from None
 
@@ -349,8 +367,15 @@ class QemuVm(MutableVm):
         readers.start_soon(self._read_serial, serial)
         readers.start_soon(self._read_agent, agent)
         helpers.start_soon(self._wait_for_space)
+        helpers.start_soon(self._release_agent_at_exit)
         await qmp.execute("qmp_capabilities")
         await limit_disks(qmp, self._disk_mib * MIB)
+
+    async def _release_agent_at_exit(self) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            self.connect_agent()
 
     def _close_control(self) -> None:
         if self._qmp is not None:
