@@ -26,7 +26,8 @@ def deferred_imports(modules: Mapping[str, Sequence[str]]) -> Iterator[None]:
     """Defer those of the modules that are first imported in this block.
 
     Args:
-      modules: for each module, its functions and classes that get a placeholder, as `name` or `Class.method`.
+      modules: for each module, its functions and classes that get a placeholder, as `name` or `Class.method`. A name
+        that is given as `submodule:name` is imported from there at once, without running the package.
     """
     finder = _Finder(modules)
     sys.meta_path.insert(0, finder)
@@ -61,11 +62,15 @@ class _DeferredLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Bind the placeholders instead of running the module."""
         self._module = module
-        for name in self._names:
+        vars(module)["__getattr__"] = self._get_missing
+        for entry in self._names:
+            submodule, _, name = entry.rpartition(":")
+            if submodule:
+                setattr(module, name, getattr(import_module(f"{module.__name__}.{submodule}"), name))
+                continue
             *owners, last = name.split(".")
             placeholder = _Placeholder(last, (), {"_loader": self, "_name": name})
             setattr(reduce(getattr, owners, module), last, placeholder)
-        vars(module)["__getattr__"] = self._get_missing
 
     def resolve(self, name: str) -> Any:
         """Run the module if it has not run, and return one of its attributes. After a failure, the next use tries again."""

@@ -27,6 +27,7 @@ from formation.core.errors import FormationError, HostError
 if TYPE_CHECKING:
     from formation.cli.actions.identity import Identity
 
+_IMPORT_GC_THRESHOLD, _NEVER = 10_000, 1 << 30
 _ENDS = {
     "agent": "shut down",
     "acpi": "shut down",
@@ -41,7 +42,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     if print_config:
         DataWriter().write(settings_to_toml(settings).encode(errors="surrogateescape"))
         return
-    with deferred_imports(UNUSED_MODULES), deferred_dataclass_methods(), _without_garbage_collection():
+    with deferred_imports(UNUSED_MODULES), deferred_dataclass_methods(), _collecting_only_new_objects():
         from formation.node.observability.logs import set_up_logs
         from formation.node.settings import node_settings
 
@@ -56,12 +57,16 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
         from formation.node.wiring import import_libp2p
 
         import_libp2p()
+        # It holds a listing of every imported package's directory.
+        sys.path_importer_cache.clear()
         gc.freeze()
     identity = _identity(settings, config)
     identity.check_key()
     try:
         check_store(chosen, has_run=identity.has_run())
-        must_restart = trio.run(partial(run_node, chosen, on_ready=lambda _: identity.note_start()))
+        # A deferred library may import further unused modules when it runs.
+        with deferred_imports(UNUSED_MODULES):
+            must_restart = trio.run(partial(run_node, chosen, on_ready=lambda _: identity.note_start()))
     except (HostError, BaseExceptionGroup) as error:
         reason = _reason(error) if isinstance(error, BaseExceptionGroup) else error
         if not (must_restart := repair_after(reason, chosen)):
@@ -94,13 +99,14 @@ def repair_state(flags: dict[str, Any], *, config: Path | None, is_alone: bool, 
 
 
 @contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """Imports create little garbage, but many objects for the collector to visit."""
-    gc.disable()
+def _collecting_only_new_objects() -> Iterator[None]:
+    """Imports create many objects and a little garbage. Visiting each once is cheap, and lets later imports reuse 1.5 MiB."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_IMPORT_GC_THRESHOLD, _NEVER, _NEVER)
     try:
         yield
     finally:
-        gc.enable()
+        gc.set_threshold(*thresholds)
 
 
 def shut_down_guests(flags: dict[str, Any], *, config: Path | None, is_quiet: bool = False) -> None:

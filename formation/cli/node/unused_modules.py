@@ -36,6 +36,14 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "libp2p.transport.quic.transport": ("QUICTransport",),
     "libp2p.transport.quic.utils": ("is_quic_multiaddr",),
     "libp2p.transport.websocket.transport": ("WebsocketTransport",),
+    # Other concurrency models and ways to configure logging.
+    "asyncio": ("coroutines:iscoroutinefunction",),
+    "structlog.threadlocal": (),
+    "logging.config": ("dictConfig", "fileConfig"),
+    # Run when the node serves TLS.
+    "cryptography.x509": ("Certificate", "CertificateBuilder"),
+    # libp2p needs only the IP addresses of this package.
+    "netaddr": ("ip:IPAddress",),
     # Starlette's debugging page.
     "html": (),
     # Run when a peer has such a key. Nodes have Ed25519 keys.
@@ -58,6 +66,9 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "multiaddr.resolvers": ("DNSResolver",),
     # Run when an image is pulled from a registry, or a Cloud Hypervisor guest is started.
     "httpx": (),
+    # Imported with httpx, which a node uses only for HTTP/1.1.
+    "httpcore._async.http2": ("AsyncHTTP2Connection",),
+    "httpcore._sync.http2": ("HTTP2Connection",),
     # Run when the metrics are read.
     "prometheus_client": ("Counter",),
     # Run when a client of the API asks for HTTP/2 or a WebSocket.

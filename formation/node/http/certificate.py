@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import EXTENSION_OID, make_extension, node_of_extension
@@ -28,7 +28,7 @@ from formation.core.files.user_file import check_pem_file
 FILE_NAME = "api.pem"
 # A short lifetime would add no security: anyone who has this key also has the node's data directory.
 LIFETIME = datetime.timedelta(days=3650)
-_OID = x509.ObjectIdentifier(EXTENSION_OID)
+_OID = ObjectIdentifier(EXTENSION_OID)
 
 
 def own_certificate(data_dir: Path, key: KeyPair, names: Iterable[str]) -> Path:

@@ -138,6 +138,9 @@ class ContextStore:
             try:
                 await trio.to_thread.run_sync(self._lay_out, items, directory)
                 yield directory
+                if any(item.path == formfile for item in items):
+                    # Without its Formfile, the context needs a new offer anyway, and a long file list takes much memory.
+                    self._open.pop(context_id, None)
             finally:
                 self._awaited.pop(context_id, None)
                 for item in items:

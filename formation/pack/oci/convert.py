@@ -1,9 +1,5 @@
 """Converts a container image into guest layers, for `FROM oci:…` and for imports.
 
-The image's layers are applied to one merged view and written as at most `BASE_LAYER_COUNT_MAX` EROFS layers. The lowest ones
-stay separate, because images often share them, and the rest are merged. If that makes a layer too large, the files are
-spread evenly over up to `SPLIT_LAYER_COUNT_MAX` layers instead. The result is the same on every node.
-
 Results are cached in a directory that the nodes of a host may share:
 
 | `oci/` | content |
@@ -20,7 +16,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -29,36 +25,28 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.errors import HostError, UnavailableError, UsageError
+from formation.core.errors import HostError, UnavailableError
 from formation.core.files.atomic_write import publish_directory
-from formation.core.ids import Digest, check_digest, digest_of
+from formation.core.ids import Digest, digest_of
 from formation.core.units import format_size
-from formation.pack.fs.erofs import make_erofs
-from formation.pack.manifest import BLOB_SIZE_MAX_BYTES, LAYER_COUNT_MAX
-from formation.pack.oci.blob import BlobFile, ByteProgress, open_layer
-from formation.pack.oci.extract import ImageFiles
-from formation.pack.oci.merge import Directory, difference
+from formation.pack.manifest import BLOB_SIZE_MAX_BYTES
+from formation.pack.oci.layer_worker import make_layers_in_worker
+from formation.pack.oci.layers import VERSION, Conversion, SourceLayer
 from formation.pack.oci.mirrors import Mirror, MirroredRegistry
 from formation.pack.oci.runtime_config import RunDefaults, run_defaults
 from formation.pack.oci.schema import (
-    Config,
-    Manifest,
     check_container,
     parse_config,
 )
 from formation.pack.oci.source import Report, from_thread, open_source, pick_manifest
-from formation.pack.oci.split import split_files
-from formation.pack.oci.tar import TarReader
 from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
 from formation.pack.store.caches import MONTH_S, TEMPORARY, WEEK_S, Cache, mark_used
 
-# A guest mounts six layers, which leaves two for the Formfile's steps before any are merged.
-BASE_LAYER_COUNT_MAX = 4
-SPLIT_LAYER_COUNT_MAX = LAYER_COUNT_MAX - 1
-# Increment this when the same image should give different layers or a different `run.json`.
-_VERSION = 4
 _LOCK_POLL_S = 0.2
+
+MakeLayers = Callable[[Conversion, Report], None]
+_IN_WORKER: MakeLayers = partial(make_layers_in_worker, keep_going=trio.from_thread.check_cancelled)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +73,13 @@ def oci_caches(cache_dir: Path) -> tuple[Cache, ...]:
 
 
 async def oci_base(
-    reference: BaseReference, *, context_dir: Path, cache_dir: Path, report: Report, mirrors: Sequence[Mirror] = ()
+    reference: BaseReference,
+    *,
+    context_dir: Path,
+    cache_dir: Path,
+    report: Report,
+    mirrors: Sequence[Mirror] = (),
+    make_layers: MakeLayers = _IN_WORKER,
 ) -> OciBase:
     """Convert a container image from a registry or a layout in `context_dir`, or find it in the cache.
 
@@ -100,7 +94,7 @@ async def oci_base(
     directory = cache_dir / "oci"
     try:
         cached = await _find_cached(reference, directory, mirrors, report)
-        return cached or await _convert(reference, context_dir, directory, mirrors, report)
+        return cached or await _convert(reference, context_dir, directory, mirrors, report, make_layers)
     except UnavailableError as exc:
         if (last := await _find_last(reference, directory)) is None:
             raise
@@ -109,7 +103,12 @@ async def oci_base(
 
 
 async def _convert(
-    reference: BaseReference, context_dir: Path, directory: Path, mirrors: Sequence[Mirror], report: Report
+    reference: BaseReference,
+    context_dir: Path,
+    directory: Path,
+    mirrors: Sequence[Mirror],
+    report: Report,
+    make_layers: MakeLayers,
 ) -> OciBase:
     what = str(reference)
     async with _locked(directory, report), _work_directory(directory) as work:
@@ -128,13 +127,23 @@ async def _convert(
             check_container(manifest, what=what)
             config = parse_config(await source.read(manifest.config), manifest, what=what)
             run = run_defaults(config.config, what=what)
-            blobs: list[BlobFile] = []
-            for number, layer in enumerate(manifest.layers, start=1):
+            layers: list[SourceLayer] = []
+            for number, (layer, diff_id) in enumerate(zip(manifest.layers, config.rootfs.diff_ids, strict=True), start=1):
                 report(f"layer {number} of {len(manifest.layers)}, {format_size(layer.size)}")
-                blobs.append(await source.fetch(layer))
-            await trio.to_thread.run_sync(
-                partial(_make_layers, work, manifest, config, blobs, what=what, report=from_thread(report))
+                blob = await source.fetch(layer)
+                layers.append(
+                    SourceLayer(
+                        digest=layer.digest,
+                        diff_id=diff_id,
+                        path=str(blob.path),
+                        offset=blob.offset,
+                        size_bytes=blob.size_bytes,
+                    )
+                )
+            job = Conversion(
+                work=str(work), what=what, layers=tuple(layers), layer_size_max_bytes=BLOB_SIZE_MAX_BYTES, version=VERSION
             )
+            await trio.to_thread.run_sync(make_layers, job, from_thread(report))
         made = await trio.to_thread.run_sync(_publish, work, directory, run, digest)
         await trio.to_thread.run_sync(_link, directory, aliases, digest)
     report(f"{what} is {digest[:19]}, {format_size(sum(path.stat().st_size for path in made.layers))}")
@@ -192,69 +201,8 @@ def _tag_keys(reference: BaseReference) -> tuple[Digest, ...]:
     return (digest_of(f"tag {reference.host}/{reference.name}:{reference.tag or 'latest'}".encode()),)
 
 
-def _make_layers(
-    work: Path, manifest: Manifest, config: Config, blobs: Sequence[BlobFile], *, what: str, report: Report
-) -> None:
-    """Write the converted layers as `made/N.erofs`."""
-    (work / "files").mkdir(mode=0o700)
-    files = ImageFiles(work / "files", what=what, on_bytes=ByteProgress(report, "unpacked").add)
-    parts: list[Directory] = []
-    keys: list[str] = []
-    below, below_count = None, 0
-    for number, (layer, diff_id, blob) in enumerate(zip(manifest.layers, config.rootfs.diff_ids, blobs, strict=True), start=1):
-        name = f"layer {number} of {what}"
-        with open_layer(blob, digest=check_digest(layer.digest), diff_id=diff_id, what=name) as tar:
-            files.add_layer(TarReader(tar, what=name), what=name)
-        if number < BASE_LAYER_COUNT_MAX or number == len(blobs):
-            now = files.snapshot()
-            if (part := difference(below, now)) is not None:
-                parts.append(part)
-                keys.append(digest_of(f"{below_count} {config.rootfs.diff_ids[:number]}".encode()).removeprefix("sha256:"))
-            below, below_count = now, number
-    if _write_layers(work, files, parts, report, keys):
-        return
-    limit = format_size(BLOB_SIZE_MAX_BYTES)
-    report(f"a layer exceeds {limit}; spreading the files evenly over the layers")
-    parts = split_files(
-        files.snapshot(), size_of=files.size_of, size_max_bytes=BLOB_SIZE_MAX_BYTES, count_max=SPLIT_LAYER_COUNT_MAX
-    )
-    if not _write_layers(work, files, parts, report):
-        raise UsageError(
-            f"{what} does not fit into {SPLIT_LAYER_COUNT_MAX} compressed layers of {limit}; a file cannot span layers",
-            hint="put large data into a volume instead",
-        )
-
-
-def _write_layers(work: Path, files: ImageFiles, parts: Sequence[Directory], report: Report, keys: Sequence[str] = ()) -> bool:
-    """Write a layer for each part into a new `made`. Return False, and leave nothing, if one is too large."""
-    (work / "made").mkdir()
-    for number, part in enumerate(parts, start=1):
-        layer = work / "made" / f"{number:03}.erofs"
-        if keys:
-            (marker := layer.with_suffix(f".{keys[number - 1]}")).touch()
-            if _reuse_layer(work.parent, marker.name, layer):
-                continue
-        report(f"compressing, part {number} of {len(parts)}")
-        make_erofs(work / "tree", layer, metadata=files.write_tree(part, work / "tree"))
-        shutil.rmtree(work / "tree")
-        if layer.stat().st_size > BLOB_SIZE_MAX_BYTES:
-            shutil.rmtree(work / "made")
-            return False
-    return True
-
-
-def _reuse_layer(directory: Path, marker_name: str, layer: Path) -> bool:
-    """Link the layer of a cached image that has this marker. Return whether there is one."""
-    for marker in directory.glob(f"images/*-{_VERSION}/{marker_name}"):
-        # This fails if another user's node owns the file.
-        with suppress(OSError):
-            layer.hardlink_to(marker.with_suffix(".erofs"))
-            return True
-    return False
-
-
 def _converted_directory(directory: Path, digest: Digest) -> Path:
-    return directory / "images" / f"{digest.removeprefix('sha256:')}-{_VERSION}"
+    return directory / "images" / f"{digest.removeprefix('sha256:')}-{VERSION}"
 
 
 def _find_converted(directory: Path, digest: Digest) -> OciBase | None:

@@ -21,7 +21,8 @@ from formation.core.manifest import Draft
 
 # Each of these is imported only if a large library runs.
 NEVER_IMPORTED = {
-    "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "coincurve", "fastecdsa", "pycparser",
+    "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "greenlet",
+    "asyncio.events", "cryptography.x509.base", "netaddr.eui", "coincurve", "fastecdsa", "pycparser",
     "pygments", "rich.style", "httpx._client", "pyroute2.ndb", "dns.resolver", "dns.rdata", "prometheus_client.core",
     "libp2p.kad_dht", "libp2p.bitswap", "acme",
 }  # fmt: skip
@@ -112,7 +113,7 @@ def test_everything_that_a_node_defers_works_when_it_is_used() -> None:
         from formation.cli.node.unused_modules import UNUSED_MODULES
 
         with deferred_imports(UNUSED_MODULES):
-            import formation.node.run, formation.p2p.libp2p.host
+            import formation.node.run, formation.p2p.libp2p.host, httpcore, multiaddr.codecs.ip4
         assert not set(UNUSED_MODULES) - set(sys.modules), set(UNUSED_MODULES) - set(sys.modules)
 
         import structlog
@@ -128,7 +129,7 @@ def test_everything_that_a_node_defers_works_when_it_is_used() -> None:
         for name, placeholders in UNUSED_MODULES.items():
             module = sys.modules[name]
             assert not hasattr(module, "no_such_name")
-            for first in {each.partition(".")[0] for each in placeholders}:
+            for first in {each.rpartition(":")[2].partition(".")[0] for each in placeholders}:
                 real = getattr(module, first)
                 assert callable(real) and type(real).__name__ != "_Placeholder", (name, first)
                 assert not (isinstance(real, type) and issubclass(real, BaseException)), (name, first)

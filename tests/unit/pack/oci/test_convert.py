@@ -21,7 +21,8 @@ from formation.core.health import HealthCheck
 from formation.pack.fs.erofs import extract_erofs
 from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.oci import convert as oci_base_module
-from formation.pack.oci.convert import BASE_LAYER_COUNT_MAX, OciBase, is_converted, oci_base
+from formation.pack.oci.convert import OciBase, is_converted, oci_base
+from formation.pack.oci.layers import BASE_LAYER_COUNT_MAX, make_layers
 from formation.pack.oci.runtime_config import RunDefaults
 from formation.pack.reference import parse_base
 from formation.pack.service_options import ServiceOptions
@@ -51,10 +52,12 @@ FILES = {"usr": "/", "usr/b": "b", "lib": "->usr", "etc": "/", "etc/x": "x", "us
 
 
 async def make(tmp_path: Path, text: str, *, said: list[str] | None = None) -> OciBase:
-    """Convert a base reference, with `tmp_path` as the build context."""
+    """Convert a base reference, with `tmp_path` as the build context. `test_layer_worker.py` uses a worker process."""
     lines = [] if said is None else said
     with trio.fail_after(100):
-        return await oci_base(parse_base(text), context_dir=tmp_path, cache_dir=tmp_path / "cache", report=lines.append)
+        return await oci_base(
+            parse_base(text), context_dir=tmp_path, cache_dir=tmp_path / "cache", report=lines.append, make_layers=make_layers
+        )
 
 
 def files_of(base: OciBase, tmp_path: Path) -> dict[str, str]:

@@ -1,0 +1,42 @@
+"""Returns memory to the operating system after a build, a pull, a backup or any other burst of work.
+
+glibc keeps what a program has freed, in a separate arena for each thread, and Python finds garbage with cycles only when it
+allocates more. An idle node would therefore stay at its peak size.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+
+import trio
+
+from formation.core.linux.syscalls import libc
+
+# A pass takes about a millisecond when there is nothing to return.
+CHECK_INTERVAL_S = 10.0
+# A busier node would need the memory again at once. An idle one uses 2 % of a core, and one with many VMs about 10 %.
+CPU_SHARE_MAX = 0.25
+# From malloc.h.
+_M_ARENA_MAX = -8
+
+
+def use_one_arena() -> None:
+    """Make all threads share glibc's main arena, the only one that `malloc_trim` shrinks fully. Call it before any thread.
+
+    The GIL already serialises almost all allocations.
+    """
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_ARENA_MAX, 1)
+
+
+async def return_memory_when_idle() -> None:
+    """Free garbage and return free pages after each interval in which the process was idle. Runs until cancelled."""
+    while True:
+        cpu_before_s = time.process_time()
+        await trio.sleep(CHECK_INTERVAL_S)
+        if time.process_time() - cpu_before_s < CHECK_INTERVAL_S * CPU_SHARE_MAX:
+            # A full collection would visit the whole replicated state, which takes seconds in a large cluster.
+            gc.collect(1)
+            if hasattr(libc, "malloc_trim"):
+                libc.malloc_trim(0)
