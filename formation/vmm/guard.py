@@ -135,7 +135,7 @@ def main() -> None:
             os.close(go_fd)
             os.dup2(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC), 0)
             _apply_limits()
-            if sandbox is None or not sandbox.locks_memory:
+            if sandbox is None or not sandbox.has_huge_pages:
                 # The host would fill the small blocks that a guest returns again, to make huge pages of them.
                 ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
             if sandbox is not None:

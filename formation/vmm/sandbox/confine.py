@@ -89,6 +89,8 @@ class Sandbox:
         """Directories shared with the guest, as `NAME:READ_ONLY:PATH`."""
         self.locks_memory = False
         """Whether it may lock all of its memory, which passed-through devices need for DMA."""
+        self.has_huge_pages = False
+        """Whether it may use transparent huge pages, which suits a guest that returns no free memory."""
         self.memory_node = -1
         """NUMA node to bind all memory to; -1 for none."""
         self.low_ports = False
@@ -128,6 +130,7 @@ class Sandbox:
             f"folder={self.folder}",
             f"run={self.run}",
             f"locks_memory={self.locks_memory:d}",
+            f"has_huge_pages={self.has_huge_pages:d}",
             f"memory_node={self.memory_node}",
             f"low_ports={self.low_ports:d}",
             f"network={self.network:d}",

@@ -234,7 +234,7 @@ def _add_pci(sandbox: Sandbox, addresses: Iterable[str]) -> None:
     if groups:
         sandbox.device += ("/dev/vfio/vfio", *(f"/dev/vfio/{group}" for group in sorted(set(groups))))
         sandbox.read += (_PCI_FOLDER, "/sys/devices")
-        sandbox.locks_memory = True
+        sandbox.locks_memory = sandbox.has_huge_pages = True
 
 
 def _sandbox(jail: Jail, folder: Path, program: Path, reach: Iterable[EgressTarget] = ()) -> Sandbox:
