@@ -29,7 +29,7 @@ from formation.vmm.hypervisor.process.disk_copy import restore_disks
 from formation.vmm.hypervisor.process.driver import ProcessHypervisor
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.jail import show_prefix
-from formation.vmm.hypervisor.process.layout import INITRD_FILE
+from formation.vmm.hypervisor.process.layout import DISK_FILE, INITRD_FILE
 from formation.vmm.hypervisor.process.saved_memory import check_saved, read_saved
 from formation.vmm.hypervisor.process.vm_directory import (
     ARRIVING_FILE,
@@ -149,7 +149,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
         super().extend_lease(vm_id, runs_until_s)
 
     async def _clone_or_boot(self, vm_id: str) -> QemuVm:
-        template, why = await self._templates.find(self._pending[vm_id]), ""
+        has_disks = VmDirectory(self._root, vm_id).is_marked(DISK_FILE)
+        template, why = await self._templates.find(self._pending[vm_id], is_returning=has_disks), ""
         if template is not None:
             request = self._pending[vm_id]
             values = _values_of(request) | {"initrd_paths": (), "config_cpio": b""}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -195,6 +196,19 @@ async def check_after_restart(hypervisor: Hypervisor, image: LocalImage, folder:
     assert await ask(await start(hypervisor, request_for(image, OTHER)), "hostname") == OTHER
     assert not base_of(folder, OTHER).exists()
     assert not stream.exists()
+
+
+@pytest.mark.deep("guests")
+async def test_a_node_that_stops_while_it_makes_a_template_leaves_no_process(tmp_path: Path) -> None:
+    async with running(tmp_path) as (hypervisor, image), trio.open_nursery() as nursery:
+        nursery.start_soon(hypervisor.boot_vm, request_for(image, VM))
+        while not (records := list(tmp_path.glob("vms/templates/vm-*/state.json"))):  # noqa: ASYNC110 - a file
+            await trio.sleep(0.05)
+        await trio.sleep(0.5)
+        pid = json.loads(records[0].read_bytes())["process"]["pid"]
+        nursery.cancel_scope.cancel()
+    assert not Path(f"/proc/{pid}/cwd").exists()
+    assert not records[0].parent.exists()
 
 
 def run_the_tests(folder: Path, *prefix: str, **env: str) -> None:

@@ -29,7 +29,10 @@ class TemplateMaker(ProcessHypervisor[QemuVm]):
             vm = await self.boot_vm(replace(request, runs_until_s=trio.current_effective_deadline()))
             await expect(vm.early_port, WAITING)
             await write_stream(vm.control, path)
+            await vm.stop(ask_guest=False)
         finally:
+            # If the node is stopping, nothing watches the process any more, so it is found by its directory.
+            self._vms.pop(request.vm_id, None)
             with trio.CancelScope(shield=True):
                 await self.remove_vm(request.vm_id)
 

@@ -16,6 +16,7 @@ import hashlib
 import os
 import shutil
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -104,6 +105,7 @@ class Templates:
         self._root, self._save, self._describe, self._is_enabled = root, save, describe, is_enabled
         self._making: dict[str, trio.Event] = {}
         self._retry_at_s: dict[str, float] = {}
+        self._postponed: deque[str] = deque(maxlen=TEMPLATE_COUNT_MAX)
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -118,8 +120,13 @@ class Templates:
         finally:
             self._nursery = None
 
-    async def find(self, request: BootRequest) -> Path | None:
-        """Return the directory of a VM's template, making it if needed; None if the VM should boot."""
+    async def find(self, request: BootRequest, *, is_returning: bool = False) -> Path | None:
+        """Return the directory of a VM's template, making it if needed; None if the VM should boot.
+
+        Args:
+          is_returning: the VM has run before, as at a failover. Making a template takes longer than a boot, and would prolong
+            its outage. So that is left to the next VM that needs the template.
+        """
         if not self._is_enabled or not can_be_cloned(request):
             return None
         try:
@@ -130,6 +137,9 @@ class Templates:
             return None
         if key not in self._making and not _touch(self._root / key):
             if self._nursery is None or len(self._making) >= MAKING_COUNT_MAX:
+                return None
+            if is_returning and key not in self._postponed:
+                self._postponed.append(key)
                 return None
             self._making[key] = trio.Event()
             self._nursery.start_soon(self._make, key, request)

@@ -83,6 +83,11 @@ async def test_a_vm_boots_if_no_template_fits_and_a_failure_is_not_repeated(tmp_
     assert len(maker.requests) == 1
 
 
+async def test_only_the_first_returning_vm_boots_without_a_template(tmp_path: Path, wanted: BootRequest) -> None:
+    async with running(tmp_path, Maker()) as templates:
+        assert [await templates.find(wanted, is_returning=True) is None for _ in range(3)] == [True, False, False]
+
+
 async def test_a_restart_keeps_templates_unless_they_are_unused_or_turned_off(tmp_path: Path, wanted: BootRequest) -> None:
     async with running(tmp_path, Maker()) as templates:
         kept, unused = await templates.find(wanted), await templates.find(replace(wanted, owner="b"))
