@@ -16,6 +16,7 @@ import trio
 
 from bench.macro.p2p_peer import Peer, main
 from formation.core.ids import Digest, NodeId, digest_of
+from formation.core.linux.heap import tune_allocator
 from formation.p2p.service import P2pService
 from formation.pack.manifest import (
     MEDIA_INITRAMFS,
@@ -131,4 +132,5 @@ def make_content(size: int, seed: int, *, changed: float, packs: bool) -> bytes:
 
 
 if __name__ == "__main__":
+    tune_allocator()  # as a node does
     main(ImagePeer)

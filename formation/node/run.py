@@ -38,7 +38,7 @@ from formation.core.event import NodeAdvertised
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.files.text_file import decode_text
-from formation.core.linux.heap import return_memory_when_idle, use_one_arena
+from formation.core.linux.heap import return_memory_when_idle, tune_allocator
 from formation.net.config.firewall import DNS_PORT
 from formation.net.config.ipam import NAME_SERVER_IPV4
 from formation.net.dns.server import DnsService
@@ -106,7 +106,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     """
     gc.set_threshold(_GC_THRESHOLD)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    use_one_arena()
+    tune_allocator()
     os.umask(os.umask(_UMASK_MIN) | _UMASK_MIN)
     supervisor, inherited = find_supervisor(), list_children()
     prepare_data_dir(settings.data_dir)

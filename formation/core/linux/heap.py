@@ -17,17 +17,22 @@ from formation.core.linux.syscalls import libc
 CHECK_INTERVAL_S = 10.0
 # A busier node would need the memory again at once. An idle one uses 2 % of a core, and one with many VMs about 10 %.
 CPU_SHARE_MAX = 0.25
+# Transfers allocate buffers of 1 to 4 MiB. With glibc's own thresholds, each would be mapped and unmapped, or trimmed away.
+MAPPED_SIZE_MIN_BYTES = 8 << 20
+FREE_SIZE_MAX_BYTES = 32 << 20
 # From malloc.h.
-_M_ARENA_MAX = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
-def use_one_arena() -> None:
-    """Make all threads share glibc's main arena, the only one that `malloc_trim` shrinks fully. Call it before any thread.
+def tune_allocator() -> None:
+    """Make glibc reuse large buffers, and keep all memory in its main arena. Call it before any thread starts.
 
-    The GIL already serialises almost all allocations.
+    `malloc_trim` shrinks only that arena fully, and the GIL already serialises almost all allocations.
     """
     if hasattr(libc, "mallopt"):
         libc.mallopt(_M_ARENA_MAX, 1)
+        libc.mallopt(_M_MMAP_THRESHOLD, MAPPED_SIZE_MIN_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, FREE_SIZE_MAX_BYTES)
 
 
 async def return_memory_when_idle() -> None:

@@ -2,7 +2,7 @@
 
 Each provider has a stream and a task that pipelines requests. Responses pass through one channel to one writer, which
 decompresses, verifies and writes them in a thread. A slow disk therefore slows all providers, and memory is bounded by one
-stream window per provider plus the channel.
+stream window per provider plus the channel. Another thread follows the writer and computes the digest of the whole blob.
 
 A provider that sends a corrupt chunk or violates the protocol is dropped and reported. One that is unreachable, busy or stalled
 is skipped until the next round.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -24,7 +25,7 @@ from formation.p2p.service import P2pService
 from formation.pack.pull.protocol import BandwidthLimit, BlobPart, open_blobs
 from formation.pack.pull.scheduler import LATE_S, RUN_SIZE_MAX_BYTES, Schedule
 from formation.pack.store.chunks import ChunkList, Run
-from formation.pack.store.partial_blob import ChunkedBlob
+from formation.pack.store.partial_blob import HASH_STEP_BYTES, ChunkedBlob
 
 # More providers would mostly share the same bandwidth, and each needs buffer memory.
 HOLDERS_AT_ONCE_MAX = 4
@@ -90,7 +91,9 @@ class BlobPull:
         arrived_in, arrived = trio.open_memory_channel[_ReceivedPart](ARRIVED_COUNT_MAX)
         async with trio.open_nursery() as nursery:
             request_scope = trio.CancelScope()
-            nursery.start_soon(self._write_all, arrived, request_scope)
+            written_in, written = trio.open_memory_channel[None](1)
+            nursery.start_soon(self._write_all, arrived, written_in, request_scope)
+            nursery.start_soon(self._hash_all, written)
             async with arrived_in:
                 with request_scope:
                     async with trio.open_nursery() as requesters:
@@ -145,9 +148,15 @@ class BlobPull:
                 await arrived.send(_ReceivedPart(holder, run, part))
                 await self._bandwidth.wait(len(part.sent))
 
-    async def _write_all(self, arrived: trio.MemoryReceiveChannel[_ReceivedPart], request_scope: trio.CancelScope) -> None:
+    async def _write_all(
+        self,
+        arrived: trio.MemoryReceiveChannel[_ReceivedPart],
+        written: trio.MemorySendChannel[None],
+        request_scope: trio.CancelScope,
+    ) -> None:
         """Verify and write responses until the blob is complete or all senders have finished."""
-        async with arrived:
+        unhashed_bytes = 0
+        async with arrived, written:
             async for each in arrived:
                 try:
                     await self._write(each)
@@ -155,8 +164,20 @@ class BlobPull:
                     self._host_error = exc
                     request_scope.cancel()
                     return
+                if (unhashed_bytes := unhashed_bytes + self._size_of(each.run)) >= HASH_STEP_BYTES:
+                    unhashed_bytes = 0
+                    with suppress(trio.WouldBlock):
+                        written.send_nowait(None)
                 if self._schedule.is_done:
                     request_scope.cancel()
+
+    async def _hash_all(self, written: trio.MemoryReceiveChannel[None]) -> None:
+        """Hash what the writer has written. `ChunkedBlob.finish` does the rest, and reports a disk error."""
+        with suppress(HostError):
+            async for _ in written:
+                # A step that ends early has caught up with the writer.
+                while await trio.to_thread.run_sync(self._partial.hash_next) >= HASH_STEP_BYTES:
+                    pass
 
     async def _write(self, each: _ReceivedPart) -> None:
         run = each.run
@@ -170,13 +191,16 @@ class BlobPull:
             if wrong:
                 self._drop(each.holder, RemoteFault(f"{len(wrong)} chunks of a blob do not match their hashes"))
         new_bytes = sum(self._chunks.sizes[index] for index in indices if index not in wrong and self._schedule.have(index))
-        self._schedule.spoiled(wrong)
+        if wrong:
+            self._schedule.spoiled(wrong)
         self._on_bytes(each.holder, len(each.part.sent), new_bytes)
         self._notify_change()
 
     def _unpack_and_write(self, each: _ReceivedPart) -> list[int]:
-        run = each.run
-        return self._partial.write(run, each.part.content(self._chunks.offsets[run.end] - self._chunks.offsets[run.first]))
+        return self._partial.write(each.run, each.part.content(self._size_of(each.run)))
+
+    def _size_of(self, run: Run) -> int:
+        return self._chunks.offsets[run.end] - self._chunks.offsets[run.first]
 
     def _drop(self, holder: NodeId, exc: RemoteFault) -> None:
         self._on_failure(holder, exc)

@@ -4,9 +4,9 @@
 so there is no separate progress record that could be out of date.
 2. A corrupt blob is therefore just a blob with missing chunks.
 3. Chunks found in other blobs are copied. Reflinks would need block alignment, which content-defined chunks lack.
-4. A complete blob must also match its own digest, which is computed incrementally as chunks arrive.
+4. A complete blob must also match its own digest, which `hash_next` computes while later chunks arrive.
 
-All methods block; call them in a thread, one at a time.
+All methods block; call them in a thread, one at a time. Only `hash_next` may run beside `write`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from formation.pack.store.chunks import ChunkList, Run
 
 # The disk writes during the download, so that the final sync has only about this much left to do.
 WRITEBACK_SIZE_BYTES = 4 * MIB
+# Each step costs a switch to a thread, and holds this much in memory.
+HASH_STEP_BYTES = 4 * MIB
 
 
 class ChunkedBlob:
@@ -103,7 +105,6 @@ class ChunkedBlob:
             if first < end:
                 self._write(Run(first, end), view[offsets[first] - begin : offsets[end] - begin])
             first = end + 1
-        self._hash_on()
         return wrong
 
     def _write(self, run: Run, data: memoryview) -> None:
@@ -117,17 +118,20 @@ class ChunkedBlob:
             self._dirty_bytes = 0
             start_writeback(self._fd)
         self.missing.difference_update(range(run.first, run.end))
-        if run.first <= self._hashed_count < run.end:
-            # Hash from memory. Reading the data back would take as long as hashing it.
-            self._hash.update(data[self._chunks.offsets[self._hashed_count] - offset :])
-            self._hashed_count = run.end
 
-    def _hash_on(self) -> None:
+    def hash_next(self) -> int:
+        """Add about `HASH_STEP_BYTES` to the blob's digest, and return their number. Raises HostError on a disk error.
+
+        It stops at the first missing chunk.
+        """
+        offsets, end = self._chunks.offsets, self._hashed_count
+        offset = offsets[end]
+        while end < len(self._chunks) and end not in self.missing and offsets[end] - offset < HASH_STEP_BYTES:
+            end += 1
         with disk_errors(self._path):
-            while self._hashed_count < len(self._chunks) and self._hashed_count not in self.missing:
-                offset, size_bytes = self._chunks.offsets[self._hashed_count], self._chunks.sizes[self._hashed_count]
-                self._hash.update(os.pread(self._fd, size_bytes, offset))
-                self._hashed_count += 1
+            self._hash.update(os.pread(self._fd, offsets[end] - offset, offset))
+        self._hashed_count = end
+        return offsets[end] - offset
 
     def finish(self) -> None:
         """Verify the whole blob and add it to the store.
@@ -137,7 +141,8 @@ class ChunkedBlob:
           HostError: a disk error.
         """
         assert not self.missing
-        self._hash_on()
+        while self.hash_next():
+            pass
         if "sha256:" + self._hash.hexdigest() != self._digest:
             self._path.unlink(missing_ok=True)
             raise RemoteFault("the image is invalid: a chunk list does not match its blob's digest")

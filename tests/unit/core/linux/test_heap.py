@@ -10,7 +10,7 @@ import pytest
 # A thread frees 100 MB, in pieces between small blocks that stay.
 SCRIPT = """
 import sys, trio, trio.testing
-from formation.core.linux.heap import CHECK_INTERVAL_S, return_memory_when_idle, use_one_arena
+from formation.core.linux.heap import CHECK_INTERVAL_S, return_memory_when_idle, tune_allocator
 
 def resident_mb():
     return int(open("/proc/self/statm").read().split()[1]) * 4096 // 10**6
@@ -23,7 +23,7 @@ async def main():
         await return_memory_when_idle()
     print(resident_mb() - before_mb)
 
-use_one_arena()
+tune_allocator()
 trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.01))
 """
 

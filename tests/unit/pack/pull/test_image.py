@@ -12,6 +12,7 @@ from formation.core.errors import UnavailableError
 from formation.core.ids import Digest
 from formation.pack.manifest import ImageManifest, manifest_bytes
 from formation.pack.store.chunks import ChunkList, chunk_list_bytes
+from formation.pack.store.partial_blob import HASH_STEP_BYTES
 from tests.unit.pack.images import Node, make_node, network, running
 
 CONTENT = random.Random(1).randbytes(700_000)
@@ -65,3 +66,13 @@ async def test_an_invalid_or_missing_chunk_list_is_not_the_providers_fault(tmp_p
             digest = await hold_changed(maker, name)
             await refuse(puller, maker, digest, match)
         assert puller.p2p.score_of(maker.p2p.node_id).offence_count == 0
+
+
+async def test_a_blob_of_several_hashing_steps_arrives_intact(tmp_path: Path) -> None:
+    """The digest is computed beside the writer, while two providers fill the file out of order."""
+    content, loopback = random.Random(7).randbytes(3 * HASH_STEP_BYTES + 1), network()
+    puller, *holders = nodes = [make_node(loopback, tmp_path, seed) for seed in (1, 2, 3)]
+    async with running(nodes):
+        (digest,) = {await hold_image(holder.pack, content) for holder in holders}
+        image = await puller.pack.resolve_image(digest, holders=[each.p2p.node_id for each in holders], progress=lambda _: None)
+        assert image.kernel_path.read_bytes() == content
