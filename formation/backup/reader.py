@@ -53,6 +53,14 @@ def read_manifest(root_data: bytes, keyring: Keyring) -> PointManifest:
     return PointManifest(tuple(PointDisk(disk.name, disk.size_bytes) for disk in root.disks), root.attachment, size_bytes)
 
 
+def count_data(store: ObjectSource, keyring: Keyring, root: bytes, name: str) -> int:
+    """Return the bytes that `restore_disk` writes. It needs only the index. Raises `NotFoundError` or `DecodeError`."""
+    cipher = Cipher(keyring)
+    disk = decrypt_root(cipher, store.get(root)).disk(name)
+    leaves = () if disk is None else _DiskReader(store, cipher, disk).leaves(TOP, disk.top, None)
+    return BLOCK_SIZE_BYTES * sum(len(read_page(store, cipher, leaf.position, leaf.entry)) for leaf in leaves)
+
+
 def verify_object(data: bytes, cipher: Cipher) -> None:
     """Check that the cipher authenticates and decrypts one object of any kind, or raise `DecodeError`."""
     cipher.decrypt(data, decode_header(data).position)

@@ -84,7 +84,9 @@ def run_image(
     ] = None,
     publish_all: Annotated[bool, typer.Option("--publish-all", "-P", help="Publish all exposed TCP ports.")] = False,
     cpus: Annotated[int | None, typer.Option("--cpus", metavar="COUNT", help="Number of vCPUs.")] = None,
-    disk: Annotated[str | None, typer.Option("--disk", metavar="SIZE", help="Root disk size, such as 10GiB.")] = None,
+    disk: Annotated[
+        str | None, typer.Option("--disk", metavar="SIZE", help="Root disk size, such as 10GiB. Default: it grows.")
+    ] = None,
     **options: Any,
 ) -> int:
     """Run an image in a new VM.

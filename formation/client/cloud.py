@@ -203,6 +203,7 @@ class Vms:
 
         from formation.client.vm_request import request_of
         from formation.client.vms.copy_policy import changed_copy_policy, with_default_copies
+        from formation.client.vms.growing_disks import with_growing_root
         from formation.client.vms.restriction import resolve_only_on
         from formation.core.model.images.origin import is_own, origin_text
         from formation.core.model.process import ProcessSpec
@@ -254,8 +255,9 @@ class Vms:
             named, signer = named_secrets(secrets, secret_env), self._cloud._find_signer()
             wanted["secrets"] = upload_named(self._cloud.api, signer, named, wanted["only_on"])
         request = request_of(found, **wanted)
-        if request.volumes:
-            request = with_default_copies(request, self._cloud.api.rows("/v1/nodes", "nodes"))
+        if request.volumes or disk_gib is None:
+            nodes = self._cloud.api.rows("/v1/nodes", "nodes")
+            request = with_default_copies(with_growing_root(request, nodes) if disk_gib is None else request, nodes)
         return self.get(self._cloud.submit(request))
 
     def _vm(self, record: Any) -> Vm:

@@ -32,6 +32,8 @@ class Volume:
     is_named: bool
     """False: the volume belongs to its VM, and is deleted with it."""
     size_gib: int
+    is_growing: bool = False
+    """Whether it grows as it fills, so that `size_gib` is only a minimum."""
     state: str
     vm_id: str
     """The VM to which it is attached; empty: none."""
@@ -42,11 +44,13 @@ class Volume:
 
     def mounted_at(self, path: str = "", *, is_read_only: bool = False) -> VolumeSpec:
         """Return the entry for a VM's `volumes`. The default path is `/mnt/NAME`. Raises `UsageError` for an invalid one."""
+        from msgspec.structs import replace
+
         from formation.core.spec import VolumeSpec, check_volumes
 
         spec = VolumeSpec(name=self.name, size_gib=self.size_gib, path=path or f"/mnt/{self.name}", is_read_only=is_read_only)
         check_volumes((spec,))
-        return spec
+        return replace(spec, is_growing=True) if self.is_growing else spec
 
 
 class Volumes:
@@ -81,15 +85,15 @@ class Volumes:
             )
         raise NotFoundError(f"there is no volume named {name[:64]!r}", hint=f"formation volume create {name[:64]} 10GiB")
 
-    def create(self, name: str, size_gib: int) -> Volume:
-        """Create a named volume. It takes no space until a VM uses it.
+    def create(self, name: str, size_gib: int | None = None) -> Volume:
+        """Create a named volume. It takes no space until a VM uses it. Without a size, it grows as it fills.
 
         Raises:
-          UsageError, ConflictError: the name is invalid or taken, or a member is older than 0.2.0.
+          UsageError, ConflictError: the name is invalid or taken, or a member is older than 0.2.0; without a size, than 0.3.0.
         """
         from formation.core.event.volumes import VolumeCreated
 
-        self._submit(VolumeCreated(name=name, size_gib=size_gib), self._find_signer().account_id)
+        self._submit(VolumeCreated(name=name, **size_fields(size_gib)), self._find_signer().account_id)
         return self.get(name)
 
     def keep(self, vm_id: str, name: str) -> Volume:
@@ -133,15 +137,16 @@ class Volumes:
             time.sleep(POLL_INTERVAL_S)
         return volume
 
-    def grow(self, name: str, size_gib: int) -> Volume:
-        """Enlarge a volume, whether or not it is attached."""
+    def grow(self, name: str, size_gib: int | None = None) -> Volume:
+        """Enlarge a volume, whether or not it is attached. Without a size, it grows as it fills from now on."""
         from formation.core.event import VolumeGrown
         from formation.core.event.volumes import VolumeResized
 
         volume = self.get(name)
+        size = size_fields(size_gib, has_gib=volume.size_gib)
         if volume.vm_id:
-            return self._change(volume, VolumeGrown(name=volume.name, size_gib=size_gib), volume.vm_id)
-        return self._change(volume, VolumeResized(volume_id=volume.id, size_gib=size_gib), volume.owner)
+            return self._change(volume, VolumeGrown(name=volume.name, **size), volume.vm_id)
+        return self._change(volume, VolumeResized(volume_id=volume.id, **size), volume.owner)
 
     def recover(self, name: str, node_id: str) -> Volume:
         """Give up the volume's file, which is retained. The next VM runs on this node, and gets the volume's newest copy.
@@ -203,6 +208,7 @@ class Volumes:
           ConflictError: the volume is attached, or the disks are those of a VM that the cluster knows.
         """
         from formation.core.event.volumes import RestoredVolume, VolumesRestored
+        from formation.core.spec import GROWING_DISK_GIB
 
         owner, rows = self._find_signer().account_id, self._api.get("/v1/disks", timeout_s=LIST_TIMEOUT_S)["disks"]
         rows = [row for row in rows if (row["id"], row["owner"]) == (disk_id, owner) and name in row["disks"]]
@@ -222,7 +228,10 @@ class Volumes:
         if known is not None and known["disk_id"] == disk_id:
             return self.get(name)
         size_gib, only_on = max(1, row["sizes_gib"][name]), tuple(known["only_on"]) if known else ()
-        restored = RestoredVolume(name=name, size_gib=size_gib, node_id=row["node_id"], only_on=only_on, disk_id=disk_id)
+        # The file does not say whether its volume grew. One that did would no longer fit at the size of its file.
+        is_growing = known.get("is_growing") if known else size_gib >= GROWING_DISK_GIB
+        size = size_fields(None if is_growing else size_gib)
+        restored = RestoredVolume(name=name, **size, node_id=row["node_id"], only_on=only_on, disk_id=disk_id)
         self._submit(VolumesRestored(volumes=(restored,)), owner)
         return self.get(name)
 
@@ -267,6 +276,11 @@ class Volumes:
         sign_and_submit(self._api, self._find_signer(), network_id_of(self._api), event, object_id)
 
 
+def size_fields(size_gib: int | None, *, has_gib: int = 1) -> dict[str, Any]:
+    """Return the fields that give a volume this size, or let it grow from the size that it has if that is None."""
+    return {"size_gib": has_gib, "is_growing": True} if size_gib is None else {"size_gib": size_gib}
+
+
 def _volume_of(record: Mapping[str, Any]) -> Volume:
     fields = {name: record[name] for name in ("name", "owner", "is_named", "size_gib", "state", "vm_id", "node")}
-    return Volume(id=record["volume_id"], **fields, record=record)
+    return Volume(id=record["volume_id"], **fields, is_growing=bool(record.get("is_growing")), record=record)

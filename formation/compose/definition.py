@@ -12,6 +12,7 @@ from formation.core.model.workload.private import PrivateConfig
 
 # The file is sparse, but its whole size counts against a node's capacity.
 VOLUME_GIB_DEFAULT = 4
+"""The size of a volume that would grow, while a member is too old for that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,8 @@ class ServiceDefinition:
     """Each port that the image exposes is published under the same number."""
     volume_size_gib: int = VOLUME_GIB_DEFAULT
     """The size of the volumes for its image's `VOLUME` paths."""
+    has_volume_size: bool = False
+    """The files state that size. Otherwise those volumes grow."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

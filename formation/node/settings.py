@@ -360,15 +360,18 @@ def split_host_port(text: str, *, what: str = "node.api_tcp") -> tuple[str, int]
     return host.strip("[]"), int(port)
 
 
-def offered_capacity(settings: NodeSettings) -> Resources:
+def offered_capacity(settings: NodeSettings, *, stored_bytes: int = 0) -> Resources:
     """Return the configured capacity, defaulting to the host's resources minus the reserves.
+
+    Args:
+      stored_bytes: the space of the disks and copies that count against the capacity, and so must be part of it.
 
     Raises:
       HostError: the data directory's file system cannot be read.
     """
     try:
         memory_mib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // MIB
-        disk_gib = int(shutil.disk_usage(settings.data_dir).free * (1 - DISK_RESERVE_SHARE)) // GIB
+        disk_gib = int((shutil.disk_usage(settings.data_dir).free + stored_bytes) * (1 - DISK_RESERVE_SHARE)) // GIB
     except OSError as exc:
         raise HostError(
             f"cannot determine this host's capacity: {exc}", hint=f"check that {settings.data_dir} is a readable directory"

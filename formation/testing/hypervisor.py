@@ -86,6 +86,8 @@ class FakeHost:
     """VM id -> what tests wrote to its disks. It follows the disks through migration, retention and points."""
     used_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
     """(VM id, disk) -> what its guest has written."""
+    size_bytes: int = 1024 * GIB
+    """Of the host's file system."""
 
     def disk_space(self, vm_id: str, name: str) -> DiskSpace:
         """Measure a disk."""
@@ -614,6 +616,10 @@ class FakeHypervisor:
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """See `Hypervisor`."""
         return tuple(sorted(set(self.world.disks.get(vm_id, ())) - {ROOT_DISK}))
+
+    def host_space(self) -> tuple[int, int]:
+        """See `Hypervisor`."""
+        return self.world.size_bytes - sum(self.world.used_bytes.values()), self.world.size_bytes
 
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """See `Hypervisor`."""

@@ -21,6 +21,8 @@ from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
 from formation.core.model.copies import BackupSet, ObjectId, Point, SealedKeys
+from formation.core.model.volume import VolumeRecord
+from formation.core.spec import VolumeSpec
 from formation.core.units import MIB
 
 # A typical one takes 20 KiB. The rest is for secrets, which may have 2 MiB for each service.
@@ -70,12 +72,14 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
     image: str
     sealed_keys: tuple[SealedKeys, ...]
+    is_growing: bool = False
 
     @classmethod
-    def of(cls, name: str, size_gib: int, backups: BackupSet, point: Point) -> SavedVolume:
+    def of(cls, volume: VolumeSpec | VolumeRecord, backups: BackupSet, point: Point) -> SavedVolume:
         """Describe a volume in a point of the cluster."""
         fields = {each: getattr(point, each) for each in ("root", "taken_ms", "size_bytes", "image")}
-        return cls(name=name, size_gib=size_gib, set_id=backups.set_id, sealed_keys=backups.sealed_keys, **fields)
+        fields |= {"name": volume.name, "size_gib": volume.size_gib, "is_growing": bool(volume.is_growing)}
+        return cls(set_id=backups.set_id, sealed_keys=backups.sealed_keys, **fields)
 
 
 class AppBackup(msgspec.Struct, frozen=True, kw_only=True):

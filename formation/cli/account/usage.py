@@ -23,7 +23,7 @@ def show_usage(
     """Show who uses what on which node.
 
     Amounts are shown as used/limit where the node has a limit. A stopped VM uses only disk. DISK counts root disks and volumes
-    at their full size, plus snapshots and retained disks.
+    at their stated size, or by their data if they grow, plus snapshots and retained disks.
     """
     from formation.cli.actions.signing import node_names
     from formation.core.ids import pick_by_name_or_prefix

@@ -12,7 +12,7 @@ import typer
 from formation.cli.framework.completion import complete_vms
 from formation.core.errors import UsageError
 from formation.core.model.workload.sleep import SLEEP_AFTER_S_MAX
-from formation.core.units import parse_duration_s, parse_size_bytes
+from formation.core.units import GIB, parse_duration_s, parse_size_bytes
 
 if TYPE_CHECKING:
     from formation.core.spec import PortMap
@@ -117,6 +117,13 @@ def vcpu_count(count: int) -> int:
     from formation.core.spec import VCPUS_MAX
 
     return _in_range(count, "--cpus", 1, VCPUS_MAX, "")
+
+
+def disk_size_gib(text: str, what: str) -> int | None:
+    """Parse the size of a root disk or a volume. Returns None for `auto`, with which it grows as it fills."""
+    from formation.core.spec import DISK_GIB_MAX
+
+    return None if text == "auto" else size_in_units(text, what, GIB, "GiB", 1, DISK_GIB_MAX)
 
 
 def size_in_units(text: str, flag: str, unit_bytes: int, unit: str, low: int, high: int) -> int:

@@ -79,6 +79,16 @@ def fill_text(disk: Row) -> str:
     return format_size(used) + (f" ({100 * used // max(1, used + free)}%)" if disk["limit"] == "size" else "")
 
 
+def size_cell(volume: Row) -> str:
+    """Return a volume's size, or `auto` if it grows as it fills."""
+    return "auto" if volume.get("is_growing") else f"{volume.get('size_gib', '')}GiB"
+
+
+def root_size_cell(spec: Row) -> str:
+    """Like `size_cell`, for the root disk of a VM's spec."""
+    return size_cell({"is_growing": spec.get("is_root_growing"), "size_gib": spec.get("disk_gib", "?")})
+
+
 def volume_use_cell(volume: Row) -> str:
     """Return the data on a volume; for a detached one, the space that its file takes."""
     if volume.get("use"):

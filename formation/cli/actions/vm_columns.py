@@ -19,7 +19,7 @@ from formation.cli.actions.copy_columns import (
 from formation.cli.actions.job_columns import job_text, last_result_text, next_tick_text, schedule_text, with_job_summary
 from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
-from formation.cli.actions.usage_columns import use_text
+from formation.cli.actions.usage_columns import root_size_cell, size_cell, use_text
 from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
 from formation.client.vms.condition import shown_state
 from formation.core.model.gpu import gpus_text
@@ -66,9 +66,7 @@ def _membership(vm: Row) -> str:
 def _size(vm: Row) -> str:
     spec = _spec(vm)
     pinned = " (pinned)" if spec.get("cpu_pin") else ""
-    text = (
-        f"{spec.get('vcpus', '?')} vCPU{pinned}, {spec.get('memory_mib', '?')}MiB memory, {spec.get('disk_gib', '?')}GiB disk"
-    )
+    text = f"{spec.get('vcpus', '?')} vCPU{pinned}, {spec.get('memory_mib', '?')}MiB memory, {root_size_cell(spec)} disk"
     gpus = gpus_text(spec.get("gpus") or {})
     return f"{text}, {gpus}" if gpus else text
 
@@ -89,7 +87,7 @@ def _health(vm: Row) -> str:
 def _volume(volume: Mapping[str, Any], spec: Mapping[str, Any]) -> str:
     access = ", read-only" if volume.get("is_read_only") else ""
     named = ", outlives the VM" if volume.get("name") in (spec.get("named_volumes") or ()) else ""
-    return f"{volume.get('name')}: {volume.get('size_gib')}GiB at {volume.get('path')}{access}{named}"
+    return f"{volume.get('name')}: {size_cell(volume)} at {volume.get('path')}{access}{named}"
 
 
 def _share(share: Mapping[str, Any]) -> str:
@@ -167,7 +165,7 @@ VM_COLUMNS = (
     Column("REASON", _summary),
     Column("CPUS", lambda vm: str(_spec(vm).get("vcpus", "")), wide=True),
     Column("MEMORY", lambda vm: f"{_spec(vm).get('memory_mib', '')}MiB", wide=True),
-    Column("DISK", lambda vm: f"{_spec(vm).get('disk_gib', '')}GiB", wide=True),
+    Column("DISK", lambda vm: root_size_cell(_spec(vm)), wide=True),
     Column("BOOT", lambda vm: format_duration(_status(vm)["boot_ms"] / 1000) if _status(vm).get("boot_ms") else "", wide=True),
     Column("ID", lambda vm: str(vm.get("vm_id", "")), wide=True),
     Column("OWNER", lambda vm: str(vm.get("owner_handle") or vm.get("owner", "")), wide=True),

@@ -8,7 +8,7 @@ import typer
 
 from formation.cli.actions.copy_columns import copy_cell, copy_style
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.usage_columns import USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell
+from formation.cli.actions.usage_columns import USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell, size_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.group import group
 from formation.cli.framework.command import command
@@ -99,7 +99,7 @@ _VM_COLUMNS = (
 )
 _VOLUME_COLUMNS = (
     _text("VOLUME", "name", whole=True),
-    Column("SIZE", lambda row: f"{row['size_gib']}GiB"),
+    Column("SIZE", size_cell),
     USED_COLUMN,
     Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),

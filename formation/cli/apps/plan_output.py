@@ -90,5 +90,8 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
 def _volume_text(volume: Mapping[str, Any]) -> str:
     if volume["action"] == "unused":
         return "keeps its data until down --volumes"
-    parts = (format_size(volume["size_gib"] * GIB), volume["mount"] and f"at {volume['mount']}")
+    parts = (
+        "grows as needed" if volume["is_growing"] else format_size(volume["size_gib"] * GIB),
+        volume["mount"] and f"at {volume['mount']}",
+    )
     return " ".join(filter(None, parts)) + (f" ({volume['origin']})" if volume["origin"] else "")

@@ -135,9 +135,15 @@ def _describe(plan: NewVm, node_names: Mapping[str, str]) -> str:
     fields = {
         "Name": [spec.name],
         "Image": [f"{spec.image_name} {spec.image[:19]}"],
-        "Size": [f"{spec.vcpus} vCPU", f"{format_size(spec.memory_mib * MIB)} memory", f"{spec.disk_gib}GiB disk"],
+        "Size": [
+            f"{spec.vcpus} vCPU",
+            f"{format_size(spec.memory_mib * MIB)} memory",
+            f"{'auto' if spec.is_root_growing else f'{spec.disk_gib}GiB'} disk",
+        ],
         "GPUs": [f"{model}:{count}" for model, count in spec.gpus.items()],
-        "Volumes": [f"{volume.name}={volume.size_gib}GiB:{volume.path}" for volume in spec.volumes],
+        "Volumes": [
+            f"{volume.name}={'auto' if volume.is_growing else f'{volume.size_gib}GiB'}:{volume.path}" for volume in spec.volumes
+        ],
         "Shares": [f"{share.name}:{share.path}:{'ro' if share.is_read_only else 'rw'}" for share in spec.shares],
         "Ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in spec.publish]
         + [f"127.0.0.1:{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in spec.local_ports],

@@ -9,7 +9,7 @@ import typer
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, own_account
 from formation.cli.actions.named_volumes import volumes_of
-from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, volume_use_cell
+from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, size_cell, volume_use_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
@@ -77,7 +77,7 @@ def _mount(row: Row) -> str:
 
 VOLUME_COLUMNS = (
     Column("NAME", lambda row: str(row["name"])),
-    Column("SIZE", lambda row: f"{row['size_gib']}GiB"),
+    Column("SIZE", size_cell),
     Column("STATE", lambda row: str(row["state"]) if row["is_named"] else "part of VM"),
     Column("VM", lambda row: str(row["vm"] or "-")),
     Column("NODE", lambda row: _node(row) or "-"),
@@ -90,7 +90,7 @@ VOLUME_COLUMNS = (
 VOLUME_FIELDS = (
     Column("Name", lambda row: str(row["name"])),
     Column("Id", lambda row: str(row["volume_id"])),
-    Column("Size", lambda row: f"{row['size_gib']}GiB"),
+    Column("Size", size_cell),
     Column("Used", volume_use_cell),
     Column(
         "State", lambda row: _STATE_TEXTS.get(row["state"], str(row["state"])) if row["is_named"] else "deleted with its VM"
@@ -104,8 +104,12 @@ VOLUME_FIELDS = (
 )
 
 
-@command(group, "create", examples=("formation volume create data 10GiB",))
-def create_volume(cli: Cli, name: VolumeName, size: VolumeSize) -> None:
+@command(
+    group,
+    "create",
+    examples=("formation volume create data           it grows as it fills", "formation volume create data 10GiB"),
+)
+def create_volume(cli: Cli, name: VolumeName, size: VolumeSize = "auto") -> None:
     """Create a named volume.
 
     It outlives the VMs that use it, and takes no space until the first one does.
@@ -190,7 +194,11 @@ def _is_released_soon(cli: Cli, volume: Volume) -> bool:
     return True
 
 
-@command(group, "grow", examples=("formation volume grow data 20GiB",))
+@command(
+    group,
+    "grow",
+    examples=("formation volume grow data 20GiB", "formation volume grow data auto      from now on it grows as it fills"),
+)
 def grow_named_volume(cli: Cli, name: VolumeName, size: VolumeSize, no_wait: NoWait = False, timeout: Timeout = "1m") -> int:
     """Grow a named volume.
 
@@ -200,7 +208,11 @@ def grow_named_volume(cli: Cli, name: VolumeName, size: VolumeSize, no_wait: NoW
     volume = volumes.get(name)
     if volume.vm_id:
         return grow_volume(cli, volume.vm_id, volume.name, size, no_wait, timeout)
-    _report(cli, volumes.grow(volume.id, size_gib), f"volume {volume.name} has {size_gib}GiB")
+    _report(
+        cli,
+        volumes.grow(volume.id, size_gib),
+        f"volume {volume.name} {f'has {size_gib}GiB' if size_gib else 'grows as it fills'}",
+    )
     return 0
 
 

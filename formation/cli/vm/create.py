@@ -72,7 +72,9 @@ def create_vm(
         int | None, typer.Option("--cpus", "-c", metavar="COUNT", help="Number of vCPUs. Default: from the image.")
     ] = None,
     memory: Annotated[str | None, typer.Option("--memory", "-m", metavar="SIZE", help="Memory size, such as 512MiB.")] = None,
-    disk: Annotated[str | None, typer.Option("--disk", "-d", metavar="SIZE", help="Root disk size, such as 10GiB.")] = None,
+    disk: Annotated[
+        str | None, typer.Option("--disk", "-d", metavar="SIZE", help="Root disk size, such as 10GiB. Default: it grows.")
+    ] = None,
     publish: Annotated[
         list[str] | None,
         typer.Option("--publish", "-p", metavar="HOST:GUEST", help="Publish a port. Default: each TCP port the image exposes."),
@@ -91,7 +93,7 @@ def create_vm(
             "--volume",
             "-v",
             metavar="NAME[=SIZE][:PATH[:ro]]",
-            help="Add a volume at PATH or /mnt/NAME. Without SIZE, attach a named volume.",
+            help="Add a volume at PATH or /mnt/NAME. SIZE auto grows as it fills. Without SIZE, attach a named volume.",
         ),
     ] = None,
     share: Annotated[
@@ -248,9 +250,13 @@ def create_vm(
             hint="give each replica a volume of its own: --volume NAME=SIZE",
         )
     if builder.named_volumes:
-        builder.size_named_volumes(lambda volume_name: volumes_of(cli).get(volume_name).size_gib)
+        builder.size_named_volumes(volumes_of(cli).get)
     builder.only_on = resolve_only_on_flag(cli, only_on or [])
     request = choose_copies(cli, builder.build(resolve_image(cli, image, may_import=not dry_run), process))
+    if disk is None:
+        from formation.client.vms.growing_disks import with_growing_root
+
+        request = with_growing_root(request, cli.client.rows("/v1/nodes", "nodes"))
     # An import does not count against --timeout.
     started_s = time.monotonic()
     if secrets and not dry_run:

@@ -7,8 +7,9 @@ from typing import Any
 
 import msgspec
 
-from formation.cli.actions.flags import parse_ports, size_in_units, vcpu_count
+from formation.cli.actions.flags import disk_size_gib, parse_ports, size_in_units, vcpu_count
 from formation.client.vm_request import request_of
+from formation.client.volumes import Volume, size_fields
 from formation.core.errors import UsageError
 from formation.core.event import VmRequested
 from formation.core.health import HealthCheck, check_health, parse_health
@@ -20,7 +21,6 @@ from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.share import ShareSpec, check_shares
 from formation.core.spec import (
-    DISK_GIB_MAX,
     MEMORY_MIB_MAX,
     MEMORY_MIB_MIN,
     Desired,
@@ -29,7 +29,7 @@ from formation.core.spec import (
     check_volumes,
     parse_labels,
 )
-from formation.core.units import GIB, MIB, parse_duration_s
+from formation.core.units import MIB, parse_duration_s
 
 _HEALTH_FLAGS = {
     "interval_s": "--health-interval",
@@ -68,7 +68,8 @@ class RequestBuilder:
         self._memory_mib = (
             None if memory is None else size_in_units(memory, "--memory", MIB, "MiB", MEMORY_MIB_MIN, MEMORY_MIB_MAX)
         )
-        self._disk_gib = None if disk is None else size_in_units(disk, "--disk", GIB, "GiB", 1, DISK_GIB_MAX)
+        self._disk_gib = None if disk is None else disk_size_gib(disk, "--disk")
+        self._is_root_growing = disk is not None and self._disk_gib is None
         self._publish, self._local_ports = parse_ports(publish)
         self._no_publish = no_publish
         self._env = env
@@ -110,10 +111,10 @@ class RequestBuilder:
         self.named_volumes = tuple(one.name for one, text in zip(self._volumes, volumes, strict=True) if _is_named(text))
         self._shares = tuple(parse_share(text) for text in shares)
 
-    def size_named_volumes(self, size_gib_of: Callable[[str], int]) -> None:
+    def size_named_volumes(self, find: Callable[[str], Volume]) -> None:
         """Give the named volumes the sizes that they have."""
         self._volumes = tuple(
-            msgspec.structs.replace(one, size_gib=size_gib_of(one.name)) if one.name in self.named_volumes else one
+            find(one.name).mounted_at(one.path, is_read_only=one.is_read_only) if one.name in self.named_volumes else one
             for one in self._volumes
         )
 
@@ -141,6 +142,7 @@ class RequestBuilder:
             "vcpus": self._vcpus,
             "memory_mib": self._memory_mib,
             "disk_gib": self._disk_gib,
+            "is_root_growing": self._is_root_growing or None,
             "publish": self._publish if self._publish or self._local_ports or self._no_publish else None,
             "local_ports": self._local_ports,
             "gpus": self._gpus,
@@ -179,8 +181,8 @@ def parse_volume(text: str) -> VolumeSpec:
     path, _, access = place.partition(":")
     if not name or access not in ("", "ro"):
         raise UsageError(f"--volume: {text[:80]!r} is not a volume", hint="write data=10GiB, or data=10GiB:/var/lib/data:ro")
-    size_gib = size_in_units(size, "--volume", GIB, "GiB", 1, DISK_GIB_MAX) if equals else 1
-    volume = VolumeSpec(name=name, size_gib=size_gib, path=path or f"/mnt/{name}", is_read_only=bool(access))
+    size_gib = disk_size_gib(size, "--volume") if equals else 1
+    volume = VolumeSpec(name=name, **size_fields(size_gib), path=path or f"/mnt/{name}", is_read_only=bool(access))
     check_volumes((volume,))
     return volume
 

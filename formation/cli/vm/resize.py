@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from formation.cli.actions.flags import Name, NoWait, Timeout, size_in_units, vcpu_count
+from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib, size_in_units, vcpu_count
 from formation.cli.actions.lookup import find_vm, label_of
 from formation.cli.actions.named_volumes import named_volumes, volumes_of
+from formation.cli.actions.usage_columns import size_cell
 from formation.cli.actions.vm_columns import VM_FIELDS
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.confirm import is_confirmed
@@ -17,7 +18,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
 from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
-from formation.core.units import GIB, MIB, format_duration, parse_duration_s
+from formation.core.units import MIB, format_duration, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.core.event import Event
@@ -31,13 +32,13 @@ _POLL_INTERVAL_S = 0.1
 _AT_REST = ("pending", "placing", "paused", "unknown")
 
 VolumeName = Annotated[str, typer.Argument(metavar="NAME", help="The volume's name.")]
-VolumeSize = Annotated[str, typer.Argument(metavar="SIZE", help="Size, such as 10GiB.")]
+VolumeSize = Annotated[str, typer.Argument(metavar="SIZE", help="Size, such as 10GiB, or auto to grow as it fills.")]
 MountPath = Annotated[str, typer.Option("--path", metavar="PATH", help="Mount point in the guest. Default: /mnt/NAME.")]
 ReadOnly = Annotated[bool, typer.Option("--read-only", help="Mount the volume read-only.")]
 
 VOLUME_COLUMNS = (
     Column("NAME", lambda row: str(row.get("name", ""))),
-    Column("SIZE", lambda row: f"{row.get('size_gib', '')}GiB"),
+    Column("SIZE", size_cell),
     Column("PATH", lambda row: str(row.get("path", ""))),
     Column("ACCESS", lambda row: "read-only" if row.get("is_read_only") else "read-write"),
 )
@@ -56,7 +57,10 @@ def resize_vm(
     vm: Name,
     cpus: Annotated[int | None, typer.Option("--cpus", "-c", metavar="COUNT", help="Number of vCPUs.")] = None,
     memory: Annotated[str | None, typer.Option("--memory", "-m", metavar="SIZE", help="Memory size, such as 512MiB.")] = None,
-    disk: Annotated[str | None, typer.Option("--disk", "-d", metavar="SIZE", help="Root disk size, such as 10GiB.")] = None,
+    disk: Annotated[
+        str | None,
+        typer.Option("--disk", "-d", metavar="SIZE", help="Root disk size, such as 10GiB, or auto to grow as it fills."),
+    ] = None,
     no_wait: NoWait = False,
     timeout: Timeout = "1m",
 ) -> int:
@@ -64,15 +68,19 @@ def resize_vm(
 
     Changes its vCPUs, memory or root disk. A change that cannot be applied to the running VM takes effect at the next start.
     """
+    from msgspec import UNSET
+
     from formation.core.event import VmResized
-    from formation.core.spec import DISK_GIB_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN
+    from formation.core.spec import MEMORY_MIB_MAX, MEMORY_MIB_MIN
 
     if cpus is None and memory is None and disk is None:
         raise UsageError("no change was specified", hint=f"formation vm resize {vm} --memory 1GiB")
+    disk_gib = 0 if disk is None else disk_size_gib(disk, "--disk")
     event = VmResized(
         vcpus=0 if cpus is None else vcpu_count(cpus),
         memory_mib=0 if memory is None else size_in_units(memory, "--memory", MIB, "MiB", MEMORY_MIB_MIN, MEMORY_MIB_MAX),
-        disk_gib=0 if disk is None else size_in_units(disk, "--disk", GIB, "GiB", 1, DISK_GIB_MAX),
+        disk_gib=disk_gib or 0,
+        is_root_growing=disk_gib is None or UNSET,
     )
     return _change(cli, find_vm(cli, vm), event, no_wait=no_wait, timeout=timeout)
 
@@ -105,7 +113,7 @@ def add_volume(
     vm: Name,
     name: VolumeName,
     size: Annotated[
-        str | None, typer.Argument(metavar="[SIZE]", help="Size, such as 10GiB. Omit it to attach a named volume.")
+        str | None, typer.Argument(metavar="[SIZE]", help="Size, such as 10GiB, or auto. Omit it to attach a named volume.")
     ] = None,
     path: MountPath = "",
     read_only: ReadOnly = False,
@@ -117,6 +125,7 @@ def add_volume(
     A volume is a disk with a file system. It persists across restarts until you remove it or delete the VM. A named volume
     (formation volume create) also outlives the VM.
     """
+    from formation.client.volumes import size_fields
     from formation.core.event import VolumeAdded
     from formation.core.event.volumes import VolumeAttached
     from formation.core.spec import VolumeSpec, check_volumes
@@ -128,7 +137,7 @@ def add_volume(
         if found.get("placement") and not named.vm_id and not no_wait:
             volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
         return _change(cli, found, event, no_wait=no_wait, timeout=timeout)
-    volume = VolumeSpec(name=name, size_gib=volume_size_gib(size), path=path or f"/mnt/{name}", is_read_only=read_only)
+    volume = VolumeSpec(name=name, **size_fields(volume_size_gib(size)), path=path or f"/mnt/{name}", is_read_only=read_only)
     check_volumes((volume,))
     return _change(cli, find_vm(cli, vm), VolumeAdded(volume=volume), no_wait=no_wait, timeout=timeout)
 
@@ -149,10 +158,13 @@ def grow_volume(
 
     Its file system grows with it. Volumes cannot shrink.
     """
+    from formation.client.volumes import size_fields
     from formation.core.event import VolumeGrown
 
+    size_gib, found = volume_size_gib(size), find_vm(cli, vm)
+    has_gib = next((one["size_gib"] for one in found["spec"].get("volumes") or () if one["name"] == name), 1)
     return _change(
-        cli, find_vm(cli, vm), VolumeGrown(name=name, size_gib=volume_size_gib(size)), no_wait=no_wait, timeout=timeout
+        cli, found, VolumeGrown(name=name, **size_fields(size_gib, has_gib=has_gib)), no_wait=no_wait, timeout=timeout
     )
 
 
@@ -186,11 +198,9 @@ def remove_volume(
     return _change(cli, found, VolumeRemoved(name=name), no_wait=no_wait, timeout=timeout)
 
 
-def volume_size_gib(text: str) -> int:
-    """Parse the SIZE argument of a volume."""
-    from formation.core.spec import DISK_GIB_MAX
-
-    return size_in_units(text, "SIZE", GIB, "GiB", 1, DISK_GIB_MAX)
+def volume_size_gib(text: str) -> int | None:
+    """Parse the SIZE argument of a volume; None: it grows as it fills."""
+    return disk_size_gib(text, "SIZE")
 
 
 def _change(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeout: str) -> int:

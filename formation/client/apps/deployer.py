@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import msgspec
+from msgspec import UNSET
 
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.observed import ObservedVm, service_of
@@ -200,7 +201,7 @@ class Deployer:
             case steps.RemoveNetwork():
                 self._remove_network(step.name)
             case steps.CreateVolume():
-                event = VolumeCreated(name=step.name, size_gib=step.size_gib)
+                event = VolumeCreated(name=step.name, size_gib=step.size_gib, is_growing=step.is_growing or UNSET)
                 self._do("", f"created volume {step.name}", lambda: session.submit(event, session.owner))
             case steps.CreateVm():
                 self._create(step)

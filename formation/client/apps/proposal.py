@@ -74,6 +74,7 @@ class AppPlan:
                     "name": name,
                     "action": action,
                     "size_gib": max(sizes.get(name, 0), self.target.volumes.get(name, 0)),
+                    "is_growing": any(name in spec.growing_disks for spec in specs),
                     "origin": origins.get(name, "declared by the image" if self.definition and name in created else ""),
                     "mount": mounted.get(name, ""),
                 }

@@ -108,4 +108,4 @@ def _vm_of(row: dict[str, Any]) -> ObservedVm:
 
 
 def _volume_of(row: dict[str, Any]) -> ObservedVolume:
-    return ObservedVolume(**{field.name: row[field.name] for field in dataclasses.fields(ObservedVolume)})
+    return ObservedVolume(**{field.name: row[field.name] for field in dataclasses.fields(ObservedVolume) if field.name in row})

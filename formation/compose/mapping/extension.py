@@ -172,8 +172,10 @@ SERVICE_OPTIONS = {
     "memory": Option(
         partial(_size, unit=MIB, low=spec.MEMORY_MIB_MIN, high=spec.MEMORY_MIB_MAX), "2GiB", "the VM's memory", True
     ),
-    "disk": Option(_disk_gib, "4GiB", "the root disk, which holds what the service writes outside its volumes", True),
-    "volume_size": Option(_disk_gib, "20GiB", "the size of each volume that has none of its own", True),
+    "disk": Option(
+        _disk_gib, "4GiB", "the root disk, which holds what the service writes outside its volumes; by default it grows", True
+    ),
+    "volume_size": Option(_disk_gib, "20GiB", "the size of each volume that has none of its own; by default they grow", True),
     "gpus": Option(_gpus, "RTX5090:2", "[GPUs](devices.md) by model, or `none`"),
     "mounts": Option(_mounts, "{/media: {share: media}}", "what becomes of [a mount](#data), by its path in the guest"),
     "require": Option(_require, "{region: eu}", "labels that the node must have", True),
@@ -205,7 +207,7 @@ SERVICE_OPTIONS = {
     "time_zone": Option(_time_zone, "Europe/Berlin", "the zone of `schedule` and of `/etc/localtime`", True),
 }
 VOLUME_OPTIONS = {
-    "size": Option(_disk_gib, "50GiB", "the volume's size"),
+    "size": Option(_disk_gib, "50GiB", "the volume's size; by default it grows"),
     "share": Option(lambda node: check_share_name(_text(node), what=_WHAT), "media", "mounts this share in its place"),
 }
 MOUNT_OPTIONS = {

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import UNSET
+
 from formation.compose import names
 from formation.compose.definition import VOLUME_GIB_DEFAULT, CopiedPath, VolumeDefinition
 from formation.compose.load.model import InvalidValueError, Node, Project
@@ -232,8 +234,11 @@ class Storage:
     ) -> bool:
         """Attach a volume to the mount's service, and return whether that is possible."""
         draft = mount.draft
-        size_gib = mount.options.get("size") or size_gib or draft.setting("volume_size", VOLUME_GIB_DEFAULT)
-        volume = VolumeSpec(name=name, size_gib=size_gib, path=mount.target, is_read_only=mount.is_read_only)
+        stated_gib = mount.options.get("size") or size_gib or draft.setting("volume_size")
+        size_gib = stated_gib or VOLUME_GIB_DEFAULT
+        volume = VolumeSpec(
+            name=name, size_gib=size_gib, path=mount.target, is_read_only=mount.is_read_only, is_growing=not stated_gib or UNSET
+        )
         is_directory = not is_file and mount.target not in _IN_MEMORY
         self.uses.append(
             Use(mount=mount, place=place, origin=origin, volume=name, is_copy=is_copy, is_directory=is_directory, spec=volume)

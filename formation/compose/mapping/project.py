@@ -180,6 +180,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         may_start_first=is_stand_in_name_free and order != "stop-first",
         publishes_exposed_ports=draft.node.value_at("network_mode") == "host",
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
+        has_volume_size="volume_size" in draft.settings,
     )
 
 

@@ -110,8 +110,9 @@ def _share(uses: Sequence[Use], server: Draft) -> None:
     root = _root(uses)
     assert root.spec is not None
     name, path = root.spec.name, f"{EXPORTS_DIRECTORY}/{root.spec.name}"
-    size_gib = max(use.spec.size_gib for use in uses if use.spec)
-    volume = replace(root.spec, path=path, size_gib=size_gib, is_read_only=False)
+    # A stated size counts, whichever mount has it.
+    sized = max((use.spec for use in uses if use.spec), key=lambda spec: (not spec.is_growing, spec.size_gib))
+    volume = replace(root.spec, path=path, size_gib=sized.size_gib, is_growing=sized.is_growing, is_read_only=False)
     server.fields["volumes"] = (*server.fields.get("volumes", ()), volume)
     if source := next((each.source for each in root.mount.draft.copied if each.path == root.mount.target), None):
         server.copied.append(CopiedPath(source=source, path=path, is_read_only=False, volume=name))

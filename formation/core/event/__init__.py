@@ -118,7 +118,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
-from formation.core.model.workload.sizing import SIZING_SINCE, Sizing
+from formation.core.model.workload.sizing import Sizing
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
 from formation.core.spec import (
@@ -230,6 +230,12 @@ class VmRequested(Event, frozen=True, kw_only=True):
     secrets: Annotated[str, msgspec.Meta(max_length=71)] = ""
     desired: Desired = Desired.RUNNING
     generation: int = 0
+    is_root_growing: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_root_growing, *(volume.is_growing for volume in self.volumes))
 
     @property
     def spec(self) -> VmSpec:
@@ -260,9 +266,9 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     sizing: Sizing | msgspec.UnsetType = msgspec.UNSET
 
     @property
-    def needed_release(self) -> str:
+    def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return self.since if self.sizing is msgspec.UNSET else SIZING_SINCE
+        return (*super().later_fields, self.sizing)
 
 
 class VmDesired(Event, frozen=True, kw_only=True):
@@ -302,6 +308,13 @@ class VmResized(VmChange, frozen=True, kw_only=True):
     vcpus: Annotated[int, msgspec.Meta(ge=0, le=VCPUS_MAX)] = 0
     memory_mib: Annotated[int, msgspec.Meta(ge=0, le=MEMORY_MIB_MAX)] = 0
     disk_gib: Annotated[int, msgspec.Meta(ge=0, le=DISK_GIB_MAX)] = 0
+    is_root_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: from now on, the root disk grows as it fills."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_root_growing,)
 
 
 class VmUpdated(VmChange, frozen=True, kw_only=True):
@@ -348,6 +361,11 @@ class VolumeAdded(VmChange, frozen=True, kw_only=True):
 
     volume: VolumeSpec
 
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.volume.is_growing,)
+
 
 class VolumeGrown(VmChange, frozen=True, kw_only=True):
     """The owner enlarges a volume."""
@@ -356,6 +374,13 @@ class VolumeGrown(VmChange, frozen=True, kw_only=True):
 
     name: Annotated[str, msgspec.Meta(max_length=63)]
     size_gib: Annotated[int, msgspec.Meta(ge=1, le=DISK_GIB_MAX)]
+    is_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: from now on, it grows as it fills."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_growing,)
 
 
 class VolumeRemoved(VmChange, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from formation.core.grants import Role
+from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmPhase
 
 # A lease below 2 s would expire between renewals. No renewable lease needs more than a month.
@@ -113,7 +114,12 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def needed_release(self) -> str:
         """The oldest release that can decode this event. It is newer than `since` if a later field is set."""
-        return self.since
+        return self.since if all(value is msgspec.UNSET for value in self.later_fields) else SIZING_SINCE
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """The values of the fields that version 0.3.0 has added to a released event."""
+        return ()
 
 
 class VmChange(Event, frozen=True, kw_only=True):

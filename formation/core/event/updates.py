@@ -8,7 +8,6 @@ import msgspec
 
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, VmChange, Writer
 from formation.core.event.vm_status import HolderEvent
-from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.model.workload.trial import REASON_LENGTH_MAX, TrialTimeout
 from formation.core.spec import Definition, PortMap
 
@@ -29,9 +28,9 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
     """The event is void unless the spec has this revision."""
 
     @property
-    def needed_release(self) -> str:
+    def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return self.since if self.definition.sizing is msgspec.UNSET else SIZING_SINCE
+        return (self.definition.sizing,)
 
 
 class VmTrialRequested(VmChange, frozen=True, kw_only=True):

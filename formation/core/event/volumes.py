@@ -36,6 +36,13 @@ class VolumeCreated(VolumeEvent, frozen=True, kw_only=True):
 
     name: Name
     size_gib: SizeGib
+    is_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: it grows as it fills."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_growing,)
 
 
 class VolumeResized(VolumeEvent, frozen=True, kw_only=True):
@@ -45,6 +52,13 @@ class VolumeResized(VolumeEvent, frozen=True, kw_only=True):
 
     volume_id: VolumeId
     size_gib: SizeGib
+    is_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: from now on, it grows as it fills."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_growing,)
 
 
 class VolumeDeleted(VolumeEvent, frozen=True, kw_only=True):
@@ -75,6 +89,8 @@ class RestoredVolume(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     point: PointRef | None = None
     disk_id: DiskId = ""
     used_mib: Annotated[int, msgspec.Meta(ge=0, le=DISK_GIB_MAX * 1024)] = 0
+    is_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: from now on, it grows as it fills."""
 
 
 class VolumesRestored(VolumeEvent, frozen=True, kw_only=True):
@@ -92,6 +108,11 @@ class VolumeAttached(VolumeEvent, frozen=True, kw_only=True):
 
     volume: VolumeSpec
     """A size above the volume's enlarges it."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.volume.is_growing,)
 
 
 class VolumeDetached(VolumeEvent, frozen=True, kw_only=True):

@@ -60,6 +60,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The newest point that contains the volume. It does not expire."""
     is_removed: bool = False
     """The owner has removed the volume. The record stays until its node has deleted the file."""
+    is_growing: bool | msgspec.UnsetType = msgspec.UNSET
+    """See `VolumeSpec`."""
 
     @property
     def release(self) -> Release | None:

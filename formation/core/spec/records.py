@@ -28,6 +28,8 @@ VCPUS_MAX = 128
 MEMORY_MIB_MIN = 128
 MEMORY_MIB_MAX = 256_000
 DISK_GIB_MAX = 65_535
+GROWING_DISK_GIB = 64
+"""The first size of a growing disk's device. It takes 5 MiB, and e2fsck needs 0.2 s for it; both grow with the size."""
 # The lease holder must renew or stop the VM within the lease, and a busy voter can take seconds to respond.
 FAILOVER_S_MIN = 15
 FAILOVER_S_MAX = 86_400
@@ -166,6 +168,8 @@ class VolumeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     path: str
     """The absolute mount point in the guest."""
     is_read_only: bool = False
+    is_growing: bool | UnsetType = UNSET
+    """Whether it grows as it fills, and counts by its data. `size_gib` is then only a minimum. Absent: no."""
 
 
 class SnapshotWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -336,6 +340,18 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The revision at which the owner last chose the VM's disks. Earlier requests for a fresh root do not apply to them."""
     sizing: Sizing | UnsetType = UNSET
     """Absent: as `FIXED`. It is then not encoded at all, because version 0.2.0 rejects unknown fields."""
+    is_root_growing: bool | UnsetType = UNSET
+    """As `VolumeSpec.is_growing`, for the root disk."""
+
+    @property
+    def disk_sizes_gib(self) -> dict[str, int]:
+        """The sizes of the root disk and the volumes, by name."""
+        return {ROOT_DISK: self.disk_gib} | {volume.name: volume.size_gib for volume in self.volumes}
+
+    @property
+    def growing_disks(self) -> tuple[str, ...]:
+        """The names of the disks that grow as they fill."""
+        return (ROOT_DISK,) * bool(self.is_root_growing) + tuple(volume.name for volume in self.volumes if volume.is_growing)
 
     @property
     def effective_sizing(self) -> Sizing:
@@ -364,11 +380,12 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def resources(self) -> Resources:
-        """The VM's size."""
+        """The VM's size. Its growing disks count for 1 GiB together, until its status shows more."""
+        growing = self.growing_disks
         return Resources(
             vcpus=self.vcpus,
             memory_mib=self.memory_mib,
-            disk_gib=self.disk_gib + sum(volume.size_gib for volume in self.volumes),
+            disk_gib=sum(size_gib for name, size_gib in self.disk_sizes_gib.items() if name not in growing) + bool(growing),
             gpus=self.gpus,
             pinned_cpus=self.vcpus if self.cpu_pin else 0,
         )
@@ -380,6 +397,9 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
           is_awake: return what the running guest is entitled to. That is more for a VM without a limit that sleeps when idle.
         """
         size, sizing = self.resources if size is None else size, self.sizing
+        if self.sleep_after_s and self.growing_disks:
+            # A VM that is mostly asleep needs no margin for its disks to grow into.
+            size = msgspec.structs.replace(size, disk_gib=max(0, size.disk_gib - 1))
         if sizing is UNSET:
             return size
         # A guest that is still larger than its spec has reserved all of that.

@@ -42,6 +42,8 @@ class ShownVolume(msgspec.Struct, frozen=True, kw_only=True):
     is_named: bool
     """False: the volume belongs to its VM, and is deleted with it."""
     size_gib: int
+    is_growing: bool = False
+    """Whether it grows as it fills, so that `size_gib` is only a minimum."""
     state: VolumeState
     """See docs/volumes.md."""
     created_ms: int
@@ -119,6 +121,7 @@ class VolumeRecords:
             name=volume.name,
             owner=volume.owner,
             is_named=True,
+            is_growing=bool(volume.is_growing),
             size_gib=volume.size_gib,
             state=state,
             created_ms=volume.created_ms,
@@ -133,6 +136,7 @@ class VolumeRecords:
             name=volume.name,
             owner=vm.owner,
             is_named=False,
+            is_growing=bool(volume.is_growing),
             size_gib=volume.size_gib,
             state="attached",
             created_ms=vm.created_ms,

@@ -9,6 +9,7 @@ from formation.core.event.base import release_of
 from formation.core.model.workload.sizing import SIZING_SINCE
 
 VERSION_HEADER = "Formation-Version"
+_GROWTH_FIELDS = ("is_growing", "is_root_growing")
 
 
 def for_client(answer: Any, version: str) -> Any:
@@ -22,4 +23,5 @@ def _without_sizing(value: Any) -> Any:
     if not isinstance(value, Mapping):
         return value
     is_spec = isinstance(value.get("sizing"), Mapping) and "memory_mib" in value
-    return {name: _without_sizing(each) for name, each in value.items() if not (is_spec and name == "sizing")}
+    kept = {name: each for name, each in value.items() if not (name in _GROWTH_FIELDS and isinstance(each, bool))}
+    return {name: _without_sizing(each) for name, each in kept.items() if not (is_spec and name == "sizing")}

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 from formation.core.model.workload.use import DiskFill, DiskLimit, VmUse
-from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
+from formation.core.spec import ROOT_DISK, VmRecord
 from formation.core.units import format_size
 from formation.node.owner.problem import Problem
 
 
 def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str) -> list[Problem]:
     """Return a problem for each writable disk that is nearly full and cannot grow."""
-    sizes_gib = {ROOT_DISK: vm.spec.disk_gib} | {one.name: one.size_gib for one in vm.spec.volumes if not one.is_read_only}
+    writable = (ROOT_DISK, *(volume.name for volume in vm.spec.volumes if not volume.is_read_only))
     return [
         Problem(
             kind="volume",
             subject=f"{vm.vm_id}/{disk.name}",
             text=_text(vm, disk, node_name),
-            hint=_hint(vm, disk, sizes_gib[disk.name], node_name),
+            hint=_hint(vm, disk, node_name),
             account=vm.owner,
             is_shared=True,
         )
         for disk in (() if use is None else use.disks)
-        if disk.is_nearly_full and disk.name in sizes_gib
+        if disk.is_nearly_full and disk.name in writable
     ]
 
 
@@ -37,12 +37,12 @@ def _text(vm: VmRecord, disk: DiskFill, node_name: str) -> str:
     return f"{subject} is {disk.percent}% full ({format_size(disk.free_bytes)} free){causes[disk.limit]}"
 
 
-def _hint(vm: VmRecord, disk: DiskFill, size_gib: int, node_name: str) -> str:
-    name, size = vm.spec.name, f"{min(2 * size_gib, DISK_GIB_MAX)}GiB"
+def _hint(vm: VmRecord, disk: DiskFill, node_name: str) -> str:
+    name = vm.spec.name
     if disk.limit is DiskLimit.NODE:
         return f"free space on {node_name}, as with formation image prune, or move the VM: formation vm migrate {name}"
     if disk.limit is DiskLimit.ACCOUNT:
         return f"delete data, or ask the operator of {node_name} to run: formation node allow {vm.owner} --disk SIZE"
     if disk.name == ROOT_DISK:
-        return f"formation vm resize {name} --disk {size}"
-    return f"formation vm volume grow {name} {disk.name} {size}"
+        return f"formation vm resize {name} --disk auto"
+    return f"formation vm volume grow {name} {disk.name} auto"

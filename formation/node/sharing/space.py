@@ -22,12 +22,15 @@ POLL_S = 10.0
 async def claim_free_space(settings: NodeSettings, vmm: VmmService) -> None:
     """Run until cancelled. The default capacity follows the free space at start, when the disk may have been full."""
     fill = partial(Reserve(settings.data_dir).fill, segment_size_bytes=SEGMENT_SIZE_BYTES)
-    failure = ""
+    failure, is_first = "", True
     while True:
         try:
             if headroom_bytes(settings.data_dir) >= SEGMENT_SIZE_BYTES:
                 await trio.to_thread.run_sync(fill)
-            vmm.raise_disk_capacity(offered_capacity(settings).disk_gib)
+            vmm.raise_disk_capacity(
+                offered_capacity(settings, stored_bytes=await vmm.stored_bytes()).disk_gib, is_first=is_first
+            )
+            is_first = False
         except (OSError, HostError) as exc:
             if failure != (failure := str(exc)):
                 log.warning("node.reserve_not_filled", error=failure)

@@ -24,7 +24,7 @@ class AccountUsage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     vcpus: int
     memory_mib: int
     disk_mib: int
-    """Root disks and volumes at their full size, plus snapshots and retained disks."""
+    """Root disks and volumes at their stated size or by their data, plus snapshots and retained disks."""
     is_listed: bool
     """Whether the node's policy names the account."""
     limits: Limits | None

@@ -459,7 +459,7 @@ class State:
             cell.owner = owner
         if is_new and isinstance(event, VmSubmitted):
             self._copies.set_head(op.object_id, event.from_point)
-            self.volume_rules.follow_spec(op.object_id)
+            self.volume_rules.follow_spec(op)
         if isinstance(event, NodeAdvertised):
             self.addresses.assign_node(op.node_id)
         if cell.holders is not None and cell.holders.count > HOLDER_COUNT_MAX:
@@ -518,7 +518,7 @@ class State:
                 return self._vms.delete(op)
             case VmChange():
                 void = self._vms.change(op, event)
-                self.volume_rules.follow_spec(op.object_id)
+                self.volume_rules.follow_spec(op)
                 return void
             case VolumeEvent():
                 return self.volume_rules.apply(op, event)

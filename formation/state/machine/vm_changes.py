@@ -140,7 +140,11 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
             _check_growth("the root disk", spec.disk_gib, event.disk_gib or spec.disk_gib)
             # Neither a revert nor a rollback undoes a resize.
             previous = spec.previous and _resized(spec.previous, event)
-            return msgspec.structs.replace(_resized(spec, event), disk_gib=event.disk_gib or spec.disk_gib, previous=previous)
+            root = {
+                "disk_gib": event.disk_gib or spec.disk_gib,
+                "is_root_growing": event.is_root_growing or spec.is_root_growing,
+            }
+            return msgspec.structs.replace(_resized(spec, event), **root, previous=previous)
         case VmRedefined():
             if event.expected_revision not in (None, spec.revision):
                 raise ConflictError(f"{spec.name} was changed by another request meanwhile", hint="try again")
@@ -158,7 +162,7 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
         case VolumeGrown(name=name, size_gib=size_gib):
             volume = _find(spec, name)
             _check_growth(f"volume {name}", volume.size_gib, size_gib)
-            grown = msgspec.structs.replace(volume, size_gib=size_gib)
+            grown = msgspec.structs.replace(volume, size_gib=size_gib, is_growing=event.is_growing or volume.is_growing)
             return msgspec.structs.replace(spec, volumes=tuple(grown if v.name == name else v for v in spec.volumes))
         case VolumeRemoved(name=name):
             _find(spec, name)

@@ -4,6 +4,7 @@
 2. Until the volume is taken, only the node that has its data may hold that VM, and only once the last VM has released it.
 3. Once it is taken, the data is one of the VM's disks, so the release is owed by the node that holds the VM at that time.
 4. Only `volume.deleted` lets a node delete the file.
+5. A growing volume stays one, in its record and in the spec of each VM, because its file is larger than its size.
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
 """
@@ -357,7 +358,7 @@ class VolumeRules:
         """Apply an event that `void_reason` has passed, and return the void reason."""
         match event:
             case VolumeCreated():
-                return self._create(op, op.account, event.name, event.size_gib)
+                return self._create(op, op.account, event.name, event.size_gib, is_growing=event.is_growing)
             case VolumesRestored():
                 return self._restore(op, event.volumes)
             case VolumeAttached() | VolumeDetached() | VolumeKept():
@@ -367,7 +368,8 @@ class VolumeRules:
                 volume = self._volumes.records.get(event.volume_id)
                 return "no such volume" if volume is None else self._apply_report(op, event, volume)
             case VolumeResized():
-                self._volumes.put(replace(self._volumes.records[event.volume_id], size_gib=event.size_gib))
+                volume = self._volumes.records[event.volume_id]
+                self._volumes.put(replace(volume, size_gib=event.size_gib, is_growing=event.is_growing or volume.is_growing))
             case VolumeDeleted():
                 self._put_or_forget(replace(self._volumes.records[event.volume_id], is_removed=True, point=None))
             case VolumeRecovered():
@@ -392,6 +394,7 @@ class VolumeRules:
             volume = self._find_named(owner, restored.name)
             changes = msgspec.structs.asdict(restored) | {
                 "size_gib": max(restored.size_gib, volume.size_gib),
+                "is_growing": restored.is_growing or volume.is_growing,
                 "disk_id": restored.disk_id or release_disk_id(volume.volume_id, op.stamp),
                 "written_ms": max(1, now_ms) if restored.disk_id else 0,
             }
@@ -429,7 +432,7 @@ class VolumeRules:
             void = self._create(op, cell.owner, name, size_gib, vm_id=vm_id, taken_ms=1, node_id=node_id, point=point)
         if not void:
             self._name_volumes(op, cell, (*spec.named_volumes, name))
-            self.follow_spec(vm_id)
+            self.follow_spec(op)
         return void
 
     def _head_with(self, vm_id: str, name: str) -> PointRef | None:
@@ -481,15 +484,23 @@ class VolumeRules:
 
     # --- events of VMs ---
 
-    def follow_spec(self, vm_id: str) -> None:
+    def follow_spec(self, op: ValidatedOp) -> None:
         """Attach the volumes that a VM's spec names, and record their sizes. Call it after a checked creation or change."""
-        if (found := self._vm(vm_id)) is None:
+        if (found := self._vm(vm_id := op.object_id)) is None:
             return
         cell, spec = found
-        for wanted in (volume for volume in spec.volumes if volume.name in spec.named_volumes):
-            volume = self._find_named(cell.owner, wanted.name)
-            if (volume.vm_id, volume.size_gib) != (vm_id, wanted.size_gib):
-                self._volumes.put(replace(volume, vm_id=vm_id, size_gib=wanted.size_gib))
+        mounts = list(spec.volumes)
+        for index, wanted in enumerate(spec.volumes):
+            if wanted.name in spec.named_volumes:
+                volume = self._find_named(cell.owner, wanted.name)
+                mounts[index] = replace(wanted, is_growing=volume.is_growing or wanted.is_growing)
+                if (
+                    after := replace(volume, vm_id=vm_id, size_gib=wanted.size_gib, is_growing=mounts[index].is_growing)
+                ) != volume:
+                    self._volumes.put(after)
+        if tuple(mounts) != spec.volumes:
+            write_spec(cell.fields[""], spec, replace(spec, volumes=tuple(mounts)), op.stamp)
+            self._objects.touch(VM, vm_id, cell)
 
     def follow_deletion(self, op: ValidatedOp) -> None:
         """Detach the volumes of a VM that is about to be deleted."""

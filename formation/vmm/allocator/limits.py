@@ -104,6 +104,16 @@ def policy_violation(
     return over and f"{over}; {fix} {account}"
 
 
+def free_disk_mib(policy: SharingPolicy, account: str, used: Mapping[str, Usage]) -> int | None:
+    """Return how much more disk space a node's policy lets an account use; None if it sets no limit."""
+    if (limits := policy.limits_of(account)) is None:
+        return 0
+    pairs = [(limits, used.get(account, NO_USAGE))]
+    pairs += [] if account in policy.accounts else [(policy.others_total, total_of_others(policy, used))]
+    left = (limit.disk_gib * MIB_PER_GIB - usage.disk_mib for limit, usage in pairs if limit.disk_gib is not None)
+    return min(left, default=None)
+
+
 def _amounts(limits: Limits, used: Usage, growth: Usage) -> Iterator[tuple[Resource, int, int, int]]:
     """Yield (resource, limit, in use, growth) for each limited resource."""
     if limits.vcpus is not None:

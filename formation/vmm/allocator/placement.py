@@ -27,7 +27,7 @@ from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
-from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
+from formation.vmm.allocator.reservations import Reservations, grown_size, migrating_size, parked_at
 from formation.vmm.allocator.restriction import NamedNode, restricted_to
 from formation.vmm.allocator.scoring import (
     Constraints,
@@ -186,7 +186,7 @@ class Placer:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
         if why := self._data_blocker(record):
             return Decision(node_id=None, why=why)
-        nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, record.spec.resources)
+        nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, grown_size(record))
         if why := volume_blocker(self._state.view, record.owner, record.spec, nodes):
             return Decision(node_id=None, why=why)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
@@ -201,12 +201,13 @@ class Placer:
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""
         nodes, promises = self.live_nodes(), self._promises(vm_id)
-        needs = without_stored(self._state.view, owner, spec, spec.resources)
+        record = self._state.view.vm(vm_id)
+        needs = without_stored(self._state.view, owner, spec, spec.resources if record is None else grown_size(record))
         wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
         decision = place(vm_id, spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
         if why := volume_blocker(self._state.view, owner, spec, nodes):
             decision = Decision(node_id=None, why=why)
-        if (record := self._state.view.vm(vm_id)) is not None and (why := self._data_blocker(record)):
+        if record is not None and (why := self._data_blocker(record)):
             decision = Decision(node_id=None, why=why)
         return decision, verdicts(spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
 

@@ -43,5 +43,6 @@ def _where(view: StateView, volume: VolumeRecord) -> str:
 
 def without_stored(view: StateView, owner: str, spec: VmSpec, needs: Resources) -> Resources:
     """Return `needs` less the space of the VM's waiting volumes, which already counts on their node."""
-    stored_gib = sum(min(volume.size_gib, -(-volume.used_mib * MIB // GIB)) for volume in _stored(view, owner, spec))
+    fixed = (volume for volume in _stored(view, owner, spec) if volume.name not in spec.growing_disks)
+    stored_gib = sum(min(volume.size_gib, -(-volume.used_mib * MIB // GIB)) for volume in fixed)
     return msgspec.structs.replace(needs, disk_gib=max(0, needs.disk_gib - stored_gib)) if stored_gib else needs

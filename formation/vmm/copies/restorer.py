@@ -29,7 +29,7 @@ import trio
 from formation.backup.attachment import Attachment, decode_attachment
 from formation.backup.cipher import MissingKeyError
 from formation.backup.keyring import Keyring
-from formation.backup.reader import PointManifest, read_manifest, restore_disk
+from formation.backup.reader import PointManifest, count_data, read_manifest, restore_disk
 from formation.backup.store import ObjectStore
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.event import CopyReported
@@ -47,6 +47,7 @@ from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
+from formation.vmm.disks.growth import charged_gib, is_charged_by_use
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 
@@ -238,7 +239,9 @@ class Restorer:
             sizes = {
                 name: sizes[name] for name in ((only,) if only else self._wanted(record, source, attachment)) if name in sizes
             }
-            reserve(sum(-(-size_bytes // GIB) for size_bytes in sizes.values()))
+            growing = [name for name in sizes if is_charged_by_use(record.spec, name)]
+            loads = await trio.to_thread.run_sync(_count_data, store, keyring, point.root, growing) if growing else {}
+            reserve(charged_gib(record.spec, {name: -(-size_bytes // GIB) for name, size_bytes in sizes.items()}, loads))
             await self._fetch(source, point, job, index_only=False)
             write = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
             async with self._writing:
@@ -356,6 +359,14 @@ def _parse(root: bytes, keyring: Keyring) -> tuple[PointManifest, Attachment]:
     if ROOT_DISK not in sizes or max(sizes.values()) > DISK_GIB_MAX * GIB:
         raise _DamagedPointError("its list of disks is invalid")
     return manifest, attachment
+
+
+def _count_data(store: ObjectStore, keyring: Keyring, root: bytes, names: list[str]) -> dict[str, int]:
+    try:
+        return {name: count_data(store, keyring, root, name) for name in names}
+    except (NotFoundError, DecodeError):
+        # Writing the disks meets the same damage, and repairs or reports it.
+        return {}
 
 
 def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[str, int], folder: Path, job: _Job) -> None:

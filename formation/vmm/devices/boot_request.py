@@ -7,7 +7,7 @@ from formation.core.model.copies import is_automatic
 from formation.core.model.secret import Secrets
 from formation.core.model.workload.guest import ServiceRestart
 from formation.core.model.workload.private import PrivateConfig, private_process
-from formation.core.spec import VmRecord, VmSpec, VolumeSpec
+from formation.core.spec import GROWING_DISK_GIB, VmRecord, VmSpec, VolumeSpec
 from formation.net.service import NicLease
 from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.dependencies import Image
@@ -48,7 +48,8 @@ def boot_request(
         recipe=boot_digest(spec),
         vcpus=(ceiling or spec).vcpus,
         memory_mib=(ceiling or spec).memory_mib,
-        disk_gib=spec.disk_gib,
+        disk_gib=max(spec.disk_gib, GROWING_DISK_GIB if spec.is_root_growing else 0),
+        growing_disks=spec.growing_disks,
         kernel_path=image.kernel_path,
         initrd_paths=image.initrd_paths,
         config_cpio=vm_config_cpio(_guest_config(record.vm_id, spec, nic, secrets), image.manifest),
@@ -109,4 +110,5 @@ def volumes_of(spec: VmSpec) -> tuple[Volume, ...]:
 
 def as_disk(volume: VolumeSpec) -> Volume:
     """Convert a volume for the hypervisor."""
-    return Volume(name=volume.name, size_gib=volume.size_gib, is_read_only=volume.is_read_only)
+    size_gib = max(volume.size_gib, GROWING_DISK_GIB if volume.is_growing else 0)
+    return Volume(name=volume.name, size_gib=size_gib, is_read_only=volume.is_read_only)

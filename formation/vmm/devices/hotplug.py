@@ -139,16 +139,16 @@ async def apply_to_running(
       removed: names of the volumes that the owner removed.
       ceiling: what the guest should see; None: the spec's size.
     """
-    # Only the previous total is known, and a removed volume can hide the growth of another disk.
+    # Only the previous total is known, and a removed or growing disk can hide the growth of another disk.
     goes = _removed_volumes(hypervisor, vm.vm_id, spec, removed)
-    grows = bool(goes) or spec.resources.disk_gib != had.disk_gib
+    grows = bool(goes or spec.growing_disks) or spec.resources.disk_gib != had.disk_gib
     rest = [await drop_removed_volumes(hypervisor, vm.vm_id, spec, vm, removed=removed)]
     if shortfall:
         return HotplugResult(has=had, rest="; ".join(text for text in (*rest, GROWTH_REJECTED + shortfall) if text))
     # Sort by path, so that nested mounts come after their parents.
     rest += [await _add_volume(vm, volume, grows=grows) for volume in sorted(spec.volumes, key=lambda volume: volume.path)]
     if grows:
-        rest.append(await _grow(vm, ROOT_DISK, spec.disk_gib))
+        rest.append("" if spec.is_root_growing else await _grow(vm, ROOT_DISK, spec.disk_gib))
         rest.append(await _try(_run_in_guest(vm, "grow"), "the file systems will grow"))
     # Dedicated CPUs are assigned at boot.
     vcpus = had.vcpus if spec.cpu_pin else (ceiling or spec).vcpus
@@ -173,7 +173,7 @@ async def _add_volume(vm: BootedVm, volume: VolumeSpec, *, grows: bool) -> str:
     missing = await _try(vm.add_disk(as_disk(volume)), f"volume {name} will be attached")
     if missing:
         return missing
-    grown = await _grow(vm, name, volume.size_gib) if grows else ""
+    grown = await _grow(vm, name, volume.size_gib) if grows and not volume.is_growing else ""
     mounted = _run_in_guest(vm, "add", name, volume.path, access_of(volume.is_read_only))
     return "; ".join(filter(None, (grown, await _try(mounted, f"volume {name} will be mounted at {volume.path}"))))
 

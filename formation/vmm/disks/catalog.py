@@ -89,6 +89,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """The generation in which the owner last stopped the VM, until its next boot."""
     was_listening: bool | None = None
     """Whether the last confirmed definition opened its ports; None: this node has not seen it run."""
+    has_overrun: bool = False
+    """Its guest has written beyond its budget, so its disks need the node's permission before the next boot."""
     service: str = ""
     depends_on: tuple[str, ...] = ()
     """For the order in which guests are shut down after the node has stopped, when the state is not loaded."""

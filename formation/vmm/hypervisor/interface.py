@@ -98,6 +98,8 @@ class BootRequest:
     memory_mib: int
     disk_gib: int
     """Size of the root disk, which is created at the first boot."""
+    growing_disks: tuple[str, ...] = ()
+    """The disks that may be larger than their sizes here."""
     kernel_path: Path
     initrd_paths: tuple[Path, ...]
     config_cpio: bytes
@@ -399,6 +401,10 @@ class Hypervisor(Protocol):
         """Return the names of the VM's volumes that have files here, attached or not."""
         ...
 
+    def host_space(self) -> tuple[int, int]:
+        """Return the free and the total bytes of the file system that has the disks. Blocks."""
+        ...
+
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """Measure the VM's disks that have files here, by name. Its guest takes no part. Blocks."""
         ...
@@ -537,6 +543,10 @@ class MissingHypervisor:
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return nothing."""
         return ()
+
+    def host_space(self) -> tuple[int, int]:
+        """Return no space."""
+        return 0, 0
 
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """Return nothing."""

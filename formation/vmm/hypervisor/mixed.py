@@ -165,6 +165,10 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         return self._preferred.volumes(vm_id)
 
+    def host_space(self) -> tuple[int, int]:
+        """See `Hypervisor`."""
+        return self._preferred.host_space()
+
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """See `Hypervisor`."""
         return self._preferred.measure_disks(vm_id)

@@ -7,7 +7,7 @@ change of owner. Each check reserves what it grants before it awaits anything.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -23,8 +23,10 @@ from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, larger
 from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.disks.catalog import DiskCatalog
+from formation.vmm.disks.growth import charged_gib, load_bytes
 from formation.vmm.disks.retained import disk_sizes_gib
-from formation.vmm.hypervisor.hardware import Size
+from formation.vmm.hypervisor.hardware import DiskSpace, Size
+from formation.vmm.hypervisor.process.disk_meter import measure_disks
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
 
@@ -50,13 +52,14 @@ class Admission:
         runtimes: dict[str, RuntimeState],
         catalog: Callable[[], DiskCatalog],
         measure: Callable[[str], Awaitable[int]],
+        measure_disks: Callable[[str], Mapping[str, DiskSpace]] = lambda _: {},
     ) -> None:
         self._node_id = node_id
         self._reservations = reservations
         self._ledger = ledger
         self._runtimes = runtimes
         self._catalog = catalog
-        self._measure = measure
+        self._measure, self._measure_disks = measure, measure_disks
 
     def granted(self, record: VmRecord) -> Resources:
         """Return what a VM may use without another check. This survives a reboot of the host, because the status does."""
@@ -72,7 +75,8 @@ class Admission:
     def grant(self, record: VmRecord, needs: Resources) -> str:
         """Reserve `needs` for a VM. Returns why that is not possible; empty if it is reserved."""
         # Files that are already here need no permission.
-        on_disk_gib = sum(disk_sizes_gib(self._ledger.folder / record.vm_id).values())
+        sizes = {} if self._catalog().get(record.vm_id).has_overrun else disk_sizes_gib(self._ledger.folder / record.vm_id)
+        on_disk_gib = charged_gib(record.spec, sizes, self._loads(record))
         had = larger(self.granted(record), msgspec.structs.replace(NOTHING, disk_gib=on_disk_gib))
         shortfall = self._reservations.shortfall(record, had=had, needs=needs)
         if not shortfall:
@@ -111,16 +115,34 @@ class Admission:
     def size_of(self, record: VmRecord, *, incoming: Path | None = None) -> Resources:
         """Return the resources in a VM's spec, with the real size of disks that are larger or that the spec lacks.
 
+        Growing disks count by their data.
+
         Args:
           incoming: a snapshot or a retained set whose disks the VM is about to get. They may be of a larger VM.
         """
         spec, removed = record.spec, self._catalog().get(record.vm_id).volumes.removed
-        sizes = Counter({ROOT_DISK: spec.disk_gib} | {volume.name: volume.size_gib for volume in spec.volumes})
+        sizes = Counter(spec.disk_sizes_gib)
         own = disk_sizes_gib(self._ledger.folder / record.vm_id)
         sizes |= Counter({name: size_gib for name, size_gib in own.items() if name not in removed})
         if incoming is not None:
             sizes |= Counter(disk_sizes_gib(incoming))
-        return msgspec.structs.replace(spec.resources, disk_gib=sizes.total())
+        return msgspec.structs.replace(spec.resources, disk_gib=charged_gib(spec, sizes, self._loads(record, incoming)))
+
+    def _loads(self, record: VmRecord, incoming: Path | None = None) -> dict[str, int]:
+        if not record.spec.growing_disks:
+            return {}
+        disks = {**self._measure_disks(record.vm_id), **({} if incoming is None else measure_disks(incoming))}
+        return {name: load_bytes(disk) for name, disk in disks.items()}
+
+    def held_disk_gib(self, record: VmRecord) -> int:
+        """Return the disk space that a VM holds."""
+        return self._reservations.held(record).disk_gib
+
+    def hold_disk(self, record: VmRecord, disk_gib: int) -> None:
+        """Change the disk space that a VM with growing disks holds, within its budget. Less applies once it is reported."""
+        runtime = self._runtime(record)
+        if runtime.granted is not None or disk_gib > self.held_disk_gib(record):
+            runtime.granted = msgspec.structs.replace(runtime.granted or self.granted(record), disk_gib=disk_gib)
 
     def ceiling(self, record: VmRecord) -> Size:
         """Return the vCPUs and memory that a VM's guest sees on this node."""

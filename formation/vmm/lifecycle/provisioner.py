@@ -163,6 +163,8 @@ class Provisioner:
         record, rest = self._admission.grant_boot(record, incoming=incoming)
         spec = record.spec
         retention = self._observer.retention
+        if (entry := retention.catalog.get(record.vm_id)).has_overrun:
+            await retention.catalog.put(record.vm_id, msgspec.structs.replace(entry, has_overrun=False))
         if retention.head_to_restore(record) is not None:
             raise UnavailableError("the VM's disks must be restored first")
         if spec.copies is not None and not (retention.has_disks(record.vm_id) or self._state.status().is_level):

@@ -27,7 +27,7 @@ from formation.core.event import (
 )
 from formation.core.ids import NodeId
 from formation.core.model.workload.reasons import LAPSED_REASON
-from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.spec import Desired, Resources, VmPhase, VmRecord
 from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.scoring import fits
@@ -87,8 +87,13 @@ class StatusReporter:
             return
         granted = msgspec.structs.replace(record.spec.resources, disk_gib=status.has.disk_gib)
         if not fits(status.has, granted):
-            kept = {name: getattr(status, name) for name in ("generation", "reason", "revision", "rest", "snapshots", "unkept")}
-            self.report_nowait(VmFitted(**kept, trace_id=record.trace_id, has=granted), record.vm_id)
+            self.report_size(record, granted)
+
+    def report_size(self, record: VmRecord, has: Resources) -> None:
+        """Change only the size in a VM's status. Raises `ReportError`."""
+        status = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        kept = {name: getattr(status, name) for name in ("generation", "reason", "revision", "rest", "snapshots", "unkept")}
+        self.report_nowait(VmFitted(**kept, trace_id=record.trace_id, has=has), record.vm_id)
 
     def report_local_ports(self, record: VmRecord) -> None:
         """Report the VM's ports on the loopback address, if they have changed. Raises `ReportError`."""

@@ -30,7 +30,7 @@ from formation.net.rotation.announcer import Announcer
 from formation.net.service import NetService
 from formation.p2p.transport import TaskStatus
 from formation.vmm.allocator.autoscaler import Scaler
-from formation.vmm.allocator.limits import NO_USAGE, Usage, policy_violation
+from formation.vmm.allocator.limits import NO_USAGE, Usage, free_disk_mib, policy_violation
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.placement import OTHER_HYPERVISOR_LABEL, Placer
 from formation.vmm.allocator.reservations import Reservations
@@ -69,6 +69,7 @@ from formation.vmm.plan import Goal
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SECRETS_FOLDER, SecretStore
 from formation.vmm.service.conditions import Conditions
+from formation.vmm.service.disk_grower import DiskGrower
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
@@ -203,6 +204,7 @@ class VmmService:
             runtimes=self._runtimes,
             catalog=lambda: self._observer.retention.catalog,
             measure=lambda vm_id: self.disks.used_bytes(vm_id),
+            measure_disks=hypervisor.measure_disks,
         )
         self._places = Placer(
             node_id=node_id,
@@ -274,6 +276,7 @@ class VmmService:
             streams=streams,
             hypervisor=hypervisor,
             running=self._observer.running,
+            room_of=lambda vm_id: self._grower.rooms.get(vm_id),
             is_live=is_live,
         )
         """What the cluster's VMs really use."""
@@ -331,6 +334,11 @@ class VmmService:
                 spawn=self._workers.spawn,
             ),
         )
+        self._grower: DiskGrower = DiskGrower(
+            context,
+            capacity=lambda: (self._free(node_id).disk_gib, self.capacity.disk_gib),
+            account_free_mib=lambda owner: free_disk_mib(self.sharing.current.policy, owner, self.reservations.usage(node_id)),
+        )
         self.deadlines: GuardDeadlines = GuardDeadlines(context)
         self._pressure: PressureMonitor = PressureMonitor(
             context, read_host=read_host_memory, offer_mib=capacity.memory_mib, policy=lambda: self.sharing.current.policy
@@ -378,6 +386,7 @@ class VmmService:
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
                 nursery.start_soon(self.uses.run)
+                nursery.start_soon(self._grower.run)
                 nursery.start_soon(self._spread_new_secrets)
                 task_status.started(None)
                 while True:
@@ -408,9 +417,18 @@ class VmmService:
         used_gib = self._retained_gib + self.copies.stores.charged_bytes // GIB
         return msgspec.structs.replace(self._capacity, disk_gib=max(0, self._capacity.disk_gib - used_gib))
 
-    def raise_disk_capacity(self, disk_gib: int) -> None:
+    async def stored_bytes(self) -> int:
+        """Return the space that VMs, retained disks and copies take, all of which counts against the capacity."""
+
+        def measure() -> int:
+            vms = map(self._hypervisor.measure_disks, self._hypervisor.inventory())
+            return sum(disk.stored_bytes for disks in vms for disk in disks.values())
+
+        return await trio.to_thread.run_sync(measure) + await self.disks.retained_bytes() + self.copies.stores.charged_bytes
+
+    def raise_disk_capacity(self, disk_gib: int, *, is_first: bool = False) -> None:
         """Offer this much disk space, if it is clearly more than before."""
-        if disk_gib > self._capacity.disk_gib * CAPACITY_STEP_FACTOR:
+        if disk_gib > self._capacity.disk_gib * (1 if is_first else CAPACITY_STEP_FACTOR):
             self._capacity = msgspec.structs.replace(self._capacity, disk_gib=disk_gib)
 
     @property

@@ -18,7 +18,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError
 from formation.core.event.base import release_of
 from formation.core.ids import NodeId
-from formation.core.model.workload.use import DISK_COUNT_MAX, DiskFill, VmUse
+from formation.core.model.workload.use import DISK_COUNT_MAX, DiskFill, DiskLimit, VmUse
 from formation.core.spec import VmRecord
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.catalog import disks_of
@@ -53,6 +53,7 @@ class Uses:
 
     Args:
       running: returns this node's VMs that have a process or are saved, by id.
+      room_of: returns what a local VM's growing disks can still take, and what limits them.
     """
 
     def __init__(
@@ -63,10 +64,12 @@ class Uses:
         streams: Streams,
         hypervisor: Hypervisor,
         running: Callable[[], Mapping[str, BootedVm]],
+        room_of: Callable[[str], tuple[int, DiskLimit] | None],
         is_live: Callable[[NodeId], bool],
     ) -> None:
         self._node_id, self._state, self._streams = node_id, state, streams
         self._hypervisor, self._running, self._is_live = hypervisor, running, is_live
+        self._room_of = room_of
         self._own: dict[str, VmUse] = {}
         self._cpu: dict[BootedVm, tuple[float, float]] = {}
         """Process -> its CPU seconds, and when they were read."""
@@ -108,7 +111,8 @@ class Uses:
                 self._cpu[vm] = usage.cpu_s, now_s
                 if vm in before and now_s > before[vm][1]:
                     cpu_percent = max(0, round(100 * (usage.cpu_s - before[vm][0]) / (now_s - before[vm][1])))
-            fills = [_fill(name, space) for name, space in disks.items() if name in disks_of(record.spec)]
+            rooms = dict.fromkeys(record.spec.growing_disks, self._room_of(record.vm_id) or (None, DiskLimit.NODE))
+            fills = [_fill(name, space, *rooms.get(name, ())) for name, space in disks.items() if name in disks_of(record.spec)]
             memory_bytes = 0 if usage is None else usage.memory_bytes
             self._own[record.vm_id] = VmUse(
                 cpu_percent=cpu_percent, memory_bytes=memory_bytes, disks=tuple(fills[:DISK_COUNT_MAX])
@@ -147,12 +151,13 @@ def _footprint(vm: BootedVm | None) -> HostUsage | None:
     return None
 
 
-def _fill(name: str, space: DiskSpace) -> DiskFill:
+def _fill(name: str, space: DiskSpace, room_bytes: int | None = None, limit: DiskLimit = DiskLimit.SIZE) -> DiskFill:
     inside = space.inside
     return DiskFill(
         name=name,
         used_bytes=inside.used_bytes,
-        free_bytes=inside.free_bytes,
+        free_bytes=inside.free_bytes if room_bytes is None else room_bytes,
+        limit=limit,
         stored_bytes=space.stored_bytes,
         inode_percent=100 * inside.used_inode_count // max(1, inside.used_inode_count + inside.free_inode_count),
     )

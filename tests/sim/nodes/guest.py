@@ -10,9 +10,10 @@
 
 import msgspec
 
+from formation.backup.ext4.space import BLOCK_SIZE_BYTES, KERNEL_RESERVE_BLOCKS
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import AGENT_PROGRAM, OVERDUE_PROGRAM
-from formation.vmm.guest import activity
+from formation.vmm.guest import activity, disk_cap
 
 HEALTH_PROGRAM = "check-health"
 PORT = 80
@@ -42,6 +43,8 @@ class Guest(msgspec.Struct, kw_only=True):
     """Whether it has given its node a reason to stop it."""
     problem: str = ""
     exit_status: int | None = None
+    reserved_bytes: dict[str, int] = {}
+    """Disk -> what its node has told it to leave empty."""
 
     @classmethod
     def boot(cls, request):
@@ -110,5 +113,8 @@ class Guest(msgspec.Struct, kw_only=True):
             return int(not self.is_listening), b""
         if arguments == activity.PROGRAM:
             return 0, b"eth0: 0 %d\nIp: 1 64 %d\n" % (self.request_count, self.request_count)
+        if arguments[: len(disk_cap.CAP)] == disk_cap.CAP:
+            pairs = zip(*[iter(arguments[len(disk_cap.CAP) :])] * 2, strict=True)
+            self.reserved_bytes |= {name: (int(blocks) - KERNEL_RESERVE_BLOCKS) * BLOCK_SIZE_BYTES for name, blocks in pairs}
         self.is_overdue |= arguments == OVERDUE_PROGRAM
         return 0, b""

@@ -18,6 +18,7 @@ from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.plan import Plan
+from tests.sim.nodes.runaway import maybe_run_away
 from tests.sim.nodes.stale_survivor import maybe_recover_from_stale_state
 from tests.sim.nodes.system import RUNNING_AS, simulated_system
 from tests.sim.nodes.user import User
@@ -121,6 +122,7 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    await maybe_run_away(world)
     await maybe_damage_store(world, user)
     await maybe_lose_first(world, user)
     world.checks.check_disks()

@@ -9,6 +9,8 @@ import time
 from base64 import b64decode
 from contextlib import ExitStack
 
+from msgspec import UNSET
+
 from formation.backup.target.location import Access
 from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
@@ -155,6 +157,7 @@ class Restore:
         return RestoredVolume(
             name=volume.name,
             size_gib=volume.size_gib,
+            is_growing=volume.is_growing or UNSET,
             node_id=self._plan.homes[volume.name],
             only_on=next((spec.only_on for spec in users), ()),
             point=point,

@@ -74,6 +74,8 @@ def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
         yield f"sleep {f'after {after_s} s' if after_s else 'off'}", VmSleepSet(sleep_after_s=after_s)
     if wanted.disk_gib > has.disk_gib:
         yield f"root disk {has.disk_gib}GiB -> {wanted.disk_gib}GiB", VmResized(disk_gib=wanted.disk_gib)
+    if wanted.is_root_growing and not has.is_root_growing:
+        yield "root disk grows as needed", VmResized(is_root_growing=True)
     for name in wanted.networks:
         if name not in has.networks:
             yield f"joins network {name}", NetworkAttached(name=name)

@@ -120,6 +120,7 @@ class ObservedVolume:
     is_node_up: bool = True
     used_mib: int = 0
     written_ms: int = 0
+    is_growing: bool = False
 
     @property
     def is_recreated(self) -> bool:

@@ -64,7 +64,12 @@ def plan_release(
     early = [vm for vm in surplus if removes_first or _is_in_the_way(vm, wanted)]
     first: list[Step] = [CreateNetwork(name) for name in missing_networks(target, observed)]
     first += [AdoptVolumes(vm.spec.name, vm.record.vm_id) for vm in adopted]
-    first += [CreateVolume(name, size_gib) for name, size_gib in target.volumes.items() if name not in observed.volumes]
+    growing = {volume.name for spec in wanted.values() for volume in spec.volumes if volume.is_growing}
+    first += [
+        CreateVolume(name, size_gib, name in growing)
+        for name, size_gib in target.volumes.items()
+        if name not in observed.volumes
+    ]
     remaining = {name: vm for name, vm in observed.vms.items() if vm not in early}
     for vm in removal_order(observed.members()):
         if volume := _lost_shared_volume(vm, target, observed):

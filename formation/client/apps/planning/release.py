@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.client.vm_request import request_event, request_of
+from formation.client.vms.growing_disks import UNSTATED_DISK_GIB
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease
 from formation.core.errors import UsageError
@@ -78,6 +80,8 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         fields["apart"] = fields.get("apart") or (scaling.service if has_fixed_port else "")
     try:
         spec = request_of(image, **fields).spec
+        if "disk_gib" not in fields and spec.disk_gib == UNSTATED_DISK_GIB:
+            spec = replace(spec, is_root_growing=True)
         # The guest unpacks the layer of copied files onto its root disk.
         spec = replace(spec, disk_gib=spec.disk_gib + round(resolved.copied_size_bytes / GIB + 0.4))
         check_vm_spec(replicas_of(spec)[-1])
@@ -139,5 +143,8 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
             )
         covered.append(path)
         yield VolumeSpec(
-            name=anonymous_volume_name(fields["app"].app, service.name, path), size_gib=service.volume_size_gib, path=path
+            name=anonymous_volume_name(fields["app"].app, service.name, path),
+            size_gib=service.volume_size_gib,
+            path=path,
+            is_growing=not service.has_volume_size or UNSET,
         )

@@ -113,7 +113,7 @@ class ServicePlanner:
         for volume in spec.volumes:
             found = self._observed.volumes.get(volume.name) if volume.name in spec.named_volumes else None
             is_own = volume.name in self._target.volumes
-            if found is not None and is_own and found.size_gib > volume.size_gib:
+            if found is not None and is_own and found.size_gib > volume.size_gib and not found.is_growing:
                 self.notes.append(f"volume {volume.name} keeps its {found.size_gib}GiB, because volumes do not shrink")
             keeps_size = found is not None and (not is_own or found.size_gib > volume.size_gib)
             volumes.append(replace(volume, size_gib=found.size_gib) if found is not None and keeps_size else volume)

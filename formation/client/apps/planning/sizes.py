@@ -1,7 +1,7 @@
-"""Decides which services get the `Sizing` of their files. Pure.
+"""Decides which services get the `Sizing` and the growing disks of their files. Pure.
 
 A VM that was created without one keeps its fixed size, so an upgrade restarts nothing. It gets one when its file changes that
-size, or when it is recreated.
+size, or when it is recreated. So does its root disk, while a volume stays as it is until its owner lets it grow.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from formation.client.apps.planning.observed import Observed
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.sizing import FIXED, SIZING_SINCE
-from formation.core.spec import VmSpec
+from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.units import format_names
 
 # Version 0.2.0 gave one of these to a service without a limit, depending on its image.
@@ -26,9 +26,15 @@ def with_usable_sizes(
     services: Sequence[ServiceRelease], observed: Observed, *, recreated: Collection[str]
 ) -> tuple[list[ServiceRelease], list[str]]:
     """Return the services with the sizes that they get, and notes on those that differ from their files."""
-    found, fixed = [], []
-    for service in services:
-        has = next((vm.spec for vm in observed.members(service.name) if not vm.spec.stands_in_for), None)
+    found, fixed, notes = [], [], []
+    for written in services:
+        has = next((vm.spec for vm in observed.members(written.name) if not vm.spec.stands_in_for), None)
+        service = replace(written, spec=_with_real_growth(written.spec, has, observed, is_recreated=written.name in recreated))
+        notes += [
+            f"{'the root disk' if name == ROOT_DISK else f'volume {name}'} of {written.name} keeps growing beyond its size"
+            for name in service.spec.growing_disks
+            if name not in written.spec.growing_disks
+        ]
         kept = None if has is None else _with_fixed_size(service.spec, has)
         if observed.nodes_without_sizing:
             kept = kept or replace(service.spec, sizing=UNSET)
@@ -37,12 +43,29 @@ def with_usable_sizes(
         found.append(service if kept is None else replace(service, spec=kept))
         fixed += [service.name] if kept is not None and service.spec.effective_sizing != FIXED else []
     if not fixed:
-        return found, []
+        return found, notes
     names = format_names(fixed, count_max=_NAMED_COUNT_MAX)
     if older := observed.nodes_without_sizing:
         nodes = format_names(older, count_max=_NAMED_COUNT_MAX)
-        return found, [f"the size of {names} is fixed until {nodes} runs version {SIZING_SINCE}; x-formation.memory sets it"]
-    return found, [f"the size of {names} stays fixed; to let it follow the file and its use: formation up --force-recreate"]
+        return found, [
+            *notes,
+            f"the size of {names} is fixed until {nodes} runs version {SIZING_SINCE}; x-formation.memory sets it",
+        ]
+    return found, [
+        *notes,
+        f"the size of {names} stays fixed; to let it follow the file and its use: formation up --force-recreate",
+    ]
+
+
+def _with_real_growth(wanted: VmSpec, has: VmSpec | None, observed: Observed, *, is_recreated: bool) -> VmSpec:
+    """Return the spec with the disks that exist as they are. The file decides whether a new one grows."""
+    may_grow, own = not observed.nodes_without_sizing, {volume.name: volume for volume in (has.volumes if has else ())}
+    volumes = []
+    for volume in wanted.volumes:
+        found = observed.volumes.get(volume.name) if volume.name in wanted.named_volumes else own.get(volume.name)
+        volumes.append(replace(volume, is_growing=(found.is_growing if found else may_grow and volume.is_growing) or UNSET))
+    is_root_growing = (has and has.is_root_growing) or ((has is None or is_recreated) and may_grow and wanted.is_root_growing)
+    return replace(wanted, volumes=tuple(volumes), is_root_growing=bool(is_root_growing) or UNSET)
 
 
 def _with_fixed_size(wanted: VmSpec, has: VmSpec) -> VmSpec | None:

@@ -32,6 +32,7 @@ class CreateVolume:
 
     name: str
     size_gib: int
+    is_growing: bool = False
 
 
 @dataclass(frozen=True, slots=True)

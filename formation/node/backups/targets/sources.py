@@ -97,7 +97,7 @@ class Sources:
         backups = None if ref is None else self._reads.state.view.backup_set(ref.set_id)
         if ref is None or backups is None or backups.owner != volume.owner or (point := backups.point(ref.number)) is None:
             return None
-        return SavedVolume.of(volume.name, volume.size_gib, backups, point)
+        return SavedVolume.of(volume, backups, point)
 
     async def secrets(self, owner: str, service: ServiceRelease) -> tuple[bytes, ...]:
         """Return a service's secrets, sealed to each of the owner's keys."""

@@ -38,6 +38,10 @@ enum {
     SECTOR_SIZE = 512,
     /* Blocks that were freed without `discard`, or just before a power cut, are trimmed once the service has started. */
     TRIM_DELAY_S = 60,
+    GROUP_SIZE = 128 * 1024 * 1024,
+    DESCRIPTOR_SIZE = 64,
+    META_BG = 0x10,
+    BLOCK_UNINIT = 2,
 };
 
 #define LIST "/run/formation/formation/vm/volumes"
@@ -164,11 +168,18 @@ static int remove_disk(const char *name) {
     return 0;
 }
 
+/* Groups that were never used are skipped. They are most of a growing disk, and each would take memory, and be copied again. */
 static void trim(const char *device, const char *path) {
-    (void)device;
-    int fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    if (fd < 0) return;
-    ioctl(fd, TRIM, (uint64_t[]){0, UINT64_MAX, 0});
+    unsigned char super[1024], group[DESCRIPTOR_SIZE];
+    int fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC), disk = open(device, O_RDONLY | O_CLOEXEC);
+    /* Blocks of 4 KiB, and one table of descriptors: Documentation/filesystems/ext4/super.rst in Linux. */
+    bool is_usual = pread(disk, super, sizeof super, 1024) == sizeof super && super[0x18] == 2 && !(super[0x60] & META_BG) &&
+                    super[0xFE] == DESCRIPTOR_SIZE;
+    if (!is_usual) ioctl(fd, TRIM, (uint64_t[]){0, UINT64_MAX, 0});
+    uint64_t count = is_usual ? lseek(disk, 0, SEEK_END) / GROUP_SIZE : 0;
+    for (uint64_t index = 0; index < count && pread(disk, group, sizeof group, 4096 + index * sizeof group) > 0; index++)
+        if (!(group[0x12] & BLOCK_UNINIT) && ioctl(fd, TRIM, (uint64_t[]){index * GROUP_SIZE, GROUP_SIZE, 0})) break;
+    close(disk);
     close(fd);
 }
 

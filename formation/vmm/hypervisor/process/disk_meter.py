@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -11,9 +12,15 @@ from formation.backup.ext4.space import FileSystemSpace, read_space
 from formation.core.errors import HostError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace
 from formation.vmm.hypervisor.process.disk_files import DiskFile
+from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import volume_names_in
 
 _STAT_BLOCK_SIZE_BYTES = 512
+# More disks than a node has.
+_MEASURED_COUNT_MAX = 4096
+
+_measured: dict[tuple[Path, str], tuple[tuple[int, ...], DiskSpace]] = {}
+"""The last measurement of each disk, which holds until its file changes."""
 
 
 def measure_disks(folder: Path) -> dict[str, DiskSpace]:
@@ -21,11 +28,31 @@ def measure_disks(folder: Path) -> dict[str, DiskSpace]:
     found = {}
     with suppress(OSError):
         for name in (ROOT_DISK, *volume_names_in(folder)):
-            with suppress(OSError, HostError), closing(DiskFile.open(folder, name)) as file:
-                stored_bytes = os.fstat(file.fd).st_blocks * _STAT_BLOCK_SIZE_BYTES
-                inside = read_space(partial(os.pread, file.fd)) or _estimate(file.size_bytes, stored_bytes)
-                found[name] = DiskSpace(size_bytes=file.size_bytes, stored_bytes=stored_bytes, inside=inside)
+            with suppress(OSError, HostError):
+                status = (folder / disk_file(name)).lstat()
+                stamp = (status.st_ino, status.st_size, status.st_blocks, status.st_ctime_ns)
+                known = _measured.get((folder, name))
+                found[name] = known[1] if known is not None and known[0] == stamp else _measure(folder, name)
+                if len(_measured) >= _MEASURED_COUNT_MAX:
+                    _measured.clear()
+                _measured[folder, name] = stamp, found[name]
     return found
+
+
+def measure_host(folder: Path) -> tuple[int, int]:
+    """Return the free and the total bytes of a directory's file system; zeros if it cannot be read."""
+    try:
+        usage = shutil.disk_usage(folder)
+    except OSError:
+        return 0, 0
+    return usage.free, usage.total
+
+
+def _measure(folder: Path, name: str) -> DiskSpace:
+    with closing(DiskFile.open(folder, name)) as file:
+        stored_bytes = os.fstat(file.fd).st_blocks * _STAT_BLOCK_SIZE_BYTES
+        inside = read_space(partial(os.pread, file.fd)) or _estimate(file.size_bytes, stored_bytes)
+        return DiskSpace(size_bytes=file.size_bytes, stored_bytes=stored_bytes, inside=inside)
 
 
 def _estimate(size_bytes: int, stored_bytes: int) -> FileSystemSpace:

@@ -29,7 +29,7 @@ from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Qu
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
-from formation.vmm.hypervisor.process.disk_meter import measure_disks
+from formation.vmm.hypervisor.process.disk_meter import measure_disks, measure_host
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.layout import DISK_FILE
@@ -249,6 +249,10 @@ class ProcessHypervisor(Generic[V]):
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """See `Hypervisor`."""
         return VmDirectory(self._root, vm_id).volume_names()
+
+    def host_space(self) -> tuple[int, int]:
+        """See `Hypervisor`."""
+        return measure_host(self._root)
 
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """See `Hypervisor`."""

@@ -24,6 +24,7 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
 from formation.core.files.atomic_write import disk_errors
+from formation.core.spec import DISK_GIB_MAX
 from formation.core.units import GIB, format_size
 from formation.p2p.transport import ByteStream
 from formation.vmm.guest.exit_reason import printable
@@ -188,6 +189,7 @@ class ProcessArrival(ABC, Generic[V]):
 def check_disks(sizes_bytes: Mapping[str, int], request: BootRequest) -> None:
     """Raise `ConflictError` if an incoming disk is not in the VM's spec, or is larger than specified."""
     allowed = {ROOT_DISK: request.disk_gib, **{volume.name: volume.size_gib for volume in request.volumes}}
+    allowed |= dict.fromkeys(request.growing_disks, DISK_GIB_MAX)
     for name, size_bytes in sizes_bytes.items():
         if size_bytes > allowed.get(name, 0) * GIB:
             raise ConflictError(

@@ -45,6 +45,7 @@ from formation.core.files.formats import encode_file, read_file
 from formation.core.files.reserve import is_out_of_space
 from formation.core.ids import check_label, is_vm_id
 from formation.core.linux.packages import install_hint
+from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE, SHUTDOWN_FILE
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
@@ -72,7 +73,9 @@ _LEASE_S_MAX = 100 * 365 * 24 * 3600.0
 MAKE_DISK_DEADLINE_S = 60.0
 # Limit of an ext4 label.
 LABEL_LENGTH_MAX = 16
-# No blocks are reserved for root, and the guest zeroes the inode tables lazily.
+# The journal of a growing disk, which ends up on the host and in each copy. The default would be 512 MiB.
+_SMALL_JOURNAL = ("-J", "size=64")
+# No blocks are reserved for root. `discard` tells mke2fs that the file has only zeros, so the guest need not clear its tables.
 _MAKE_DISK = (
     "mke2fs",
     "-q",
@@ -82,7 +85,7 @@ _MAKE_DISK = (
     "-m",
     "0",
     "-E",
-    "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+    "lazy_itable_init=1,lazy_journal_init=1,discard",
 )
 
 
@@ -168,8 +171,15 @@ class VmDirectory:
         try:
             with temporary.open("wb") as file:
                 file.truncate(disk_gib * GIB)
+            label = "formation" if name == ROOT_DISK else name[:LABEL_LENGTH_MAX]
             done = subprocess.run(
-                [*_MAKE_DISK, "-L", "formation" if name == ROOT_DISK else name[:LABEL_LENGTH_MAX], str(temporary.absolute())],
+                [
+                    *_MAKE_DISK,
+                    *(_SMALL_JOURNAL if disk_gib == GROWING_DISK_GIB else ()),
+                    "-L",
+                    label,
+                    str(temporary.absolute()),
+                ],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 timeout=MAKE_DISK_DEADLINE_S,

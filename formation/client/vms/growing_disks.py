@@ -1,0 +1,25 @@
+"""Lets the disks of a new VM grow if nobody has stated their size, and every member can do that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from formation.client.vms.copy_policy import nodes_older_than
+from formation.core.event import VmRequested
+from formation.core.model.workload.sizing import SIZING_SINCE
+
+UNSTATED_DISK_GIB = 1
+"""An image records this if it has no `DISK`."""
+
+
+def with_growing_root(request: VmRequested, nodes: Iterable[Mapping[str, Any]]) -> VmRequested:
+    """Return a request whose root disk grows, unless its image states a size. Call it if the user has stated none.
+
+    Args:
+      nodes: the API's records of the members.
+    """
+    is_fixed = request.disk_gib != UNSTATED_DISK_GIB or nodes_older_than(SIZING_SINCE, nodes)
+    return request if is_fixed else replace(request, is_root_growing=True)

@@ -1,0 +1,59 @@
+"""The rules of growing disks."""
+
+import pytest
+
+from formation.backup.ext4.space import FileSystemSpace
+from formation.core.spec import VmSpec, VolumeSpec
+from formation.core.units import GIB, MIB
+from formation.vmm.disks import growth
+from formation.vmm.hypervisor.hardware import DiskSpace
+
+VOLUMES = (VolumeSpec(name="fixed", size_gib=5, path="/a"), VolumeSpec(name="data", size_gib=4, path="/b", is_growing=True))
+SPEC = VmSpec(name="db", image="", image_name="", vcpus=1, memory_mib=128, disk_gib=1, is_root_growing=True, volumes=VOLUMES)
+
+
+def disk(used_gib, *, stored_gib=0, inode_count=0):
+    used_bytes = int(used_gib * GIB)
+    inside = FileSystemSpace(
+        used_bytes=used_bytes, free_bytes=63 * GIB - used_bytes, used_inode_count=inode_count, free_inode_count=1
+    )
+    return DiskSpace(size_bytes=64 * GIB, stored_bytes=int(stored_gib * GIB), inside=inside)
+
+
+def test_growing_disks_count_together_by_their_data():
+    sizes = {"root": 64, "fixed": 5, "data": 128}
+    assert SPEC.resources.disk_gib == growth.charged_gib(SPEC, sizes, {}) == 6
+    assert growth.charged_gib(SPEC, sizes, {"root": 100 * MIB, "fixed": GIB, "data": 70 * GIB}) == 75
+
+
+@pytest.mark.parametrize(
+    ("space", "size_gib"),
+    [(disk(31), 64), (disk(33), 128), (disk(0, stored_gib=33), 128), (disk(1, inode_count=2_200_000), 128)],
+    ids=["half", "fallocate", "written", "inodes"],
+)
+def test_a_device_grows_long_before_it_is_full(space, size_gib):
+    assert growth.device_gib(SPEC, "data", space) == size_gib
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "unheld_gib", "account_gib", "budget"),
+    [(500, 50, None, (49, "node")), (30, 50, None, (22, "node")), (500, 50, 4, (7, "account")), (5, 0, -9, (3, "account"))],
+    ids=["capacity", "reserve", "limit", "never below what it holds"],
+)
+def test_the_tightest_limit_sets_the_budget(free_gib, unheld_gib, account_gib, budget):
+    account_mib = account_gib and account_gib * 1024
+    host, capacity = (free_gib * GIB, 1000 * GIB), (unheld_gib, 900)
+    assert (
+        growth.budget_of(held_gib=3, stored_bytes=2 * GIB, host=host, capacity=capacity, account_free_mib=account_mib) == budget
+    )
+
+
+def test_only_a_guest_that_writes_is_told_of_less_space():
+    applied = (growth.reserved_bytes(disk(1), room_bytes=40 * GIB), GIB)
+
+    def is_outdated(space, room_gib):
+        wanted_bytes = growth.reserved_bytes(space, room_bytes=room_gib * GIB)
+        return growth.is_cap_outdated(space, applied=applied, wanted_bytes=wanted_bytes)
+
+    assert [is_outdated(disk(1), room_gib) for room_gib in (1, 42, 60)] == [False, False, True]
+    assert [is_outdated(disk(2), room_gib) for room_gib in (1, 39)] == [True, False]
