@@ -101,6 +101,18 @@ async def test_pruning_keeps_the_newest_of_a_name(tmp_path: Path, autojump_clock
         assert len(nodes[0].pack.images()) == 1
 
 
+async def test_usage_includes_the_caches_outside_the_image_directory(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with running(tmp_path) as nodes:
+        nodes.client()
+        for name in ("vms/templates/key/memory", "contexts/file", "context-left/file"):
+            (path := nodes[0].settings.data_dir / name).parent.mkdir(parents=True)
+            path.write_bytes(b"x" * 1_000_000)
+        usage = (await here(nodes, "usage"))["result"]
+        large = {cache["name"] for cache in usage["caches"] if cache["size_bytes"] > 1_000_000}
+        assert large == {"VM templates", "uploaded files", "temporary files"}
+        assert usage["total_bytes"] > 3_000_000
+
+
 async def test_a_build_on_another_node(tmp_path: Path, autojump_clock: Clock) -> None:
     """The context is relayed through the local node."""
     async with running(tmp_path, voters=4) as nodes:
