@@ -75,7 +75,7 @@ def test_a_grown_disk_is_kept_by_sleep_moves_snapshots_and_copies(tmp_path):
         formation("vm", "snapshot", "create", "shop-db", "first", timeout_s=300)
         inside(formation, "echo two >>/data/rows; sync")
         formation("vm", "restore", "shop-db", "first", "--yes", timeout_s=300)
-        formation("vm", "snapshot", "remove", "shop-db", "first", "--yes")
+        formation("vm", "snapshot", "remove", "shop-db", "first")
         # A stopped VM moves as a point, which its next node restores as for a failover.
         formation("vm", "stop", "shop-db")
         formation("vm", "migrate", "shop-db", timeout_s=300)

@@ -84,6 +84,9 @@ class RemoteDisk:
 
     def zero(self, at: int, size_bytes: int) -> bytes:
         """Zero a range."""
+        # Most of a growing disk has never been written.
+        if self._digests.keys().isdisjoint(range(at // BLOCK_SIZE_BYTES, -(-(at + size_bytes) // BLOCK_SIZE_BYTES))):
+            return b""
         records = []
         for block, start, end in self._pieces(at, size_bytes):
             if block not in self._digests or block in self._to_zero:

@@ -29,6 +29,8 @@ from formation.vmm.hypervisor.qemu.nbd import ChunkType, Command, Option, Option
 RESPONSE_DEADLINE_S = 60.0
 # Lengths have 32 bits. QEMU looks for the holes of one request without serving its guest, so it must not be too large.
 _WINDOW_SIZE_BYTES = GIB // 4
+# QEMU takes requests below 2 GiB.
+_TRIM_SIZE_BYTES = GIB
 # The unit in which the filter saves data to a raw file.
 _CLUSTER_SIZE_BYTES = 64 * KIB
 # QEMU sends at most 1 MiB of extents.
@@ -229,8 +231,8 @@ class NbdDisk:
         return at
 
     def _trim(self, start: int, end: int) -> None:
-        for at in range(start, end, _WINDOW_SIZE_BYTES):
-            self._request(Command.TRIM, at, min(_WINDOW_SIZE_BYTES, end - at), ChunkType.NONE)
+        for at in range(start, end, _TRIM_SIZE_BYTES):
+            self._request(Command.TRIM, at, min(_TRIM_SIZE_BYTES, end - at), ChunkType.NONE)
 
     def _request(self, command: Command, at: int, size_bytes: int, expected: ChunkType) -> memoryview:
         self._send(command, [(at, size_bytes)])
