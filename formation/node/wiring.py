@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -69,6 +70,7 @@ from formation.state.store.interface import Store
 from formation.state.store.reserved import ReservedStore
 from formation.vmm.devices.passthrough import HostDevices, find_host_devices
 from formation.vmm.devices.shares import check_folder
+from formation.vmm.host.memory import HostMemory, read_host_memory
 from formation.vmm.hypervisor.hardware import Quota
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.service import VmmService
@@ -206,6 +208,7 @@ def assemble(
     hypervisor: Hypervisor,
     host_devices: HostDevices | None = None,
     make_fabric: MakeFabric | None = None,
+    read_host_memory: Callable[[], HostMemory | None] = read_host_memory,
 ) -> Node:
     """Connect the services to the given adapters, which are fakes in tests."""
     state = StateService(manifest=manifest, key=key, store=store, p2p=p2p, clock=clock, rng=rng)
@@ -282,6 +285,7 @@ def assemble(
         clock=clock,
         rng=rng,
         host_devices=host_devices,
+        read_host_memory=read_host_memory,
         names=names,
         announcer=announcer,
         key=key,

@@ -150,6 +150,7 @@ class FakeVm:
         self.cpus = request.cpus
         self.cpu_s = self.waited_s = 0.0
         self.memory_bytes = 0
+        self.priority: tuple[int, bool] | None = None
         self.shutdown_grace_s = 0.0
         self.memory = ""
         """The content of the guest's memory, which snapshots and migrations preserve."""
@@ -268,6 +269,10 @@ class FakeVm:
         await self._check()
         disks = {name: DiskUse() for name in (ROOT_DISK, *self.plugged)}
         return HostUsage(cpu_s=self.cpu_s, waited_s=self.waited_s, memory_bytes=0, disks=disks)
+
+    def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:
+        """See `BootedVm`."""
+        self.priority = cpu_millis, is_expendable
 
     def footprint(self) -> HostUsage:
         """See `BootedVm`."""

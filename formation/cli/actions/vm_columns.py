@@ -63,10 +63,31 @@ def _membership(vm: Row) -> str:
     return f"{app_of(vm)}, service {_spec(vm)['app'].get('service')}" if app_of(vm) else ""
 
 
+def cpu_limit_cell(spec: Row) -> str:
+    """Return how many vCPUs a VM may use; `auto` if its node decides."""
+    sizing = spec.get("sizing") or {}
+    limit = sizing.get("cpu_limit_millis", 0) / 1000
+    return "auto" if sizing.get("is_cpu_unlimited") else str(limit or spec.get("vcpus", "?"))
+
+
+def memory_limit_cell(spec: Row) -> str:
+    """Return how much memory a VM may use; `auto` if its node decides."""
+    is_auto = (spec.get("sizing") or {}).get("is_memory_unlimited") and not spec.get("gpus")
+    return "auto" if is_auto else f"{spec.get('memory_mib', '?')}MiB"
+
+
 def _size(vm: Row) -> str:
     spec = _spec(vm)
     pinned = " (pinned)" if spec.get("cpu_pin") else ""
-    text = f"{spec.get('vcpus', '?')} vCPU{pinned}, {spec.get('memory_mib', '?')}MiB memory, {root_size_cell(spec)} disk"
+    text = f"{spec.get('vcpus', '?')} vCPU{pinned}, {spec.get('memory_mib', '?')}MiB memory"
+    if spec.get("sizing"):
+        import msgspec
+
+        from formation.core.spec import VmSpec
+        from formation.core.spec.size_text import describe_size
+
+        text = describe_size(msgspec.convert(spec, VmSpec))
+    text += f", {root_size_cell(spec)} disk"
     gpus = gpus_text(spec.get("gpus") or {})
     return f"{text}, {gpus}" if gpus else text
 
@@ -163,8 +184,8 @@ VM_COLUMNS = (
     Column("IMAGE", _image),
     Column("AGE", lambda vm: since_text(vm.get("created_ms"))),
     Column("REASON", _summary),
-    Column("CPUS", lambda vm: str(_spec(vm).get("vcpus", "")), wide=True),
-    Column("MEMORY", lambda vm: f"{_spec(vm).get('memory_mib', '')}MiB", wide=True),
+    Column("CPUS", lambda vm: cpu_limit_cell(_spec(vm)), wide=True),
+    Column("MEMORY", lambda vm: memory_limit_cell(_spec(vm)), wide=True),
     Column("DISK", lambda vm: root_size_cell(_spec(vm)), wide=True),
     Column("BOOT", lambda vm: format_duration(_status(vm)["boot_ms"] / 1000) if _status(vm).get("boot_ms") else "", wide=True),
     Column("ID", lambda vm: str(vm.get("vm_id", "")), wide=True),

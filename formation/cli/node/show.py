@@ -22,7 +22,8 @@ def _condition(node: Row) -> str:
 
 
 def _promised(node: Row, what: str) -> str:
-    return f"{node['promised'][what]}/{node['capacity'][what]}"
+    millis = node["promised"].get("cpu_millis") if what == "vcpus" else None
+    return f"{millis / 1000 if millis else node['promised'][what]}/{node['capacity'][what]}"
 
 
 NODE_COLUMNS = (

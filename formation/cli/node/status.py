@@ -78,9 +78,8 @@ def capacity_text(resources: Mapping[str, Any]) -> str:
     memory_mib = resources.get("memory_mib")
     memory = format_size(memory_mib * MIB) if isinstance(memory_mib, int) else "?"
     gpus = gpus_text(resources.get("gpus") or {})
-    return f"{resources.get('vcpus', '?')} vCPU, {memory} memory, {resources.get('disk_gib', '?')}GiB disk" + (
-        f", {gpus}" if gpus else ""
-    )
+    vcpus = resources.get("cpu_millis", 0) / 1000 or resources.get("vcpus", "?")
+    return f"{vcpus} vCPU, {memory} memory, {resources.get('disk_gib', '?')}GiB disk" + (f", {gpus}" if gpus else "")
 
 
 def _part(status: Row, name: str) -> Mapping[str, Any]:

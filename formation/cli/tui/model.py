@@ -11,7 +11,7 @@ from typing import Any
 from formation.cli.actions.copy_columns import copy_cell
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
-from formation.cli.actions.vm_columns import app_of
+from formation.cli.actions.vm_columns import app_of, cpu_limit_cell, memory_limit_cell
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
 from formation.client.vms.condition import shown_state
@@ -246,7 +246,7 @@ def node_cells(node: Record) -> tuple[str, ...]:
     silent_s = node.get("silent_s")
     word = "live" if live else f"SILENT {silent_s:.0f}s" if isinstance(silent_s, int | float) else "SILENT"
     promised, capacity = node.get("promised") or {}, node.get("capacity") or {}
-    load = f"{promised.get('vcpus', 0)}/{capacity.get('vcpus', '?')} vCPU"
+    load = f"{promised.get('cpu_millis', 0) / 1000 or promised.get('vcpus', 0)}/{capacity.get('vcpus', '?')} vCPU"
     memory = f"{promised.get('memory_mib', 0)}/{capacity.get('memory_mib', '?')}MiB"
     return (
         str(node.get("name", "")),
@@ -268,7 +268,7 @@ def vm_cells(vm: Record) -> tuple[str, ...]:
         app_of(vm),
         str(vm.get("node") or "-"),
         str(spec.get("image_name", "")),
-        f"{spec.get('vcpus', '?')}x{spec.get('memory_mib', '?')}MiB",
+        f"{cpu_limit_cell(spec)}x{memory_limit_cell(spec)}".replace("autoxauto", "auto"),
         cpu_cell(vm),
         memory_cell(vm),
         disks_cell(vm),

@@ -19,7 +19,7 @@ from formation.pack.host_tools import run_tool
 AGENT_SOURCES = (
     *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c"),
     *("supervisor.c", "service.c", "ready.c", "setup/prepare.c", "mesh.c", "button.c"),
-    *("setup/volumes.c", "setup/volume_fill.c", "setup/template.c"),
+    *("setup/volumes.c", "setup/volume_fill.c", "setup/template.c", "setup/cache.c"),
     *("net/connect.c", "net/listeners.c", "net/dns.h", "net/resolver.c", "net/answers.c", "net/redirect.c"),
     *("net/relay.c", "setup/options.c", "setup/files.c", "setup/copied.h", "setup/copied.c", "setup/copied_tree.c"),
     *("net/nfs.h", "net/nfs_modules.c", "net/nfs_client.c", "net/nfs_server.c", "net/interfaces.c"),

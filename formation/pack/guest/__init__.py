@@ -5,6 +5,7 @@
 | `init` | the first PID 1: modules, disks and the overlay root, then network and volumes; later the console's shell |
 | `mounts.early`, `mounts` | the filesystems that `init` mounts |
 | `main.c`, `home.c`, `agent.h` | the agent's subcommands and shared code; see `compile_agent` |
+| `setup/cache.c` | `agent cache`: gives unused page cache back to the host; see also `memory` |
 | `setup/template.c` | `agent template`: waits to be saved as a template; gives a clone its randomness and configuration |
 | `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
@@ -38,6 +39,7 @@ unpacks later:
 | `/formation/vm/copied`, `/formation/copied/NAME` | per VM | the copied paths, and their private archives |
 | `/formation/vm/root` | per VM | the revisions of the upper layer to use and of the one to keep; see `choose_root` in `init` |
 | `/formation/vm/stop_timeout_s` | per VM | seconds between the stop signal and SIGKILL, if not the default |
+| `/formation/vm/{cpu_max,trims_cache}` | per VM | the service's CPU quota, as for a cgroup; whether `agent cache` runs |
 | `/formation/vm/{job,service_restart}` | per VM | a job's timeout in seconds, or 0; `on-failure` or `never` |
 | `/run/secrets/NAME`, `/formation/vm/secret_env` | per VM | secrets, as files of the service's user and as variables |
 | `/formation/vm/{hosts,groups,options,files,relay}`, `/formation/private/N` | per VM | see `options` |
@@ -77,6 +79,7 @@ from formation.core.model.workload.copied import TREE_DIRECTORY, archive_name, a
 from formation.core.model.workload.guest import GuestOptions, ServiceRestart, SharedMount
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.private import PrivateFile
+from formation.core.model.workload.sizing import CPU_LIMIT_MILLIS_MIN
 from formation.pack.fs.cpio import CpioEntry, directory, regular_file, with_parents, write_cpio
 from formation.pack.guest import own_init
 from formation.pack.guest.options import apply_options, file_entries, option_values
@@ -102,6 +105,8 @@ KERNEL_ARGUMENTS = (
     "console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests no_timer_check swiotlb=1024"
     " memhp_default_state=online memory_hotplug.online_policy=auto-movable"
 )
+# As in Docker. A thousandth of it is 100 us.
+_CPU_PERIOD_US = 100_000
 NAME_SERVER = "10.0.2.3"
 """libslirp's resolver, which forwards to the host's."""
 # The IPv4 steps of mesh.c for a running guest, whose agent may be that of version 0.1.0. The file `ipv4` holds what was last
@@ -180,6 +185,10 @@ class VmGuestConfig:
     """(name, mount point, is read-only) of each volume."""
     shares: tuple[tuple[str, str, bool], ...] = ()
     """The same for each host directory shared by virtio-fs."""
+    cpu_limit_millis: int = 0
+    """Thousandths of a vCPU to which the service is throttled; 0: it is not."""
+    trims_cache: bool = False
+    """Whether the guest gives unused page cache back to its host."""
     job: JobSpec | None = None
     service_restart: ServiceRestart = ServiceRestart.ALWAYS
     process: ProcessSpec | None = field(default=None, repr=False)
@@ -346,6 +355,10 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["shares"] = "".join(f"{name} {path} {access_of(is_ro)}\n" for name, path, is_ro in listed).encode()
     if config.process is not None and config.process.stop_timeout_s is not None:
         values["stop_timeout_s"] = b"%d\n" % config.process.stop_timeout_s
+    if config.cpu_limit_millis:
+        values["cpu_max"] = b"%d %d\n" % (max(config.cpu_limit_millis, CPU_LIMIT_MILLIS_MIN) * 100, _CPU_PERIOD_US)
+    if config.trims_cache:
+        values["trims_cache"] = b""
     if config.job is not None:
         values["job"] = b"%d\n" % config.job.timeout_s
     if config.service_restart is not ServiceRestart.ALWAYS:

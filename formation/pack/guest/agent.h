@@ -156,6 +156,8 @@ int join_mesh(void);
 int answer_ports(char **arguments);
 /* button.c: `agent button` sends SIGTERM to its parent when the power button is pressed. */
 int watch_power_button(void);
+/* setup/cache.c: `agent cache HOME` gives unused page cache back to the host. */
+int trim_cache(void);
 /* setup/template.c: `agent template HOME` waits until this guest is a clone with a configuration. */
 int wait_as_template(void);
 /* use.c: `agent use` prints the guest's resource usage, once for each line of standard input. */

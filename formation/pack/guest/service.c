@@ -67,6 +67,9 @@ static void prepare_once(void) {
     mkdir(in_home("cgroup"), 0700);
     mount("cgroup2", in_home("cgroup"), "cgroup2", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
     mkdir(in_home(CGROUP), 0755);
+    const char *cpu_max = read_file(home, "/vm/cpu_max", &(size_t){0});
+    if (cpu_max && !(write_text(in_home("cgroup/cgroup.subtree_control"), "+cpu") && write_text(in_home(CGROUP "/cpu.max"), cpu_max)))
+        report("note the service runs without its CPU limit: %s", strerror(errno));
     /* A volume that is added later must appear in the service's mount namespace too. */
     if (is_pid_1) mount(NULL, "/", NULL, MS_REC | MS_SHARED, NULL);
 }

@@ -96,6 +96,8 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         keeps_root=0 < spec.root_revision <= spec.chosen_revision,
         volumes=volumes,
         shares=shares,
+        cpu_limit_millis=spec.effective_sizing.cpu_limit_millis,
+        trims_cache=spec.may_borrow_memory,
         job=spec.job,
         discards_root=spec.job is not None,
         service_restart=spec.guest.service_restart if spec.guest is not None else ServiceRestart.ALWAYS,

@@ -272,6 +272,10 @@ class BootedVm(Protocol):
         """Return the current resource usage."""
         ...
 
+    def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:
+        """Share the host's CPUs by this reservation, and choose whether a host without memory kills this VM first. Blocks."""
+        ...
+
     def footprint(self) -> HostUsage:
         """Return the CPU time and the proportional set size, without a request to the hypervisor. Blocks."""
         ...

@@ -105,6 +105,9 @@ class SleepingVm(ABC):
         """See `BootedVm`."""
         return self.footprint()
 
+    def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:  # noqa: B027
+        """See `BootedVm`. There is no process."""
+
     def footprint(self) -> HostUsage:
         """See `BootedVm`."""
         return HostUsage(cpu_s=0.0, memory_bytes=0)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import structlog
 
+from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.units import MIB
 from formation.vmm.sandbox import cgroup
 
@@ -35,6 +36,8 @@ THREAD_ALLOWANCE = 512
 CPU_ALLOWANCE = 1
 _CPU_PERIOD_US = 100_000
 _CPU_WEIGHT, _CPU_WEIGHT_MAX = 100, 10_000
+# With less, a VM that reserves next to nothing could not boot beside a busy one.
+_CPU_WEIGHT_MIN = 10
 # systemd responds in 10 ms; the rest is margin for a busy host.
 _SYSTEMD_DEADLINE_S = 10.0
 # A killed process leaves its cgroup within milliseconds, unless its disk hangs.
@@ -75,6 +78,13 @@ def limit_process(folder: Path, *, vcpus: int, memory_mib: int) -> None:
     place = cgroup_of(folder)
     if place is not None:
         cgroup.limit(str(place), limits_of(vcpus=vcpus, memory_mib=memory_mib))
+
+
+def weigh_process(folder: Path, *, cpu_millis: int) -> None:
+    """Give a running VM the share of the host's CPUs that it has reserved."""
+    if (place := cgroup_of(folder)) is not None:
+        weight = min(max(cpu_millis * _CPU_WEIGHT // MILLIS_PER_CPU, _CPU_WEIGHT_MIN), _CPU_WEIGHT_MAX)
+        cgroup.limit(str(place), {"cpu.weight": str(weight)})
 
 
 def end_group(folder: Path) -> bool:

@@ -11,10 +11,10 @@ import trio
 from formation.core.errors import FormationError
 from formation.core.model.sharing import SharingPolicy
 from formation.core.model.workload.reasons import OVER_RESERVATION
-from formation.core.spec import VmRecord
+from formation.core.spec import VmRecord, cpu_millis_of
 from formation.core.units import MIB, format_size
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
-from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.allocator.pressure import VICTIM_EXCESS_MIB_MIN, Action, Relief, Remedy, VmMemory, is_low, pools_of
 from formation.vmm.host.memory import HostMemory
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -55,6 +55,8 @@ class PressureMonitor:
         self._context, self._observer = context, context.observer
         self._read_host, self._offer_mib, self._policy = read_host, offer_mib, policy
         self._relief = Relief()
+        self._priorities: dict[BootedVm, tuple[int, int, bool]] = {}
+        """Process -> the revision, CPU reservation and flag that were last applied to it."""
         self._notices_until_s: dict[str, float] = {}
         self.is_low = False
         """Whether the host has too little memory left for a new VM."""
@@ -81,7 +83,7 @@ class PressureMonitor:
                 await trio.sleep(TIGHT_POLL_S if any(pool.is_tight and pool.victim for pool in pools) else POLL_S)
 
     def _measure(self, records: Mapping[BootedVm, VmRecord]) -> tuple[HostMemory | None, list[VmMemory]]:
-        found = []
+        found, applied, self._priorities = [], self._priorities, {}
         # Without a sizing, every VM has reserved all that it can use.
         for vm, record in records.items() if any(record.spec.sizing for record in records.values()) else ():
             spec = record.spec
@@ -97,6 +99,11 @@ class PressureMonitor:
                     may_borrow=spec.may_borrow_memory,
                 )
                 found.append(memory)
+                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.excess_mib >= VICTIM_EXCESS_MIB_MIN
+                # A resize resets the share of the CPU, and is over once the status has its revision.
+                self._priorities[vm] = record.status.revision, cpu_millis, is_expendable
+                if spec.sizing and applied.get(vm) != self._priorities[vm]:
+                    vm.set_priority(cpu_millis=cpu_millis, is_expendable=is_expendable)
         return self._read_host(), found
 
     async def _act(self, vm: BootedVm, action: Action) -> None:

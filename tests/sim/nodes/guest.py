@@ -13,6 +13,7 @@ import msgspec
 from formation.backup.ext4.space import BLOCK_SIZE_BYTES, KERNEL_RESERVE_BLOCKS
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import AGENT_PROGRAM, OVERDUE_PROGRAM
+from formation.pack.guest.memory import KILL_LARGEST_PROGRAM
 from formation.vmm.guest import activity, disk_cap
 
 HEALTH_PROGRAM = "check-health"
@@ -33,6 +34,7 @@ class Guest(msgspec.Struct, kw_only=True):
     backoff_s: int = 1
     crash_count: int = 0
     request_count: int = 0
+    oom_kill_count: int = 0
     is_listening: bool = False
     is_ready: bool = False
     is_overdue: bool = False
@@ -116,5 +118,6 @@ class Guest(msgspec.Struct, kw_only=True):
         if arguments[: len(disk_cap.CAP)] == disk_cap.CAP:
             pairs = zip(*[iter(arguments[len(disk_cap.CAP) :])] * 2, strict=True)
             self.reserved_bytes |= {name: (int(blocks) - KERNEL_RESERVE_BLOCKS) * BLOCK_SIZE_BYTES for name, blocks in pairs}
+        self.oom_kill_count += arguments == KILL_LARGEST_PROGRAM
         self.is_overdue |= arguments == OVERDUE_PROGRAM
         return 0, b""

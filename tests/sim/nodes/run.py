@@ -17,6 +17,7 @@ from tests.sim.nodes.damaged_store import maybe_damage_store
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.lost_volumes import lose_volume
+from tests.sim.nodes.memory_hog import maybe_hog_memory
 from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.runaway import maybe_run_away
 from tests.sim.nodes.stale_survivor import maybe_recover_from_stale_state
@@ -130,6 +131,7 @@ async def _play(world, user):
     await lose_volume(world, user)
     await world.inbox.check_outage()
     await back_up_and_restore(world, user)
+    await maybe_hog_memory(world)
     await maybe_recover_from_stale_state(world, user)
     world.trace("END")
     world.checks.ended.set()

@@ -20,6 +20,7 @@ from tests.sim.nodes.checks import Checks
 from tests.sim.nodes.hypervisor import KILLED, Host, Hypervisor
 from tests.sim.nodes.inbox import Inbox
 from tests.sim.nodes.liar import advertise_old_version
+from tests.sim.nodes.memory_hog import host_memory
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.system import RUNNING_AS, Transport
 from tests.unit.node.nodes import USER, eventually
@@ -75,6 +76,9 @@ class World(Cluster):
         self.hypervisors[index] = Hypervisor(self, index, clock)
         RUNNING_AS.set(self.hypervisors[index])
         return self.hypervisors[index]
+
+    def host_memory(self, index):
+        return host_memory(self.worlds[index])
 
     async def _run(self, index, *, task_status):
         self._ended[index] = trio.Event()

@@ -172,7 +172,11 @@ class Nodes:
             if index in self._hosts
             else MissingHypervisor("none was asked for", hint="formation node --hypervisor auto"),
             make_fabric=(lambda secret, port: FakeFabric()) if self._on_mesh else None,
+            read_host_memory=lambda: self.host_memory(index),
         )
+
+    def host_memory(self, index: int):
+        return None
 
     def make_hypervisor(self, index: int, clock: TrioClock) -> FakeHypervisor:
         return FakeHypervisor(clock=clock, world=self.worlds[index])

@@ -17,7 +17,7 @@ import {
   rates,
   toneOf,
 } from "./model.js";
-import { clock, count, cut, duration, mib, number, size } from "./text.js";
+import { clock, count, cpusOf, cut, duration, memoryOf, mib, number, reservedCpus, size } from "./text.js";
 import { hasLinks, topology } from "./topology.js";
 
 // A browser lays out this many rows without a noticeable delay. The filter finds the rest.
@@ -108,7 +108,7 @@ function vmRow(vm, hasCopies, nowMs) {
     h("td", null, pill(toneOf(phaseOf(vm)), phaseOf(vm)), vm.reason && h("span.reason", null, vm.reason)),
     h("td.figure", null, vm.node || "–"),
     h("td.wide", null, cut(vm.spec.image_name, 28)),
-    h("td.wide.figure", null, `${vm.spec.vcpus} × ${mib(vm.spec.memory_mib)}`),
+    h("td.wide.figure", null, `${cpusOf(vm.spec)} × ${memoryOf(vm.spec)}`),
     h("td.wide.figure", null, useText(vm.use)),
     h("td.mono.ports", null, ports.map((text) => h("span", null, text))),
     hasCopies && h("td.copy", { title: vm.copies?.cause ?? "" }, copy && pill(copy.tone, copy.text)),
@@ -140,7 +140,7 @@ function nodeRow(node) {
   return h("tr", { key: node.node_id }, [
     h("td.name", null, h("a", { href: `#/node/${node.node_id}` }, node.name)),
     h("td", null, pill(tone, text)),
-    h("td.figure", null, gauge(promised.vcpus, capacity.vcpus, String)),
+    h("td.figure", null, gauge(reservedCpus(promised), capacity.vcpus, String)),
     h("td.figure", null, gauge(promised.memory_mib, capacity.memory_mib, mib)),
     h("td.figure.wide", null, gauge(promised.disk_gib, capacity.disk_gib, (gib) => mib(gib * 1024))),
     h("td.wide", null, cut(node.hypervisor || "none", 20)),
@@ -253,7 +253,7 @@ export function nodePage(model, id) {
           "",
           facts([
             ["Id", h("span.mono", null, node.node_id)],
-            ["vCPU", gauge(node.promised.vcpus, node.capacity.vcpus, String)],
+            ["vCPU", gauge(reservedCpus(node.promised), node.capacity.vcpus, String)],
             ["Memory", gauge(node.promised.memory_mib, node.capacity.memory_mib, mib)],
             ["Disk", gauge(node.promised.disk_gib, node.capacity.disk_gib, (gib) => mib(gib * 1024))],
             ["Hypervisor", node.hypervisor || "none"],

@@ -75,3 +75,18 @@ export function cut(text, length) {
 function pad(value) {
   return String(value).padStart(2, "0");
 }
+
+/** The vCPUs that a VM may use; "auto" if its node decides. */
+export function cpusOf(spec) {
+  return spec.sizing?.is_cpu_unlimited ? "auto" : String(spec.sizing?.cpu_limit_millis / 1000 || spec.vcpus);
+}
+
+/** The same for its memory. */
+export function memoryOf(spec) {
+  return spec.sizing?.is_memory_unlimited && !Object.keys(spec.gpus).length ? "auto" : mib(spec.memory_mib);
+}
+
+/** The vCPUs that a node's VMs reserve, which may be a fraction. */
+export function reservedCpus(promised) {
+  return promised.cpu_millis / 1000 || promised.vcpus;
+}

@@ -5,7 +5,7 @@
 
 import { h } from "./dom.js";
 import { nodeState, phaseOf, toneOf } from "./model.js";
-import { count, cut, duration, size } from "./text.js";
+import { count, cut, duration, reservedCpus, size } from "./text.js";
 
 const GAP = 20;
 const CARD_WIDTH = 190;
@@ -135,7 +135,7 @@ function card(node, vms, place, { cardWidth, cardHeight, rows, ownId }) {
 
 function load(node) {
   const memory = Math.round((100 * node.promised.memory_mib) / (node.capacity.memory_mib || 1));
-  return `${node.promised.vcpus}/${node.capacity.vcpus} CPU · ${memory}% RAM`;
+  return `${reservedCpus(node.promised)}/${node.capacity.vcpus} CPU · ${memory}% RAM`;
 }
 
 function vmRow(vm, top, cardWidth, letters) {

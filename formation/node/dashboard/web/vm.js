@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { copyOf, phaseOf, portsOf, toneOf } from "./model.js";
 import { back, curve, eventPanel, facts, gauge, nothing, panel, pill } from "./overview.js";
-import { clean, dateTime, duration, mib, shortId, size, withoutEscapes } from "./text.js";
+import { clean, cpusOf, dateTime, duration, memoryOf, shortId, size, withoutEscapes } from "./text.js";
 
 const PROCESS_ROWS_MAX = 8;
 
@@ -112,7 +112,7 @@ function factPanel(vm, nowMs) {
       ["Id", h("span.mono", null, vm.vm_id)],
       ["App", spec.app && `${spec.app.app}, service ${spec.app.service}`],
       ["Image", `${spec.image_name} (${shortId(spec.image)})`],
-      ["Size", `${spec.vcpus} vCPU, ${mib(spec.memory_mib)} memory, ${spec.is_root_growing ? "growing" : `${spec.disk_gib} GiB`} disk`],
+      ["Size", `${cpusOf(spec)} vCPU, ${memoryOf(spec)} memory, ${spec.is_root_growing ? "growing" : `${spec.disk_gib} GiB`} disk`],
       ["Ports", portsOf(vm).map((text) => h("span.mono.line", null, text))],
       ["Mesh address", vm.mesh_address && h("span.mono", null, vm.mesh_address)],
       ["Mesh IPv4", vm.mesh_ipv4 && h("span.mono", null, vm.mesh_ipv4)],

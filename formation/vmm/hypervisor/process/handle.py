@@ -42,6 +42,8 @@ _RESIDENT_INDEX = 21
 _GUARD_START_DEADLINE_S = 30.0
 # The guard exits right after its child. Long enough for a busy host, short enough to block on.
 _GUARD_END_DEADLINE_S = 1.0
+# The first is what the guard sets.
+_OOM_SCORE_USUAL, _OOM_SCORE_MAX = 500, 1000
 _FREEZE_POLL_S = 0.001
 _PROGRAM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -123,6 +125,13 @@ class ProcessHandle:
             return int(Path(f"/proc/{self.identity.pid}/smaps_rollup").read_bytes().partition(b"\nPss:")[2].split()[0]) * 1024
         except (OSError, IndexError):
             return 0
+
+    def set_expendable(self, is_expendable: bool) -> None:
+        """Make the process the first choice of the kernel's out-of-memory killer, or undo that. A failure is ignored."""
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{self.identity.pid}/oom_score_adj").write_text(
+                str(_OOM_SCORE_MAX if is_expendable else _OOM_SCORE_USUAL)
+            )
 
     def waited_s(self) -> float:
         """Return the seconds that its threads waited for a CPU; 0 if the kernel does not count that."""

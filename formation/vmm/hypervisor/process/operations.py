@@ -30,7 +30,7 @@ from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, O
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
-from formation.vmm.sandbox.limits import limit_process
+from formation.vmm.sandbox.limits import limit_process, weigh_process
 
 log = structlog.get_logger(__name__)
 
@@ -245,6 +245,12 @@ class MutableVm(VmProcess, ABC):
             self._shared_bytes = resident_bytes - (self._process.proportional_bytes() or resident_bytes)
             self._shared_until_s = time.monotonic() + SHARED_PAGES_INTERVAL_S
         return HostUsage(cpu_s=cpu_s, memory_bytes=resident_bytes - self._shared_bytes)
+
+    def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:
+        """See `BootedVm`."""
+        self.check()
+        weigh_process(self._folder.path, cpu_millis=cpu_millis)
+        self._process.set_expendable(is_expendable)
 
     async def _limit(self, size: Size) -> None:
         limit = partial(limit_process, self._folder.path, vcpus=size.vcpus, memory_mib=size.memory_mib)

@@ -1,0 +1,90 @@
+"""Real guests of services without sizes use what they need, give it back, and cannot exhaust their node."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from formation.cli.demo.local_network import local_network
+from formation.core.manifest import Draft
+from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+
+PATIENCE_S = 120
+# When told, its main process takes that many MiB, and then blocks on a full pipe.
+SCRIPT = """
+httpd -h /tmp; cd /dev/shm; rm -f take full; mkfifo take full; read -r size <take
+exec 3<>full; exec dd if=/dev/zero of=full bs=$${size}M count=1
+"""
+SERVICE = {"image": "hello", "entrypoint": ["sh", "-c", SCRIPT], "restart": "always", "tmpfs": ["/scratch:size=2g"]}
+
+
+class App:
+    def __init__(self, formation):
+        self.formation = formation
+
+    def run(self, service, script):
+        return self.formation("exec", f"shop-{service}", "--", "sh", "-c", script).stdout
+
+    def shown(self, service):
+        return self.formation.json("vm", "show", f"shop-{service}")
+
+    def pid(self, service):
+        (pid,) = hypervisors_of(self.shown(service)["vm_id"])
+        return pid
+
+    def await_memory(self, service, is_reached, what):
+        pid = self.pid(service)
+        wait_for(lambda: is_reached(resident_mib(pid)), what=what, timeout_s=PATIENCE_S)
+
+
+def resident_mib(pid):
+    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) // 1024
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory):
+    """Three services on a node that offers one vCPU and 1 GiB."""
+    file = tmp_path_factory.mktemp("resources") / "compose.yaml"
+    tenth = SERVICE | {"cpus": 0.1, "mem_limit": "256m"}
+    file.write_text(json.dumps({"name": "shop", "services": {"hog": SERVICE, "other": SERVICE, "tenth": tenth}}))
+    draft = Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),))
+    with local_network(draft, node_settings=("vcpus = 1", "memory_mib = 1024")) as network:
+        formation = Commands(network)
+        formation("image", "build", str(ROOT / "examples" / "hello"))
+        formation("up", "-f", str(file))
+        yield App(formation)
+
+
+def test_a_guest_sees_its_ceiling_and_a_limit_is_exact(app):
+    assert 700 < int(app.run("hog", "awk '/^MemTotal/ { print $2 }' /proc/meminfo")) // 1024 <= 768
+    assert app.run("tenth", "cat /run/formation/formation/cgroup/service/cpu.max").split() == ["10000", "100000"]
+    assert app.formation.json("node", "list")[0]["promised"]["cpu_millis"] == 140
+    assert "0.14/1" in app.formation("node", "list").stdout
+    assert "as needed" in app.formation("vm", "show", "shop-hog").stdout
+
+
+def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
+    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=540")
+    pids = [app.pid(name) for name in ("hog", "other", "tenth")]
+    app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
+    app.run("hog", "echo 640 >/dev/shm/take")
+    wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="a kill", timeout_s=PATIENCE_S)
+    app.await_memory("hog", lambda mib: mib < 250, "its memory has returned")
+    assert "ran out of memory" in app.formation("logs", "shop-hog").stdout
+    assert [app.pid(name) for name in ("hog", "other", "tenth")] == pids
+    assert not app.shown("other")["reason"]
+    wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
+    app.run("other", "rm /scratch/kept")
+
+
+@pytest.mark.deep("guests")
+def test_an_unused_page_cache_returns_to_the_host(app):
+    app.await_memory("other", lambda mib: mib < 150, "it is idle")
+    idle_mib = resident_mib(app.pid("other"))
+    app.run("other", "dd if=/dev/zero of=/file bs=1M count=150; sync")
+    assert resident_mib(app.pid("other")) > idle_mib + 100
+    app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
+    assert app.run("other", "wc -c </file").strip() == str(150 << 20)
