@@ -4,7 +4,8 @@
 so there is no separate progress record that could be out of date.
 2. A corrupt blob is therefore just a blob with missing chunks.
 3. Chunks found in other blobs are copied. Reflinks would need block alignment, which content-defined chunks lack.
-4. A complete blob must also match its own digest, which `hash_next` computes while later chunks arrive.
+4. A complete blob must also match its own digest, which `hash_next` computes while later chunks arrive. Neither check
+replaces the other: only both show that the chunk list is right, and peers penalise a node that serves a blob with a wrong list.
 
 All methods block; call them in a thread, one at a time. Only `hash_next` may run beside `write`.
 """

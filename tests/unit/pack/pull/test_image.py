@@ -11,6 +11,7 @@ from bench.macro.image_peer import hold_image
 from formation.core.errors import UnavailableError
 from formation.core.ids import Digest
 from formation.pack.manifest import ImageManifest, manifest_bytes
+from formation.pack.store.chunker import chunk_file
 from formation.pack.store.chunks import ChunkList, chunk_list_bytes
 from formation.pack.store.partial_blob import HASH_STEP_BYTES
 from tests.unit.pack.images import Node, make_node, network, running
@@ -49,6 +50,20 @@ async def test_a_chunk_list_that_does_not_match_its_blob_is_rejected(tmp_path: P
         await hold_image(has_blob.pack, CONTENT)
         await refuse(has_blob, maker, digest, "the image is invalid")
         assert has_blob.p2p.score_of(maker.p2p.node_id).offence_count == 0
+
+
+async def test_one_wrong_hash_in_a_chunk_list_is_enough_to_reject_it(tmp_path: Path) -> None:
+    """The blob matches its digest, so only a check of every chunk keeps the puller from serving it and being penalised."""
+    wire = network()
+    maker, puller = make_node(wire, tmp_path, 1), make_node(wire, tmp_path, 2)
+    async with running([maker, puller]):
+
+        def spoil_last(manifest: ImageManifest) -> ImageManifest:
+            chunks = chunk_file(maker.pack._store.path_of(manifest.kernel.digest))
+            name = maker.pack._store.add_bytes(chunk_list_bytes(ChunkList(chunks.sizes, (*chunks.hashes[:-1], b"h" * 32))))
+            return msgspec.structs.replace(manifest, kernel=msgspec.structs.replace(manifest.kernel, chunks=name))
+
+        await refuse(puller, maker, await hold_changed(maker, spoil_last), "do not match their hashes")
 
 
 async def test_an_invalid_or_missing_chunk_list_is_not_the_providers_fault(tmp_path: Path) -> None:
