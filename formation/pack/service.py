@@ -53,7 +53,8 @@ from formation.pack.oci.convert import is_converted, oci_base, oci_caches
 from formation.pack.oci.import_export import ImageExchange, ImportedImage, name_of
 from formation.pack.oci.layout import ImageBundle
 from formation.pack.oci.mirrors import Mirror
-from formation.pack.oci.source import find_manifest, open_source
+from formation.pack.oci.registry_worker import RegistryWorker
+from formation.pack.oci.source import ImageSource, find_manifest, open_source
 from formation.pack.provenance import Provenance
 from formation.pack.pull.protocol import PROTOCOL, BandwidthLimit, BlobServer
 from formation.pack.pull.resolver import LocalImage, PullProgress, Resolver, VerifyResult
@@ -434,24 +435,30 @@ class PackService:
             progress(BuildProgress(step="read", text=text))
 
         with self._store.temporary_directory() as work:
-            if not await is_converted(reference, cache_dir=self._cache_dir, mirrors=self._mirrors):
-                async with open_source(
-                    reference, context_dir=context_dir, store=self._store, work=work, report=report, mirrors=self._mirrors
-                ) as source:
-                    _, manifest = await find_manifest(source, reference)
-                    image = await self._exchange.find(source, manifest)
-                    if image is not None:
-                        with self._collector.working_on(names_of(image.digest, image.manifest)):
-                            await self._collector.make_room(image.manifest.size_bytes)
-                            await self._exchange.fetch(source, image, report=report)
-                            await self.resolve_image(image.digest, holders=(), progress=lambda _: None)
-                        return ImportedImage(
-                            digest=image.digest, manifest=image.manifest, provenance=image.provenance, was_container=False
-                        )
+            async with RegistryWorker(reference, self._mirrors) as registry:
+                if not await is_converted(reference, cache_dir=self._cache_dir, registry=registry):
+                    async with open_source(
+                        reference, context_dir=context_dir, store=self._store, work=work, report=report, registry=registry
+                    ) as source:
+                        if imported := await self._import_exported(source, reference, report):
+                            return imported
             formfile = work / FORMFILE_NAME
             formfile.write_text(f"NAME {name or name_of(reference)}\nFROM {reference}\n")
             built = await self.build_image(context_dir, formfile_path=formfile, progress=progress)
             return ImportedImage(digest=built.digest, manifest=built.manifest, provenance=(), was_container=True)
+
+    async def _import_exported(
+        self, source: ImageSource, reference: BaseReference, report: Callable[[str], None]
+    ) -> ImportedImage | None:
+        """Import a Formation image, or return None for a container image."""
+        _, manifest = await find_manifest(source, reference)
+        if (image := await self._exchange.find(source, manifest)) is None:
+            return None
+        with self._collector.working_on(names_of(image.digest, image.manifest)):
+            await self._collector.make_room(image.manifest.size_bytes)
+            await self._exchange.fetch(source, image, report=report)
+            await self.resolve_image(image.digest, holders=(), progress=lambda _: None)
+        return ImportedImage(digest=image.digest, manifest=image.manifest, provenance=image.provenance, was_container=False)
 
     def provenance(self, digest: str) -> tuple[Provenance, ...]:
         """Return a local image's verified provenance statements, or raise NotFoundError. Blocks."""

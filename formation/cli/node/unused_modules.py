@@ -64,7 +64,7 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "Crypto.Cipher.Salsa20": (),
     # Run when a peer is dialled by a DNS name.
     "multiaddr.resolvers": ("DNSResolver",),
-    # Run when an image is pulled from a registry, or a Cloud Hypervisor guest is started.
+    # Run when a Cloud Hypervisor guest is started.
     "httpx": (),
     # Imported with httpx, which a node uses only for HTTP/1.1.
     "httpcore._async.http2": ("AsyncHTTP2Connection",),

@@ -32,7 +32,8 @@ from formation.core.units import format_size
 from formation.pack.manifest import BLOB_SIZE_MAX_BYTES
 from formation.pack.oci.layer_worker import make_layers_in_worker
 from formation.pack.oci.layers import VERSION, Conversion, SourceLayer
-from formation.pack.oci.mirrors import Mirror, MirroredRegistry
+from formation.pack.oci.mirrors import Mirror
+from formation.pack.oci.registry_worker import RegistryWorker
 from formation.pack.oci.runtime_config import RunDefaults, run_defaults
 from formation.pack.oci.schema import (
     check_container,
@@ -93,8 +94,9 @@ async def oci_base(
     """
     directory = cache_dir / "oci"
     try:
-        cached = await _find_cached(reference, directory, mirrors, report)
-        return cached or await _convert(reference, context_dir, directory, mirrors, report, make_layers)
+        async with RegistryWorker(reference, mirrors) as registry:
+            cached = await _find_cached(reference, directory, registry, report)
+            return cached or await _convert(reference, context_dir, directory, registry, report, make_layers)
     except UnavailableError as exc:
         if (last := await _find_last(reference, directory)) is None:
             raise
@@ -106,7 +108,7 @@ async def _convert(
     reference: BaseReference,
     context_dir: Path,
     directory: Path,
-    mirrors: Sequence[Mirror],
+    registry: RegistryWorker,
     report: Report,
     make_layers: MakeLayers,
 ) -> OciBase:
@@ -115,7 +117,7 @@ async def _convert(
         store = BlobStore(directory)
         await trio.to_thread.run_sync(store.prepare)
         async with open_source(
-            reference, context_dir=context_dir, store=store, work=work, report=report, mirrors=mirrors
+            reference, context_dir=context_dir, store=store, work=work, report=report, registry=registry
         ) as source:
             document = await source.find(reference.tag, reference.digest)
             digest, manifest = await pick_manifest(source, document, what=what)
@@ -150,22 +152,22 @@ async def _convert(
     return made
 
 
-async def is_converted(reference: BaseReference, *, cache_dir: Path, mirrors: Sequence[Mirror] = ()) -> bool:
+async def is_converted(reference: BaseReference, *, cache_dir: Path, registry: RegistryWorker) -> bool:
     """Whether `oci_base` would take a registry's image from the cache. Raises like `oci_base`."""
     directory = cache_dir / "oci"
     try:
-        if reference.kind == "registry" and await _find_cached(reference, directory, mirrors, lambda _: None):
+        if reference.kind == "registry" and await _find_cached(reference, directory, registry, lambda _: None):
             return True
         if await _find_last(reference, directory):
             # The tag has moved. Only a GET shows whether the registry will serve the new image.
-            async with MirroredRegistry(reference.host, reference.name, mirrors=mirrors, report=lambda _: None) as registry:
-                await registry.fetch_document(reference.tag or "latest")
+            registry.begin_session()
+            await registry.fetch_document(reference.tag or "latest")
     except UnavailableError:
         return True
     return False
 
 
-async def _find_cached(reference: BaseReference, directory: Path, mirrors: Sequence[Mirror], report: Report) -> OciBase | None:
+async def _find_cached(reference: BaseReference, directory: Path, registry: RegistryWorker, report: Report) -> OciBase | None:
     """Find an image by its digest, or by the digest that its tag has now.
 
     Raises:
@@ -175,8 +177,8 @@ async def _find_cached(reference: BaseReference, directory: Path, mirrors: Seque
     if _tag_keys(reference):
         try:
             # A failed credential helper is reported by the download, if there is one.
-            async with MirroredRegistry(reference.host, reference.name, mirrors=mirrors, report=lambda _: None) as registry:
-                digest = await registry.resolve_tag(reference.tag or "latest")
+            registry.begin_session()
+            digest = await registry.resolve_tag(reference.tag or "latest")
         except UnavailableError:
             # Without a fallback, the download retries.
             if await _find_last(reference, directory):

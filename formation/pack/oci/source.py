@@ -13,7 +13,7 @@ import os
 import posixpath
 import re
 import stat
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -27,7 +27,7 @@ from formation.core.files.containment import stays_inside
 from formation.core.ids import Digest, check_digest, digest_of
 from formation.core.units import MIB, format_size
 from formation.pack.oci.blob import BlobFile, ByteProgress, open_compressed, plain_tar
-from formation.pack.oci.mirrors import Mirror, MirroredRegistry
+from formation.pack.oci.registry_worker import RegistryWorker
 from formation.pack.oci.schema import (
     CONFIG_TYPES,
     DOCUMENT_SIZE_MAX_BYTES,
@@ -49,8 +49,6 @@ from formation.pack.store.caches import mark_used
 # Ample for 127 layers and a layout's other files.
 _MEMBER_COUNT_MAX = 10_000
 _READ_SIZE_BYTES = 1 * MIB
-# Gives a progress line every few seconds.
-_REPORT_SIZE_BYTES = 64 * MIB
 # How much of a compressed file is read to see whether it can be an image. It takes a fraction of a second.
 _PREVIEW_SIZE_BYTES = 32 * MIB
 _INDEX_FILES = ("index.json", "manifest.json")
@@ -83,8 +81,8 @@ class ImageSource(Protocol):
 class RegistrySource:
     """An `ImageSource` for one repository of a registry. It downloads blobs into `store`."""
 
-    def __init__(self, registry: MirroredRegistry, store: BlobStore, *, report: Report) -> None:
-        self._registry, self._store, self._report = registry, store, report
+    def __init__(self, registry: RegistryWorker, store: BlobStore) -> None:
+        self._registry, self._store = registry, store
 
     async def find(self, tag: str, digest: str) -> bytes:
         """Request the manifest or index for a digest or tag; the default is `latest`."""
@@ -102,16 +100,7 @@ class RegistrySource:
         """Download a blob into the store, unless it is already there."""
         digest, size_bytes = check_digest(descriptor.digest), descriptor.size
         if not await trio.to_thread.run_sync(lambda: self._store.check_blob(digest, size_bytes=size_bytes)):
-            with await trio.to_thread.run_sync(lambda: self._store.open_partial(digest, size_bytes=size_bytes)) as partial:
-                reported_bytes = partial.offset
-
-                def on_bytes(_: int) -> None:
-                    nonlocal reported_bytes
-                    if partial.offset >= reported_bytes + _REPORT_SIZE_BYTES:
-                        reported_bytes = partial.offset
-                        self._report(f"{format_size(reported_bytes)} of {format_size(size_bytes)}")
-
-                await self._registry.fetch_blob(digest, partial, on_bytes)
+            await self._registry.fetch_blob(digest, self._store, size_bytes=size_bytes)
         mark_used(self._store.path_of(digest))
         return BlobFile(path=self._store.path_of(digest), size_bytes=size_bytes)
 
@@ -177,7 +166,7 @@ class LocalSource:
 
 @asynccontextmanager
 async def open_source(
-    reference: BaseReference, *, context_dir: Path, store: BlobStore, work: Path, report: Report, mirrors: Sequence[Mirror] = ()
+    reference: BaseReference, *, context_dir: Path, store: BlobStore, work: Path, report: Report, registry: RegistryWorker
 ) -> AsyncIterator[ImageSource]:
     """Open the source for a `registry` or `layout` reference.
 
@@ -199,8 +188,8 @@ async def open_source(
         )
         return
     assert reference.kind == "registry", reference.kind
-    async with MirroredRegistry(reference.host, reference.name, mirrors=mirrors, report=report) as registry:
-        yield RegistrySource(registry, store, report=report)
+    registry.begin_session(report)
+    yield RegistrySource(registry, store)
 
 
 def from_thread(report: Report) -> Report:

@@ -7,7 +7,7 @@ chunked one (`ChunkedBlob`), like a corrupt blob, fetches only the missing chunk
 4. Blobs are stored unmodified, because hypervisors open them as disks and guests share their pages. Build outputs on the same
 filesystem are hard-linked.
 
-All methods block; call them in a thread. Only one process may use a store, and only one task a blob.
+All methods block; call them in a thread. Only one process and its workers may use a store, and only one task a blob.
 """
 
 from __future__ import annotations
@@ -73,27 +73,27 @@ class BlobStore:
     """The blobs of one node."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self.root = root
         self._checked: dict[Digest, tuple[int, int, int]] = {}
         self._naming = threading.Lock()
         """Serialises removing a blob against adding it again."""
 
     def prepare(self) -> None:
         """Create the directories and remove temporary files left by a crash. Raises HostError on a disk error."""
-        with disk_errors(self._root):
+        with disk_errors(self.root):
             for name in ("blobs", "partial"):
-                (self._root / name).mkdir(parents=True, exist_ok=True)
-            shutil.rmtree(self._root / "new", ignore_errors=True)
-            make_directory(self._root / "new")
+                (self.root / name).mkdir(parents=True, exist_ok=True)
+            shutil.rmtree(self.root / "new", ignore_errors=True)
+            make_directory(self.root / "new")
 
     def path_of(self, digest: Digest) -> Path:
         """Return a blob's path, whether or not the blob exists."""
         text = digest.removeprefix("sha256:")
-        return self._root / "blobs" / text[:2] / text[2:]
+        return self.root / "blobs" / text[:2] / text[2:]
 
     def partial_path_of(self, name: str) -> Path:
         """Return the path of a partial download that `scan` has listed."""
-        return self._root / "partial" / name
+        return self.root / "partial" / name
 
     def has_blob(self, digest: Digest) -> bool:
         """Whether the blob's file exists."""
@@ -119,7 +119,7 @@ class BlobStore:
         digest = Digest("sha256:" + hashlib.sha256(data).hexdigest())
         if not self._touch(digest):
             self._require_space(len(data))
-            with disk_errors(self._root), self._new_file() as (file, path):
+            with disk_errors(self.root), self._new_file() as (file, path):
                 file.write(data)
                 self._keep(file, path, digest)
         return digest
@@ -130,7 +130,7 @@ class BlobStore:
         """
         if self._touch(digest):
             return True
-        with disk_errors(self._root), self._new_file() as (_, path):
+        with disk_errors(self.root), self._new_file() as (_, path):
             linked = path.with_suffix(".link")
             try:
                 os.link(source, linked)
@@ -154,7 +154,7 @@ class BlobStore:
         A corrupt blob of several chunks becomes a partial download, so that only its bad chunks are fetched.
         """
         path = self.path_of(digest)
-        with disk_errors(self._root):
+        with disk_errors(self.root):
             if not path.is_file():
                 return False
             status = path.stat()
@@ -174,22 +174,22 @@ class BlobStore:
 
     def scan(self) -> StoreScan:
         """List all blobs and partial downloads with their disk usage. Raises HostError on a disk error."""
-        with disk_errors(self._root):
+        with disk_errors(self.root):
             found = {
                 Digest(f"sha256:{directory.name}{path.name}"): path.stat()
-                for directory in (self._root / "blobs").iterdir()
+                for directory in (self.root / "blobs").iterdir()
                 for path in directory.iterdir()
             }
             blobs = {name: status.st_blocks * BLOCK_SIZE_BYTES for name, status in found.items()}
             # Linking or renaming updates ctime, whereas mtime can be years old.
             named_ns = {name: status.st_ctime_ns for name, status in found.items()}
-            left = {path.name: path.stat() for path in (self._root / "partial").iterdir()}
+            left = {path.name: path.stat() for path in (self.root / "partial").iterdir()}
             return StoreScan(
                 blobs=blobs,
                 named_ns=named_ns,
                 partial={name: status.st_blocks * BLOCK_SIZE_BYTES for name, status in left.items()},
                 partial_ns={name: status.st_mtime_ns for name, status in left.items()},
-                free_bytes=shutil.disk_usage(self._root).free,
+                free_bytes=shutil.disk_usage(self.root).free,
             )
 
     def set_aside(self, names: Iterable[Digest], partial_names: Iterable[str], *, before_ns: int) -> list[Path]:
@@ -198,28 +198,28 @@ class BlobStore:
         This only renames the files, so it is fast, and returns their new paths. `empty_aside` frees the space.
         """
         moved = []
-        with disk_errors(self._root), self._naming:
+        with disk_errors(self.root), self._naming:
             for name in names:
                 path = self.path_of(name)
                 if path.is_file() and path.stat().st_ctime_ns < before_ns:
                     self._checked.pop(name, None)
-                    moved.append(path.rename(self._root / "new" / f"{name.removeprefix('sha256:')}.gone"))
+                    moved.append(path.rename(self.root / "new" / f"{name.removeprefix('sha256:')}.gone"))
             for partial_name in partial_names:
                 path = self.partial_path_of(partial_name)
                 if path.is_file():
-                    moved.append(path.rename(self._root / "new" / f"{partial_name}.gone"))
+                    moved.append(path.rename(self.root / "new" / f"{partial_name}.gone"))
         return moved
 
     def empty_aside(self) -> None:
         """Delete the files that `set_aside` removed. Raises HostError on a disk error."""
-        with disk_errors(self._root):
-            for path in (self._root / "new").glob("*.gone"):
+        with disk_errors(self.root):
+            for path in (self.root / "new").glob("*.gone"):
                 path.unlink(missing_ok=True)
 
     def open_partial(self, digest: Digest, *, size_bytes: int) -> PartialBlob:
         """Start or resume a sequential download. Raises HostError on a disk error."""
-        path = self._root / "partial" / digest.removeprefix("sha256:")
-        with disk_errors(self._root):
+        path = self.root / "partial" / digest.removeprefix("sha256:")
+        with disk_errors(self.root):
             kept = path.stat().st_size if path.is_file() else 0
             if kept > size_bytes:
                 path.unlink()
@@ -230,7 +230,7 @@ class BlobStore:
     def open_chunked(self, digest: Digest, chunks: ChunkList) -> ChunkedBlob:
         """Start or resume a chunked download, verifying the chunks already present. Raises HostError on a disk error."""
         path = self._chunked_path(digest)
-        with disk_errors(self._root):
+        with disk_errors(self.root):
             here_bytes = path.stat().st_blocks * BLOCK_SIZE_BYTES if path.is_file() else 0
             self._require_space(chunks.size_bytes - here_bytes)
 
@@ -241,7 +241,7 @@ class BlobStore:
         return ChunkedBlob(path, chunks, digest, keep)
 
     def _chunked_path(self, digest: Digest) -> Path:
-        return self._root / "partial" / f"{digest.removeprefix('sha256:')}.chunks"
+        return self.root / "partial" / f"{digest.removeprefix('sha256:')}.chunks"
 
     def _touch(self, digest: Digest) -> bool:
         """Whether the blob exists. If so, mark it as just added."""
@@ -254,10 +254,10 @@ class BlobStore:
             return True
 
     def _require_space(self, size_bytes: int) -> None:
-        free = shutil.disk_usage(self._root).free
+        free = shutil.disk_usage(self.root).free
         if free < size_bytes + DISK_RESERVE_BYTES:
             raise HostError(
-                f"not enough disk space in {self._root}: {format_size(free)} free, the image needs "
+                f"not enough disk space in {self.root}: {format_size(free)} free, the image needs "
                 f"{format_size(size_bytes + DISK_RESERVE_BYTES)}",
                 hint="free some space, or move the node's data directory as docs/operations.md describes",
             )
@@ -265,12 +265,12 @@ class BlobStore:
     @contextmanager
     def temporary_directory(self) -> Iterator[Path]:
         """Create a temporary directory on the store's filesystem. After a crash, `prepare` removes it."""
-        with disk_errors(self._root), tempfile.TemporaryDirectory(dir=self._root / "new") as name:
+        with disk_errors(self.root), tempfile.TemporaryDirectory(dir=self.root / "new") as name:
             yield Path(name)
 
     @contextmanager
     def _new_file(self) -> Iterator[tuple[IO[bytes], Path]]:
-        fd, name = tempfile.mkstemp(dir=self._root / "new")
+        fd, name = tempfile.mkstemp(dir=self.root / "new")
         path = Path(name)
         try:
             with os.fdopen(fd, "wb") as file:

@@ -23,6 +23,7 @@ from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.oci import convert as oci_base_module
 from formation.pack.oci.convert import OciBase, is_converted, oci_base
 from formation.pack.oci.layers import BASE_LAYER_COUNT_MAX, make_layers
+from formation.pack.oci.registry_worker import RegistryWorker
 from formation.pack.oci.runtime_config import RunDefaults
 from formation.pack.reference import parse_base
 from formation.pack.service_options import ServiceOptions
@@ -58,6 +59,11 @@ async def make(tmp_path: Path, text: str, *, said: list[str] | None = None) -> O
         return await oci_base(
             parse_base(text), context_dir=tmp_path, cache_dir=tmp_path / "cache", report=lines.append, make_layers=make_layers
         )
+
+
+async def is_cached(tmp_path: Path, text: str) -> bool:
+    async with RegistryWorker(parse_base(text)) as registry:
+        return await is_converted(parse_base(text), cache_dir=tmp_path / "cache", registry=registry)
 
 
 def files_of(base: OciBase, tmp_path: Path) -> dict[str, str]:
@@ -202,13 +208,13 @@ async def test_a_rate_limit_fails_only_an_image_that_is_not_cached(tmp_path: Pat
 
     with misbehaving(answer) as host:
         name = f"oci:{host}/a/b:1"
-        assert not await is_converted(parse_base(name), cache_dir=tmp_path / "cache")
+        assert not await is_cached(tmp_path, name)
         await make(tmp_path, name)
         for current, limited, warns in ((old, ("GET",), False), (old, ("GET", "HEAD"), True), (new, ("GET",), True)):  # noqa: B007
             said: list[str] = []
             assert (await make(tmp_path, name, said=said)).digest == old
             assert said[0].startswith("warning: ") == warns
-            assert await is_converted(parse_base(name), cache_dir=tmp_path / "cache")
+            assert await is_cached(tmp_path, name)
         with pytest.raises(UnavailableError, match="429"):
             await make(tmp_path, f"oci:{host}/a/b:2")
         limited = ()

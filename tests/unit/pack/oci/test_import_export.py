@@ -30,6 +30,7 @@ from formation.pack.manifest import (
 )
 from formation.pack.oci.import_export import BundledImage, ImageExchange
 from formation.pack.oci.layout import ImageBundle
+from formation.pack.oci.registry_worker import RegistryWorker
 from formation.pack.oci.source import _file_in, find_manifest, open_source
 from formation.pack.provenance import Provenance, sign_provenance
 from formation.pack.reference import parse_base
@@ -90,9 +91,17 @@ async def take(node: Node, context: Path, text: str) -> BundledImage | None:
     reference = parse_base(text)
     (node.work / "work").mkdir(exist_ok=True)
     with trio.fail_after(60):
-        async with open_source(
-            reference, context_dir=context, store=node.store, work=node.work / "work", report=lambda _: None
-        ) as source:
+        async with (
+            RegistryWorker(reference) as registry,
+            open_source(
+                reference,
+                context_dir=context,
+                store=node.store,
+                work=node.work / "work",
+                report=lambda _: None,
+                registry=registry,
+            ) as source,
+        ):
             _, bundle = await find_manifest(source, reference)
             image = await node.exchange.find(source, bundle)
             if image is not None:
