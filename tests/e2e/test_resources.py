@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 PATIENCE_S = 120
 # When told, its main process takes that many MiB, and then blocks on a full pipe.
 SCRIPT = """
-httpd -h /tmp; cd /dev/shm; rm -f take full; mkfifo take full; read -r size <take
+od -An -tx1 -N16 /dev/urandom >/dev/shm/first; httpd -h /tmp; cd /dev/shm; rm -f take full; mkfifo take full; read -r size <take
 exec 3<>full; exec dd if=/dev/zero of=full bs=$${size}M count=1
 """
 SERVICE = {"image": "hello", "entrypoint": ["sh", "-c", SCRIPT], "restart": "always", "tmpfs": ["/scratch:size=2g"]}
@@ -66,6 +66,11 @@ def test_a_guest_sees_its_ceiling_and_a_limit_is_exact(app):
     assert "as needed" in app.formation("vm", "show", "shop-hog").stdout
 
 
+def test_clones_of_one_template_start_with_different_randomness(app):
+    assert len({app.run(name, "cat /dev/shm/first").strip() for name in ("hog", "other")} - {""}) == 2
+    assert len(list(app.formation.network.nodes[0].folder.glob("vms/templates/*/base"))) == 2
+
+
 def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
     app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=540")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
@@ -88,3 +93,29 @@ def test_an_unused_page_cache_returns_to_the_host(app):
     assert resident_mib(app.pid("other")) > idle_mib + 100
     app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
     assert app.run("other", "wc -c </file").strip() == str(150 << 20)
+
+
+@pytest.mark.deep("apps")
+@pytest.mark.timeout(1800)
+def test_among_thirty_services_one_takes_much_memory_and_another_much_disk(tmp_path):
+    services = {f"s{number}": SERVICE | {"volumes": [f"data{number}:/data"]} for number in range(30)}
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        json.dumps({"name": "shop", "services": services, "volumes": {f"data{number}": {} for number in range(30)}})
+    )
+    # What a host with two cores and 8 GiB offers by default.
+    with local_network(
+        Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),)), node_settings=("vcpus = 4", "memory_mib = 7168")
+    ) as network:
+        app = App(Commands(network))
+        app.formation("image", "build", str(ROOT / "examples" / "hello"))
+        app.formation("up", "-f", str(file), timeout_s=900)
+        pids = [app.pid(name) for name in services]
+        app.run("s0", "echo 1536 >/dev/shm/take")
+        write = ("exec", "shop-s1", "--", "dd", "if=/dev/zero", "of=/data/file", "bs=1M", "count=10240", "conv=fsync")
+        app.formation(*write, timeout_s=900)
+        assert app.run("s1", "stat -c %s /data/file").strip() == str(10 << 30)
+        assert resident_mib(pids[0]) > 1536
+        assert sum(map(resident_mib, pids)) < 7168
+        assert [app.pid(name) for name in services] == pids
+        assert {(vm["phase"], vm["reason"]) for vm in app.formation.json("ps")} == {("running", "")}

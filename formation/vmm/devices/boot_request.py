@@ -14,6 +14,9 @@ from formation.vmm.dependencies import Image
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import BootRequest
 
+# A VM that has reserved this much gains more from fewer TLB misses than its node does from the last free pages.
+HUGE_PAGES_MEMORY_MIB_MIN = 2048
+
 
 def boot_digest(spec: VmSpec) -> str:
     """Return a digest of the spec fields that apply only at boot. A guest is restarted when it changes."""
@@ -50,6 +53,7 @@ def boot_request(
         memory_mib=(ceiling or spec).memory_mib,
         disk_gib=max(spec.disk_gib, GROWING_DISK_GIB if spec.is_root_growing else 0),
         growing_disks=spec.growing_disks,
+        has_huge_pages=not spec.may_borrow_memory and spec.memory_mib >= HUGE_PAGES_MEMORY_MIB_MIN,
         kernel_path=image.kernel_path,
         initrd_paths=image.initrd_paths,
         config_cpio=vm_config_cpio(_guest_config(record.vm_id, spec, nic, secrets), image.manifest),

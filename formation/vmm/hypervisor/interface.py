@@ -131,6 +131,10 @@ class BootRequest:
     """Whether its disks will be captured at intervals, which may decide the hypervisor."""
     may_sleep: bool = False
     """Whether it is put to sleep when idle, which may decide the hypervisor too."""
+    suits_older_nodes: bool = False
+    """Whether the guest must be able to migrate to version 0.2.0. It then has no balloon and no template."""
+    has_huge_pages: bool = False
+    """Whether the host may use transparent huge pages. The guest is then faster, but returns less memory."""
     owner: str = ""
     """The account whose templates the VM may start from; empty: it always boots."""
 

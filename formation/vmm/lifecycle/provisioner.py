@@ -14,14 +14,16 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
+from formation.core.event.base import release_of
 from formation.core.ids import Digest, NodeId
 from formation.core.model.secret import Secrets
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
+from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.units import MIB
 from formation.pack.guest.own_init import has_own_init
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
-from formation.vmm.dependencies import Image, Pack
+from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
 from formation.vmm.devices.passthrough import HostDevices
@@ -206,6 +208,7 @@ class Provisioner:
             secrets=secrets,
             ceiling=self._admission.ceiling(record),
         )
+        request = replace(request, suits_older_nodes=_has_older_host(self._state))
         is_restored, resumed = self._is_to_be_restored(record), NOTHING
         if is_restored:
             # A restored guest has the hardware of its snapshot, so the current spec must be applied again.
@@ -391,6 +394,12 @@ class Provisioner:
                 f"the VM's node has no snapshot {name} to clone from", hint="clone the VM again with: formation vm clone"
             )
         await self._hypervisor.bring_disks(record.vm_id, name, of=vm_id)
+
+
+def _has_older_host(state: State) -> bool:
+    """Whether a member runs VMs with a version before 0.3.0."""
+    versions = (release_of(node.version) for node in state.view.nodes() if node.hypervisor)
+    return any(() < version < release_of(SIZING_SINCE) for version in versions) and not state.view.has_level(SIZING_SINCE)
 
 
 async def _saved_memory_mib(vm: BootedVm | None, spec: VmSpec, had: Resources) -> int:

@@ -349,7 +349,7 @@ class ProcessHypervisor(Generic[V]):
         if request.nic is not None and request.nic.tap:
             devices.append("/dev/net/tun")
         mesh = request.nic.mesh if request.nic is not None else None
-        return make_sandbox(
+        sandbox = make_sandbox(
             folder.path,
             self._program,
             readable=(path.absolute() for path in (request.kernel_path, *request.layer_paths)),
@@ -363,6 +363,9 @@ class ProcessHypervisor(Generic[V]):
             reach=self._quota.reach,
             limits=limits_of(vcpus=request.vcpus, memory_mib=request.memory_mib),
         )
+        if sandbox is not None:
+            sandbox.has_huge_pages |= request.has_huge_pages
+        return sandbox
 
     def _prepare(self, folder: VmDirectory, request: BootRequest) -> tuple[Start, int]:
         """Start the guard, and return it with the read end of the hypervisor's stderr."""

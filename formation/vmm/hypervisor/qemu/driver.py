@@ -333,7 +333,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 layers=tuple(str(path.absolute()) for path in request.layer_paths),
                 volumes=_volumes(request),
                 # A GPU would keep writing to the pages that the balloon has returned.
-                extras=shape.extras if shape else () if request.gpus else (BALLOON,),
+                extras=shape.extras if shape else () if request.gpus or request.suits_older_nodes else (BALLOON,),
                 is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
             )
         )

@@ -61,11 +61,7 @@ class TemplateMaker(ProcessHypervisor[QemuVm]):
         return ()
 
     def _sandbox(self, folder: VmDirectory, request: BootRequest) -> Sandbox | None:
-        sandbox = show_prefix(super()._sandbox(folder, request), self._program)
-        if sandbox is not None:
-            # The save reads all unused memory, which otherwise costs a page fault for every 4 KiB.
-            sandbox.has_huge_pages = True
-        return sandbox
+        return show_prefix(super()._sandbox(folder, request), self._program)
 
     def _make_vm(self, folder: VmDirectory, process: ProcessHandle, state: VmState, request: BootRequest | None) -> QemuVm:
         return QemuVm(folder, process, state, self._clock, self.capabilities, has_agent=False)

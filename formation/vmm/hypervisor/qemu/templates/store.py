@@ -90,7 +90,7 @@ def choose_evictions(entries: Iterable[Entry]) -> list[str]:
 def can_be_cloned(request: BootRequest) -> bool:
     """Whether a VM can start from a template. GPUs, shares and a NUMA node each need memory of another kind."""
     has_own_memory = request.gpus or request.shares or (request.cpus is not None and request.cpus.memory_node is not None)
-    return bool(request.owner) and not has_own_memory and request.memory_mib <= MEMORY_MIB_MAX
+    return bool(request.owner) and not (has_own_memory or request.suits_older_nodes) and request.memory_mib <= MEMORY_MIB_MAX
 
 
 class Templates:
@@ -203,6 +203,8 @@ def _blank(request: BootRequest, vm_id: str) -> BootRequest:
         kernel_path=request.kernel_path,
         initrd_paths=request.initrd_paths,
         config_cpio=TEMPLATE_CPIO,
+        # The save reads all unused memory, which otherwise costs a page fault for every 4 KiB.
+        has_huge_pages=True,
         nic=None,
     )
 
