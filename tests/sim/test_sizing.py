@@ -4,8 +4,11 @@ import pytest
 import trio
 
 from formation.client.vm_request import request_like
-from formation.core.event import VmResized
+from formation.core.errors import ConflictError
+from formation.core.event import VmDesired, VmResized
+from formation.core.model.sharing import OPEN_POLICY, Limits, SharingPolicy
 from formation.core.model.workload.sizing import Sizing
+from formation.core.spec import Desired, Restart
 from formation.core.units import MIB
 from formation.vmm.host.memory import HostMemory
 from formation.vmm.hypervisor.hardware import Size
@@ -17,8 +20,8 @@ pytestmark = pytest.mark.slow
 UNLIMITED = Sizing(reserved_cpu_millis=20, reserved_memory_mib=128, is_cpu_unlimited=True, is_memory_unlimited=True)
 
 
-async def unsized(nodes, name):
-    return await nodes.submit(request_like(requested(NO_IMAGE, name, memory_mib=512).spec, sizing=UNLIMITED))
+async def unsized(nodes, name, **fields):
+    return await nodes.submit(request_like(requested(NO_IMAGE, name, memory_mib=512, **fields).spec, sizing=UNLIMITED))
 
 
 def process_of(nodes, vm_id):
@@ -59,12 +62,31 @@ async def test_a_host_that_is_low_on_memory_takes_no_new_vm(tmp_path, autojump_c
         assert nodes.holder(vm_id) == 1
 
         available[0] = 4000
-        await trio.sleep(5)
+        await nodes[0].vmm.update_policy(lambda _: SharingPolicy(others=Limits(vcpus=2)))
+        await trio.sleep(10)
+        with pytest.raises(ConflictError, match="stop it first"):
+            await nodes[1].vmm.move_vm(vm_id)
+        await nodes[0].vmm.update_policy(lambda _: OPEN_POLICY)
+        await trio.sleep(10)
         await nodes[1].vmm.move_vm(vm_id)
         await nodes.settle(vm_id)
         await nodes.submit(VmResized(vcpus=2), vm_id)
         await eventually(lambda: nodes.record(vm_id).status.revision == nodes.record(vm_id).spec.revision)
-        assert (nodes.holder(vm_id), nodes.record(vm_id).status.has.memory_mib) == (0, 512)
+        has = nodes.record(vm_id).status.has
+        assert (nodes.holder(vm_id), has.vcpus, has.memory_mib) == (0, 2, 512)
+
+
+async def test_a_boot_waits_for_memory_for_as_long_as_it_takes(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id = await unsized(nodes, "web", restart=Restart.NEVER)
+        await nodes.settle(vm_id)
+        nodes.host_memory = lambda _: HostMemory(8192, 300)
+        await trio.sleep(5)
+        await nodes.submit(VmDesired(desired=Desired.RUNNING, generation=1, boot_generation=1), vm_id)
+        await trio.sleep(200)
+        assert (nodes.runs_on(vm_id), nodes.record(vm_id).status.reason) == ([], "its node is low on memory; retrying")
+        nodes.host_memory = lambda _: HostMemory(8192, 4000)
+        await nodes.settle(vm_id)
 
 
 @pytest.mark.deep("faults")

@@ -369,6 +369,11 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.effective_sizing.is_memory_unlimited and not self.gpus
 
     @property
+    def reserves_least(self) -> bool:
+        """Whether its owner has asked for no particular amount of memory."""
+        return self.has_memory_ceiling and 0 < self.effective_sizing.reserved_memory_mib <= MEMORY_MIB_MIN
+
+    @property
     def may_borrow_memory(self) -> bool:
         """Whether its guest may see more memory than it reserves."""
         return self.has_memory_ceiling or self.reserved().memory_mib < self.memory_mib
@@ -404,7 +409,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             return size
         # A guest that is still larger than its spec has reserved all of that.
         if sizing.reserved_memory_mib and size.memory_mib <= self.memory_mib and not self.gpus:
-            share = 2 if self.sleep_after_s and sizing.is_memory_unlimited and not is_awake else 1
+            share = 2 if self.sleep_after_s and self.reserves_least and not is_awake else 1
             size = msgspec.structs.replace(size, memory_mib=min(size.memory_mib, -(-sizing.reserved_memory_mib // share)))
         if sizing.reserved_cpu_millis and size.vcpus <= self.vcpus and not self.cpu_pin:
             size = with_cpu_millis(size, min(cpu_millis_of(size), sizing.reserved_cpu_millis))

@@ -93,6 +93,8 @@ SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sync")
 """Flushes the guest's page cache."""
 OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
+LIFT_CPU_LIMIT_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", "echo max >/run/formation/formation/cgroup/service/cpu.max")
+"""Stops throttling the service. It fails if the service never was."""
 AGENT_PORT_NAME = "org.formation.agent.0"
 # `quiet` and `cryptomgr.notests`: under emulation, each console line costs milliseconds and the cipher self-tests half a
 # second.

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +18,7 @@ import msgspec
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, FormationError
 from formation.core.failover import UNKNOWN_PLACEMENT, failover_source, failover_why, is_disposable
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
@@ -24,6 +26,7 @@ from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
+from formation.core.units import MIB
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -39,7 +42,9 @@ from formation.vmm.allocator.scoring import (
 )
 from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, without_stored
 from formation.vmm.dependencies import State, node_name
+from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run
+from formation.vmm.hypervisor.hardware import Size
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 from formation.vmm.machine.states import Asleep, Booting, Running
@@ -239,10 +244,29 @@ class Placer:
             )
         needs, promises = migrating_size(record), self._promises(record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=alike, needs=needs)
-        decision = place(record.vm_id, record.spec.reserved(needs), nodes=alike, promises=promises, wants=wants)
+        reserved = record.spec.reserved(needs)
+        if runtime is not None and (vm := runtime.live_vm) is not None and record.spec.sizing:
+            # A running guest brings its ceiling, and the memory that it has borrowed.
+            wants = replace(wants, rejections={**self._lower_ceilings(record, alike), **wants.rejections})
+            with suppress(FormationError):
+                used_mib = vm.footprint().memory_bytes // MIB if record.spec.may_borrow_memory else 0
+                reserved = msgspec.structs.replace(reserved, memory_mib=max(reserved.memory_mib, used_mib))
+        decision = place(record.vm_id, reserved, nodes=alike, promises=promises, wants=wants)
         if decision.node_id is None:
             raise ConflictError(f"cannot migrate {name}: {decision.why}", hint=f"formation vm why {name}")
         return others[decision.node_id]
+
+    def _lower_ceilings(self, record: VmRecord, nodes: list[NodeRecord]) -> dict[str, str]:
+        """Return why a VM's guest is too large for each of the nodes whose limits allow it less than this node does."""
+
+        def ceiling(node_id: str, offer: Resources | None) -> Size:
+            return ceiling_of(record.spec, record.owner, self._reservations.sharing(node_id).policy, offer=offer)
+
+        own = self._state.view.node(self._node_id)
+        has = ceiling(self._node_id, own and own.capacity)
+        why = f"its guest has more than the account's limit allows; stop it first: formation vm stop {record.spec.name}"
+        allowed = {node.node_id: ceiling(node.node_id, None) for node in nodes}
+        return {key: why for key, size in allowed.items() if size.vcpus < has.vcpus or size.memory_mib < has.memory_mib}
 
     def restriction_blocker(self, record: VmRecord) -> str:
         """Return why a placed VM's restriction keeps it on its node; empty if another named node is up."""

@@ -50,9 +50,14 @@ class VmMemory:
     """Whether its guest sees more than it reserves."""
 
     @property
-    def excess_mib(self) -> int:
+    def borrowed_mib(self) -> int:
         """How far it is above its reservation."""
-        return max(0, self.used_mib - self.reserved_mib - OVERHEAD_MIB) if self.may_borrow else 0
+        return max(0, self.used_mib - self.reserved_mib) if self.may_borrow else 0
+
+    @property
+    def excess_mib(self) -> int:
+        """The same, without what may be its hypervisor's."""
+        return max(0, self.borrowed_mib - OVERHEAD_MIB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +71,11 @@ class Pool:
     """Negative if it is overdrawn."""
     members: Sequence[VmMemory]
     is_critical: bool = False
-    """The host's kernel is about to choose a victim itself."""
+    """The host's kernel is about to choose a victim itself, so no overhead is forgiven."""
+
+    def above_mib(self, vm: VmMemory) -> int:
+        """Return how far a member counts as above its reservation."""
+        return vm.borrowed_mib if self.is_critical else vm.excess_mib
 
     @property
     def is_tight(self) -> bool:
@@ -76,8 +85,8 @@ class Pool:
     @property
     def victim(self) -> VmMemory | None:
         """The member that is furthest above its reservation, if that is far enough to matter."""
-        furthest = max(self.members, key=lambda vm: (vm.excess_mib, vm.vm_id), default=None)
-        return furthest if furthest is not None and furthest.excess_mib >= VICTIM_EXCESS_MIB_MIN else None
+        furthest = max(self.members, key=lambda vm: (self.above_mib(vm), vm.vm_id), default=None)
+        return furthest if furthest is not None and self.above_mib(furthest) >= VICTIM_EXCESS_MIB_MIN else None
 
 
 class Remedy(Enum):
@@ -153,7 +162,7 @@ class Relief:
         """Return what to do now."""
         actions, before, self._reclaims = [], self._reclaims, {}
         for pool in pools:
-            for vm in (vm for vm in pool.members if pool.is_tight and vm.excess_mib and vm.vm_id not in self._reclaims):
+            for vm in (vm for vm in pool.members if pool.is_tight and vm.borrowed_mib and vm.vm_id not in self._reclaims):
                 first_s, last_s = before.get(vm.vm_id, (now_s, now_s - RECLAIM_REPEAT_S))
                 if now_s - last_s >= RECLAIM_REPEAT_S:
                     last_s = now_s

@@ -185,8 +185,8 @@ class Reservations:
         return describe_shortfall(wanted.reserved(needs), larger(free, record.spec.reserved(had)))
 
     def must_wait_for_memory(self, record: VmRecord) -> bool:
-        """Whether a VM may not get a process now. One that has reserved all of its memory always may."""
-        return record.spec.may_borrow_memory and self._is_exhausted()
+        """Whether a VM may not get a process now. One whose owner has reserved memory for it always may."""
+        return record.spec.reserves_least and self._is_exhausted()
 
     def wake_shortfall(self, vm_id: str) -> str:
         """Return why a sleeping VM does not fit beside this node's other VMs that are awake; empty if it does.

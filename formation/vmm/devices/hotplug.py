@@ -9,6 +9,7 @@ does.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,7 +21,7 @@ from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.model.sharing import GROWTH_REJECTED
 from formation.core.spec import Resources, VmSpec, VolumeSpec
 from formation.core.units import MIB, format_size
-from formation.pack.guest import AGENT_PROGRAM, SYNC_PROGRAM, access_of
+from formation.pack.guest import AGENT_PROGRAM, LIFT_CPU_LIMIT_PROGRAM, SYNC_PROGRAM, access_of
 from formation.vmm.devices.boot_request import as_disk
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Size
@@ -161,6 +162,12 @@ async def apply_to_running(
         memory_mib=spec.memory_mib if spec.has_memory_ceiling else size.memory_mib,
     )
     has = msgspec.structs.replace(spec.resources, vcpus=size.vcpus, memory_mib=size.memory_mib)
+    if spec.sizing:
+        # Nor is one that the guest keeps until its next boot, after its owner has fixed its size.
+        most = Size(vcpus=max(had.vcpus, spec.vcpus), memory_mib=max(had.memory_mib, spec.memory_mib))
+        has = msgspec.structs.replace(has, vcpus=min(size.vcpus, most.vcpus), memory_mib=min(size.memory_mib, most.memory_mib))
+        if not (spec.sizing.cpu_limit_millis or spec.has_cpu_ceiling):
+            await _try(_lift_cpu_limit(vm), "")
     if size.vcpus != spec.vcpus:
         rest.append(f"the VM still has {_vcpus(size.vcpus)}, not {spec.vcpus}")
     if size.memory_mib != spec.memory_mib:
@@ -180,6 +187,11 @@ async def _add_volume(vm: BootedVm, volume: VolumeSpec, *, grows: bool) -> str:
 
 async def _grow(vm: BootedVm, name: str, size_gib: int) -> str:
     return await _try(vm.grow_disk(name, size_gib), f"disk {name} will grow to {size_gib}GiB")
+
+
+async def _lift_cpu_limit(vm: BootedVm) -> None:
+    with suppress(trio.TooSlowError):
+        await vm.agent.run(LIFT_CPU_LIMIT_PROGRAM, timeout_s=GUEST_TIMEOUT_S)
 
 
 async def _sync_guest(vm: BootedVm) -> None:

@@ -31,10 +31,19 @@ def read_host_memory(root: Path = Path("/")) -> HostMemory | None:
     """Return the memory of the host, or of the cgroup around this process that has the least left; None if unknown."""
     try:
         fields = _fields(root / "proc/meminfo")
-        host = HostMemory(fields["MemTotal:"] * KIB // MIB, fields["MemAvailable:"] * KIB // MIB)
+        host = HostMemory(fields["MemTotal:"] * KIB // MIB, (fields["MemAvailable:"] * KIB + _zfs_cache_bytes(root)) // MIB)
     except (OSError, KeyError, ValueError):
         return None
     return min((host, *_limited_groups(root, host.total_mib)), key=lambda memory: memory.available_mib)
+
+
+def _zfs_cache_bytes(root: Path) -> int:
+    """Return what ZFS would give back, which the kernel counts as used."""
+    with suppress(OSError, KeyError, ValueError):
+        lines = map(str.split, (root / "proc/spl/kstat/zfs/arcstats").read_text().splitlines())
+        fields = {words[0]: words[-1] for words in lines if words}
+        return max(0, int(fields["size"]) - int(fields["c_min"]))
+    return 0
 
 
 def _limited_groups(root: Path, host_mib: int) -> Iterator[HostMemory]:

@@ -35,6 +35,10 @@ BAR_LIFTED = "its node lets it run again: formation vm start {name}"
 _UNCONFIRMED_PHASES = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.STANDBY)
 
 
+class LowMemoryError(UnavailableError):
+    """A boot waits for the host's memory, for as long as that takes."""
+
+
 class Admission:
     """Grants resources to this node's VMs.
 
@@ -96,10 +100,10 @@ class Admission:
 
         Raises:
           ConflictError: the VM does not fit at its previous size either.
-          UnavailableError: the host has no memory for it at present.
+          LowMemoryError: the host has no memory for it at present.
         """
         if self._reservations.must_wait_for_memory(record):
-            raise UnavailableError("its node is low on memory", hint="stop other VMs or programs there, or add a node")
+            raise LowMemoryError("its node is low on memory", hint="stop other VMs or programs there, or add a node")
         spec, had, replace = record.spec, self.granted(record), msgspec.structs.replace
         shortfall = self.grant(record, self.size_of(record, incoming=incoming))
         if not shortfall:

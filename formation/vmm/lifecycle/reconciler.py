@@ -17,6 +17,7 @@ from formation.core.files.formats import UnreadableFileError
 from formation.core.files.reserve import is_out_of_space
 from formation.core.files.space import describe_disk
 from formation.core.model.workload.runs import RunOutcome
+from formation.vmm.lifecycle.admission import LowMemoryError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED
 from formation.vmm.lifecycle.provisioner import InvalidRequestError
@@ -159,7 +160,8 @@ class Reconciler:
             return
         if step is Step.BOOT and (run := record.status.job.open_run) and not (runtime.job.permitted_run or runtime.vm):
             self._steps.jobs.note_end(vm_id, run.number, RunOutcome.FAILED, reason)
-        if Trait.FATAL in step.traits and not isinstance(exc, ReportError) and (count > RETRY_COUNT_MAX or not exc.retryable):
+        is_waiting = isinstance(exc, ReportError | LowMemoryError)
+        if Trait.FATAL in step.traits and not is_waiting and (count > RETRY_COUNT_MAX or not exc.retryable):
             cause = Cause.INVALID_REQUEST if isinstance(exc, InvalidRequestError) else Cause.BOOT_FAILED
             await self._steps.restarts.give_up_step(record, End(cause, reason))
         # The first retry usually succeeds, so report the cause only from the second failure on.

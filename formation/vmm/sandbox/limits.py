@@ -13,6 +13,7 @@ import functools
 import os
 import subprocess
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
@@ -81,10 +82,17 @@ def limit_process(folder: Path, *, vcpus: int, memory_mib: int) -> None:
 
 
 def weigh_process(folder: Path, *, cpu_millis: int) -> None:
-    """Give a running VM the share of the host's CPUs that it has reserved."""
-    if (place := cgroup_of(folder)) is not None:
-        weight = min(max(cpu_millis * _CPU_WEIGHT // MILLIS_PER_CPU, _CPU_WEIGHT_MIN), _CPU_WEIGHT_MAX)
-        cgroup.limit(str(place), {"cpu.weight": str(weight)})
+    """Give a running VM the share of the host's CPUs that it has reserved. It is the scopes that compete. Blocks."""
+    weight = min(max(cpu_millis * _CPU_WEIGHT // MILLIS_PER_CPU, _CPU_WEIGHT_MIN), _CPU_WEIGHT_MAX)
+    if (place := cgroup_of(folder)) is None or not (place / "cpu.weight").exists():
+        return
+    with suppress(OSError):
+        if int((place / "cpu.weight").read_text()) == weight:
+            return
+        if find_groups().is_systemds:
+            _systemctl("set-property", "--runtime", place.name, f"CPUWeight={weight}")
+        else:
+            (place / "cpu.weight").write_text(str(weight))
 
 
 def end_group(folder: Path) -> bool:

@@ -14,7 +14,7 @@ from formation.core.model.workload.reasons import OVER_RESERVATION
 from formation.core.spec import VmRecord, cpu_millis_of
 from formation.core.units import MIB, format_size
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
-from formation.vmm.allocator.pressure import VICTIM_EXCESS_MIB_MIN, Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
 from formation.vmm.host.memory import HostMemory
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -22,6 +22,7 @@ from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
 from formation.vmm.machine.status import Notice
 from formation.vmm.machine.transition import Failed
+from formation.vmm.sandbox.limits import MEMORY_ALLOWANCE_MIB
 
 log = structlog.get_logger(__name__)
 
@@ -55,8 +56,8 @@ class PressureMonitor:
         self._context, self._observer = context, context.observer
         self._read_host, self._offer_mib, self._policy = read_host, offer_mib, policy
         self._relief = Relief()
-        self._priorities: dict[BootedVm, tuple[int, int, bool]] = {}
-        """Process -> the revision, CPU reservation and flag that were last applied to it."""
+        self._priorities: dict[BootedVm, tuple[int, bool]] = {}
+        """Process -> the CPU reservation and the flag that were last applied to it."""
         self._notices_until_s: dict[str, float] = {}
         self.is_low = False
         """Whether the host has too little memory left for a new VM."""
@@ -76,7 +77,7 @@ class PressureMonitor:
                 if self.is_low != is_low(host):
                     log.warning("node.memory_changed", is_low=is_low(host), available_mib=host and host.available_mib)
                 self.is_low, self.is_exhausted = is_low(host), is_low(host) and pools[-1].victim is None
-                self.borrowed_mib = sum(vm.excess_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
+                self.borrowed_mib = sum(vm.borrowed_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
                 for action in self._relief.step(pools, now_s=trio.current_time()):
                     nursery.start_soon(self._act, guests[action.vm.vm_id], action)
                 self._expire_notices()
@@ -90,18 +91,20 @@ class PressureMonitor:
             reserved = spec.reserved(record.status.has, is_awake=True)
             # The process may have just exited.
             with suppress(FormationError):
+                used_mib = vm.footprint().memory_bytes // MIB
+                # A guest keeps its ceiling until its next boot, even if its owner has fixed its size since.
+                has_ceiling = bool(spec.sizing) and used_mib > reserved.memory_mib + MEMORY_ALLOWANCE_MIB
                 memory = VmMemory(
                     vm_id=vm.vm_id,
                     owner=record.owner,
-                    used_mib=vm.footprint().memory_bytes // MIB,
+                    used_mib=used_mib,
                     reserved_mib=reserved.memory_mib,
                     size_mib=spec.memory_mib,
-                    may_borrow=spec.may_borrow_memory,
+                    may_borrow=spec.may_borrow_memory or has_ceiling,
                 )
                 found.append(memory)
-                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.excess_mib >= VICTIM_EXCESS_MIB_MIN
-                # A resize resets the share of the CPU, and is over once the status has its revision.
-                self._priorities[vm] = record.status.revision, cpu_millis, is_expendable
+                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.borrowed_mib > 0
+                self._priorities[vm] = cpu_millis, is_expendable
                 if spec.sizing and applied.get(vm) != self._priorities[vm]:
                     vm.set_priority(cpu_millis=cpu_millis, is_expendable=is_expendable)
         return self._read_host(), found

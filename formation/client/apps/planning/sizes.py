@@ -37,7 +37,8 @@ def with_usable_sizes(
         ]
         kept = None if has is None else _with_fixed_size(service.spec, has)
         if observed.nodes_without_sizing:
-            kept = kept or replace(service.spec, sizing=UNSET)
+            had_mib = has.memory_mib if has is not None and service.spec.has_memory_ceiling else 0
+            kept = kept or replace(service.spec, sizing=UNSET, memory_mib=max(service.spec.memory_mib, had_mib))
         elif service.name in recreated:
             kept = None
         found.append(service if kept is None else replace(service, spec=kept))

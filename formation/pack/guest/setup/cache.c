@@ -31,6 +31,10 @@ enum {
     /* The most that is kept, as a part of the guest's memory, and while the host is short. */
     SHARE_DIVISOR = 4,
     PRESSED_PAGES = 32 * PAGES_PER_MIB,
+    /* While the host is short, mapped files beyond this count as cache too. The rest is left for the programs' code. */
+    PRESSED_MAPPED_PAGES = 128 * PAGES_PER_MIB,
+    /* The kernel's caches of names and inodes count beyond this. */
+    KEPT_SLAB_PAGES = 32 * PAGES_PER_MIB,
     PRESSED_MS = 60 * 1000,
     /* Rereading this much within a step pauses the steps. The pause doubles while that recurs. */
     REFAULT_PAGES_MAX = PAGES_PER_MIB,
@@ -44,6 +48,7 @@ enum {
 
 struct sample {
     long spare_pages; /* cache that no process has mapped, beyond KEPT_PAGES */
+    long mapped_pages;
     long refault_count;
 };
 
@@ -58,7 +63,8 @@ static struct sample take_sample(void) {
     long cached = field(text, "\nnr_active_file ") + field(text, "\nnr_inactive_file ");
     /* Mapped shared memory counts as mapped, but not as cache. */
     long mapped = MAX(0, field(text, "\nnr_mapped ") - field(text, "\nnr_shmem "));
-    struct sample sample = {cached - mapped - KEPT_PAGES, field(text, "\nworkingset_refault_file ")};
+    long slab = MAX(0, field(text, "\nnr_slab_reclaimable ") - KEPT_SLAB_PAGES);
+    struct sample sample = {cached + slab - mapped - KEPT_PAGES, mapped, field(text, "\nworkingset_refault_file ")};
     free(text);
     return sample;
 }
@@ -86,7 +92,8 @@ int trim_cache(void) {
         if (poll(&requests, 1, is_busy ? BUSY_MS : STEP_MS) > 0 && read(requests.fd, line, sizeof line) > 0)
             pressed_until_ms = now_ms() + PRESSED_MS;
         struct sample now = take_sample();
-        long surplus = now.spare_pages - (now_ms() < pressed_until_ms ? PRESSED_PAGES : share_pages);
+        long surplus = now.spare_pages - share_pages;
+        if (now_ms() < pressed_until_ms) surplus = now.spare_pages + MAX(0, now.mapped_pages - PRESSED_MAPPED_PAGES) - PRESSED_PAGES;
         is_busy = now.spare_pages - last.spare_pages >= GROWTH_PAGES_MIN || (surplus > 0 && now.spare_pages != last.spare_pages);
         last = now;
         if (surplus > 0) reclaim(surplus);

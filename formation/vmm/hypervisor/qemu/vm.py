@@ -246,7 +246,9 @@ class QemuVm(MutableVm):
                     await trio.sleep(TRAFFIC_POLL_S)
                     check_unused(self._process, traffic, ports)
 
-        memory_mib = shape.memory_mib + shape.added_memory_mib
+        # A page that the guest has not used takes 9 bytes.
+        size_mib = shape.memory_mib + shape.added_memory_mib
+        memory_mib = min(size_mib, self._process.use()[1] // MIB + size_mib // 256)
         target = await trio.to_thread.run_sync(partial(begin_saving, self._folder, memory_mib=memory_mib))
         try:
             await run_while(partial(write_memory, self.control, shape, self._folder, target), watch)

@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from formation.client.apps.planning.capacity import Candidate, amounts_of, estimate
 from formation.client.apps.planning.sizes import with_usable_sizes
@@ -40,6 +41,19 @@ def test_sizes_are_fixed_while_a_member_is_older():
     usable, note = planned(World(), service("web", sizing=UNLIMITED), recreated=("web",), older=("attic",))
     assert (usable.spec.sizing, usable.spec.memory_mib) == (UNSET, 512)
     assert "until attic runs version 0.3.0" in note
+    usable, _ = planned(World(service("web", memory_mib=2048)), service("web", vcpus=2, sizing=UNLIMITED), older=("attic",))
+    assert (usable.spec.vcpus, usable.spec.memory_mib) == (2, 2048)
+
+
+def test_an_upgrade_keeps_existing_disks_fixed():
+    world, wanted = (
+        World(service("db", volumes={"data": "/data"})),
+        service("db", volumes={"data": "/data"}, is_root_growing=True),
+    )
+    wanted = replace(wanted, spec=replace(wanted.spec, volumes=(replace(wanted.spec.volumes[0], is_growing=True),)))
+    usable, _ = planned(world, wanted)
+    assert (usable.spec.growing_disks, world.plan(usable).steps) == ((), ())
+    assert planned(World(), wanted)[0].spec.growing_disks == ("root", "data")
 
 
 @pytest.mark.parametrize(("count", "sleep_after_s", "fits"), [(56, 0, True), (57, 0, False), (100, 60, True)])

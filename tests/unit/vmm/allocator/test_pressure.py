@@ -26,7 +26,7 @@ def test_it_reclaims_then_refuses_then_kills_the_vm_that_is_furthest_above():
     relief = Relief()
     vms = (vm("idle", 200), vm("big", 3000, reserved_mib=2500), vm("hog", 2000), vm("sized", 2500, may_borrow=False))
     assert step(relief, 0, *vms, available_mib=2000) == []
-    assert step(relief, 1, *vms, available_mib=900) == [(Remedy.RECLAIM, "big"), (Remedy.RECLAIM, "hog")]
+    assert step(relief, 1, *vms, available_mib=900) == [(Remedy.RECLAIM, name) for name in ("idle", "big", "hog")]
     assert [is_low(HostMemory(TOTAL_MIB, left_mib)) for left_mib in (900, 400)] == [False, True]
     assert step(relief, 2, *vms, available_mib=200) == []
     remedies = [step(relief, 1 + SETTLE_S * count, *vms, available_mib=200) for count in (1, 1.5, 2, 3)]
@@ -39,6 +39,12 @@ def test_a_vm_that_gives_memory_back_is_never_killed_whole():
         is_full = now_s % 20 < 9
         remedies += step(relief, now_s, vm("hog", 4000 if is_full else 200), available_mib=200 if is_full else 4000)
     assert {remedy for remedy, _ in remedies} == {Remedy.RECLAIM, Remedy.KILL_PROCESS}
+
+
+def test_many_small_borrowers_do_not_leave_the_choice_to_the_kernel():
+    relief, vms = Relief(), (vm("db", 2000, reserved_mib=2048), *(vm(f"s{n}", 260 + n) for n in range(15)))
+    assert {remedy for now_s in range(20) for remedy, _ in step(relief, now_s, *vms, available_mib=200)} == {Remedy.RECLAIM}
+    assert step(relief, 20, *vms, available_mib=100) == [(Remedy.KILL_PROCESS, "s14")]
 
 
 def test_a_host_that_is_about_to_fail_does_not_wait_for_the_cache():
@@ -84,5 +90,5 @@ def harms_the_innocent(seed):
 
 def test_only_a_vm_above_its_reservation_is_touched(monkeypatch):
     assert not any(map(harms_the_innocent, range(100)))
-    monkeypatch.setattr(rules.VmMemory, "excess_mib", property(lambda self: self.used_mib))
+    monkeypatch.setattr(rules.VmMemory, "borrowed_mib", property(lambda self: self.used_mib))
     assert any(map(harms_the_innocent, range(100)))

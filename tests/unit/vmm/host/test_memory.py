@@ -35,6 +35,13 @@ def test_the_tightest_limit_counts(tmp_path, own, group, files, expected):
     assert read_host_memory(tmp_path) == expected
 
 
+def test_the_cache_of_zfs_is_available(tmp_path):
+    (tmp_path / "proc/spl/kstat/zfs").mkdir(parents=True)
+    (tmp_path / "proc/meminfo").write_text("MemTotal: 8388608 kB\nMemAvailable: 102400 kB\n")
+    (tmp_path / "proc/spl/kstat/zfs/arcstats").write_text(f"name type data\nc_min 4 {256 * MIB}\nsize 4 {4096 * MIB}\n")
+    assert read_host_memory(tmp_path) == (8192, 3940)
+
+
 def test_this_host_is_readable_and_a_missing_one_is_unknown(tmp_path):
     assert 0 < read_host_memory().available_mib <= read_host_memory().total_mib
     assert read_host_memory(tmp_path) is None
