@@ -9,10 +9,13 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from formation.core import codec
 from formation.core.errors import DecodeError
-from formation.core.spec import VmSpec
+from formation.core.model.workload.sizing import Sizing
+from formation.core.spec import ROOT_DISK, VmSpec
 
 ATTACHMENT_FORMAT = 1
 
@@ -28,9 +31,33 @@ class Attachment(msgspec.Struct, frozen=True):
         return f"Attachment(name={self.spec.name!r})"
 
 
+class _Additions(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of a spec that version 0.2.0 rejects. They are stored beside it, where that version ignores them."""
+
+    sizing: Sizing | msgspec.UnsetType = UNSET
+    previous_sizing: Sizing | msgspec.UnsetType = UNSET
+    growing_disks: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, spec: VmSpec) -> _Additions:
+        previous_sizing = UNSET if spec.previous is None else spec.previous.sizing
+        return cls(sizing=spec.sizing, previous_sizing=previous_sizing, growing_disks=spec.growing_disks)
+
+    def put_into(self, spec: VmSpec) -> VmSpec:
+        return replace(
+            spec,
+            sizing=self.sizing,
+            previous=spec.previous and replace(spec.previous, sizing=self.previous_sizing),
+            is_root_growing=ROOT_DISK in self.growing_disks or UNSET,
+            volumes=tuple(replace(volume, is_growing=volume.name in self.growing_disks or UNSET) for volume in spec.volumes),
+        )
+
+
 def encode_attachment(attachment: Attachment) -> bytes:
     """Return the same bytes for equal attachments, so that an idle VM writes no point."""
-    return codec.encode({"format": ATTACHMENT_FORMAT, "spec": attachment.spec, "secrets": attachment.secrets})
+    fields = {"format": ATTACHMENT_FORMAT, "spec": _Additions().put_into(attachment.spec), "secrets": attachment.secrets}
+    additions = _Additions.of(attachment.spec)
+    return codec.encode(fields if additions == _Additions() else fields | {"additions": additions})
 
 
 def decode_attachment(data: bytes) -> Attachment:
@@ -40,6 +67,8 @@ def decode_attachment(data: bytes) -> Attachment:
     if fields.get("format") != ATTACHMENT_FORMAT:
         raise DecodeError("backup attachment: unknown format", hint=hint)
     try:
-        return msgspec.convert(fields, Attachment, builtin_types=codec.NATIVE)
+        found = msgspec.convert(fields, Attachment, builtin_types=codec.NATIVE)
+        additions = msgspec.convert(fields.get("additions"), _Additions | None, builtin_types=codec.NATIVE)
+        return found if additions is None else replace(found, spec=additions.put_into(found.spec))
     except msgspec.ValidationError as exc:
         raise DecodeError(f"backup attachment: {exc}", hint=hint) from exc

@@ -43,6 +43,8 @@ def _hint(vm: VmRecord, disk: DiskFill, node_name: str) -> str:
         return f"free space on {node_name}, as with formation image prune, or move the VM: formation vm migrate {name}"
     if disk.limit is DiskLimit.ACCOUNT:
         return f"delete data, or ask the operator of {node_name} to run: formation node allow {vm.owner} --disk SIZE"
+    if disk.name in vm.spec.growing_disks:
+        return f"its guest has not enlarged the file system; try: formation vm restart {name}"
     if disk.name == ROOT_DISK:
         return f"formation vm resize {name} --disk auto"
     return f"formation vm volume grow {name} {disk.name} auto"

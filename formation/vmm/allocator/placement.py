@@ -30,7 +30,7 @@ from formation.core.units import MIB
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
-from formation.vmm.allocator.reservations import Reservations, grown_size, migrating_size, parked_at
+from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
 from formation.vmm.allocator.restriction import NamedNode, restricted_to
 from formation.vmm.allocator.scoring import (
     Constraints,
@@ -43,6 +43,7 @@ from formation.vmm.allocator.scoring import (
 from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, without_stored
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.devices.ceiling import ceiling_of
+from formation.vmm.disks.growth import grown_size
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run
 from formation.vmm.hypervisor.hardware import Size
 from formation.vmm.hypervisor.interface import Hypervisor
@@ -263,7 +264,7 @@ class Placer:
             return ceiling_of(record.spec, record.owner, self._reservations.sharing(node_id).policy, offer=offer)
 
         own = self._state.view.node(self._node_id)
-        has = ceiling(self._node_id, own and own.capacity)
+        has = ceiling(self._node_id, None if own is None else own.capacity)
         why = f"its guest has more than the account's limit allows; stop it first: formation vm stop {record.spec.name}"
         allowed = {node.node_id: ceiling(node.node_id, None) for node in nodes}
         return {key: why for key, size in allowed.items() if size.vcpus < has.vcpus or size.memory_mib < has.memory_mib}

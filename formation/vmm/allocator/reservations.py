@@ -31,7 +31,7 @@ from formation.vmm.allocator.limits import (
     snapshot_mib_of,
     usage_of,
 )
-from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, disk_only, fits, free_of, larger, less, promised
+from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fits, free_of, larger, less, promised
 from formation.vmm.allocator.volumes import without_stored
 from formation.vmm.dependencies import State, StateView
 from formation.vmm.runtime_state import RuntimeState
@@ -278,12 +278,6 @@ def parked_at(view: StateView, record: VmRecord) -> str:
     is_parked = record.placement is None and record.status.phase is VmPhase.STANDBY and not is_disposable(record.spec)
     last = view.claim(record.vm_id) if is_parked else None
     return "" if last is None else last.node_id
-
-
-def grown_size(record: VmRecord) -> Resources:
-    """Return what a VM needs in order to boot on another node, which includes the data on its growing disks."""
-    has = record.status.has if record.spec.growing_disks else None
-    return larger(record.spec.resources, NOTHING if has is None else disk_only(has))
 
 
 def migrating_size(record: VmRecord) -> Resources:

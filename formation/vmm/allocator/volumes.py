@@ -43,6 +43,9 @@ def _where(view: StateView, volume: VolumeRecord) -> str:
 
 def without_stored(view: StateView, owner: str, spec: VmSpec, needs: Resources) -> Resources:
     """Return `needs` less the space of the VM's waiting volumes, which already counts on their node."""
-    fixed = (volume for volume in _stored(view, owner, spec) if volume.name not in spec.growing_disks)
+    stored = tuple(_stored(view, owner, spec))
+    fixed = (volume for volume in stored if volume.name not in spec.growing_disks)
     stored_gib = sum(min(volume.size_gib, -(-volume.used_mib * MIB // GIB)) for volume in fixed)
+    # `needs` lacks the data of a waiting growing volume. It has only the 1 GiB for which growing disks count together.
+    stored_gib += any(volume.used_mib for volume in stored if volume.name in spec.growing_disks)
     return msgspec.structs.replace(needs, disk_gib=max(0, needs.disk_gib - stored_gib)) if stored_gib else needs

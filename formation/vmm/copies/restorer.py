@@ -10,13 +10,13 @@ An attempt that cannot use the head tries earlier points only in these cases:
 | does not decrypt with its own keys, or has no holder left | at once |
 | is not delivered whole, although its holders are reachable | after `WITHHELD_S_MAX` without progress |
 | has an unreachable holder, or needs keys that no node provides | after `UNREACHABLE_S_MAX` without progress |
-| was chosen by the owner, or is the only copy of a migration | never |
+| does not fit on this node, was chosen by the owner, or is the only copy of a migration | never |
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,12 +35,13 @@ from formation.core.errors import ConflictError, DecodeError, FormationError, Ho
 from formation.core.event import CopyReported
 from formation.core.failover import is_handed_over
 from formation.core.files.atomic_write import disk_errors, sync_directory
+from formation.core.files.space import headroom_bytes
 from formation.core.ids import NodeId, digest_of
 from formation.core.model.copies import BackupSet, CopyStatus, Point, PointRef
 from formation.core.model.restore_choice import start_points
 from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
-from formation.core.units import GIB
+from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
@@ -67,6 +68,8 @@ WRITE_CONCURRENCY_MAX = 2
 _CAUSE_LENGTH_MAX = 120
 
 T = TypeVar("T")
+Reserve = Callable[[Mapping[str, int], Mapping[str, int]], None]
+"""Takes the disks' sizes in GiB and the bytes of data on the growing ones. Raises `ConflictError` if they do not fit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +112,10 @@ class _KeysMissingError(UnavailableError):
     """This node lacks keys that the point may need."""
 
 
+class _NoRoomError(UnavailableError):
+    """A point's disks do not fit. That is no fault of the point, so an older one is no substitute."""
+
+
 class _StoppedError(Exception):
     """Ends the thread of a cancelled restore."""
 
@@ -125,18 +132,22 @@ class Restorer:
         self._jobs: dict[str, _Job] = {}
         self._writing = trio.CapacityLimiter(WRITE_CONCURRENCY_MAX)
 
-    async def restore(self, record: VmRecord, point: PointRef, folder: Path, *, only: str = "") -> None:
+    async def restore(
+        self, record: VmRecord, point: PointRef, folder: Path, *, only: str = "", reserve: Reserve = lambda *_: None
+    ) -> None:
         """Write a point's disks into a directory: those that the VM's spec has, or the disk `only`.
 
         Raises:
-          FormationError: the point, its keys or the disk `only` are not available, or the disk fails.
+          FormationError: the point, its keys or the disk `only` are not available, or the disk is too full or fails.
         """
         source = self._context.state.view.backup_set(point.set_id)
         found = None if source is None else source.point(point.number)
         if source is None or found is None:
             raise NotFoundError(f"point {point.number} is no longer kept", hint="formation backup list")
         job = _Job(fence=(0, 0), volume=only)
-        await _watched(job, partial(self._restore, record, source, found, folder, job, only=only), trio.sleep_forever)
+        await _watched(
+            job, partial(self._restore, record, source, found, folder, job, only=only, reserve=reserve), trio.sleep_forever
+        )
 
     async def restore_head(self, record: VmRecord, head: PointRef, *, reserve: Callable[[int], None]) -> Restored:
         """Make one attempt to restore the head of a VM that is placed here, or a substitute. Call `finish` after using it.
@@ -181,12 +192,16 @@ class Restorer:
             # A move must not lose writes, so an older point is no substitute.
             points = points[:1]
         skipped = ""
+
+        def reserve_disks(sizes_gib: Mapping[str, int], loads_bytes: Mapping[str, int]) -> None:
+            reserve(charged_gib(record.spec, sizes_gib, loads_bytes))
+
         for point in points:
             folder = self._folder / f"{record.vm_id}.{point.root.hex()[:16]}"
             try:
                 if point.root in job.damaged:
                     raise _DamagedPointError(job.damaged[point.root])
-                await self._restore(record, source, point, folder, job, reserve=reserve)
+                await self._restore(record, source, point, folder, job, reserve=reserve_disks)
             except HostError:
                 raise
             except FormationError as exc:
@@ -202,6 +217,10 @@ class Restorer:
         raise UnavailableError(f"{CANNOT_RESTORE} {skipped}; {_fix(record)}")
 
     def _is_given_up(self, job: _Job, point: Point, cause: FormationError) -> bool:
+        if isinstance(cause, _NoRoomError):
+            # The wait for space must not count towards a later wait for a holder.
+            job.progress_s[point.root] = trio.current_time()
+            return False
         now_s, others = trio.current_time(), [NodeId(one) for one in point.holders if one != self._context.node_id]
         if others == [point.runner] and not self._context.is_live(others[0]):
             # The point was never copied, and the VM has come here because that node is lost.
@@ -225,7 +244,7 @@ class Restorer:
         job: _Job,
         *,
         only: str = "",
-        reserve: Callable[[int], None] = lambda _: None,
+        reserve: Reserve,
     ) -> None:
         async with self._stores.pin(source.set_id, point.root):
             store = self._stores.open(source.set_id)
@@ -241,10 +260,14 @@ class Restorer:
             }
             growing = [name for name in sizes if is_charged_by_use(record.spec, name)]
             loads = await trio.to_thread.run_sync(_count_data, store, keyring, point.root, growing) if growing else {}
-            reserve(charged_gib(record.spec, {name: -(-size_bytes // GIB) for name, size_bytes in sizes.items()}, loads))
+            try:
+                reserve({name: -(-size_bytes // GIB) for name, size_bytes in sizes.items()}, loads)
+            except ConflictError as exc:
+                raise _NoRoomError(exc.message, hint=exc.hint) from exc
             await self._fetch(source, point, job, index_only=False)
             write = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
             async with self._writing:
+                await trio.to_thread.run_sync(_check_space, self._context.folder, folder, loads)
                 try:
                     await trio.to_thread.run_sync(write)
                 except NotFoundError:
@@ -367,6 +390,13 @@ def _count_data(store: ObjectStore, keyring: Keyring, root: bytes, names: list[s
     except (NotFoundError, DecodeError):
         # Writing the disks meets the same damage, and repairs or reports it.
         return {}
+
+
+def _check_space(file_system: Path, folder: Path, loads_bytes: Mapping[str, int]) -> None:
+    """The node's capacity does not show what other programs have written."""
+    needed_bytes = sum(size_bytes for name, size_bytes in loads_bytes.items() if not (folder / disk_file(name)).exists())
+    if needed_bytes and needed_bytes > headroom_bytes(file_system):
+        raise _NoRoomError(f"its {format_size(needed_bytes)} of data do not fit on the node's disk", hint="free space there")
 
 
 def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[str, int], folder: Path, job: _Job) -> None:

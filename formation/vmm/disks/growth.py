@@ -15,8 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from formation.core.files.space import FULL_BYTES, FULL_END_FACTOR
 from formation.core.model.workload.use import DiskLimit
-from formation.core.spec import DISK_GIB_MAX, GROWING_DISK_GIB, ROOT_DISK, VmSpec
+from formation.core.spec import DISK_GIB_MAX, GROWING_DISK_GIB, ROOT_DISK, Resources, VmRecord, VmSpec
 from formation.core.units import GIB, MIB
 from formation.vmm.hypervisor.hardware import DiskSpace
 
@@ -25,10 +28,12 @@ FREE_BYTES_MIN = 32 * GIB
 # The ratio of mke2fs, which a file system keeps as it grows.
 BYTES_PER_INODE = 16 * 1024
 MARGIN_BYTES = GIB // 2
-# Growth leaves this much of the host's file system, where the warning of a filling disk begins.
-RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 10 * GIB
+# Growth leaves this share of the space that it can use. The minimum is well above where the node counts as full.
+RESERVE_SHARE, RESERVE_BYTES_MIN, RESERVE_BYTES_MAX = 0.1, 2 * FULL_END_FACTOR * FULL_BYTES, 10 * GIB
 # It leaves this much of the node's capacity, for copies and new VMs.
 UNHELD_SHARE, UNHELD_GIB_MAX = 0.05, 4
+# A device grows by at least half, and a file system's own tables take a few percent.
+FILE_SYSTEM_SHARE_MIN = 0.8
 # Each new cap costs a process in the guest, so it must change the free space by this share, and by this much.
 CAP_STEP_SHARE, CAP_STEP_BYTES = 0.25, 16 * MIB
 
@@ -58,18 +63,34 @@ def charged_gib(spec: VmSpec, sizes_gib: Mapping[str, int], loads_bytes: Mapping
     return fixed_gib + (max(1, round(sum(loads) / GIB)) if loads else 0)
 
 
+def grown_size(record: VmRecord) -> Resources:
+    """Return what a VM needs in order to boot on another node, which includes the data on its growing disks."""
+    size, has = record.spec.resources, record.status.has if record.spec.growing_disks else None
+    return size if has is None else replace(size, disk_gib=max(size.disk_gib, has.disk_gib))
+
+
+def usable_bytes(*, free_bytes: int, total_bytes: int, grown_bytes: int) -> int:
+    """Return the free space of the node's file system less its reserve, which may be negative.
+
+    Args:
+      grown_bytes: what all growing disks take there. With it, the reserve does not shrink as they fill.
+    """
+    reserve_bytes = max(RESERVE_BYTES_MIN, (free_bytes + grown_bytes) * RESERVE_SHARE)
+    return int(free_bytes - min(reserve_bytes, total_bytes * RESERVE_SHARE, RESERVE_BYTES_MAX))
+
+
 def budget_of(
-    *, held_gib: int, stored_bytes: int, host: tuple[int, int], capacity: tuple[int, int], account_free_mib: int | None
+    *, held_gib: int, stored_bytes: int, host_bytes: int, capacity: tuple[int, int], account_free_mib: int | None
 ) -> Budget:
     """Return a VM's budget, which is never less than it holds.
 
     Args:
       held_gib, stored_bytes: of the VM's growing disks.
-      host: the free and the total bytes of the node's file system.
+      host_bytes: from `usable_bytes`.
       capacity: the GiB of the node's capacity that nobody holds, and all of it.
       account_free_mib: what its owner's limit has left; None if there is none.
     """
-    on_host_gib = int(stored_bytes + host[0] - min(host[1] * RESERVE_SHARE, RESERVE_BYTES_MAX)) // GIB
+    on_host_gib = (stored_bytes + host_bytes) // GIB
     node_gib = min(on_host_gib, held_gib + capacity[0] - min(int(capacity[1] * UNHELD_SHARE), UNHELD_GIB_MAX))
     if account_free_mib is not None and (account_gib := held_gib + account_free_mib * MIB // GIB) <= node_gib:
         return Budget(max(held_gib, account_gib), DiskLimit.ACCOUNT)
@@ -90,6 +111,11 @@ def device_gib(spec: VmSpec, name: str, disk: DiskSpace) -> int:
         # A guest can claim to have used anything, so the step does not depend on that.
         size_gib += max(GROWING_DISK_GIB, size_gib // 2)
     return min(size_gib, DISK_GIB_MAX)
+
+
+def has_small_file_system(disk: DiskSpace) -> bool:
+    """Whether a device has grown without its file system."""
+    return disk.inside.used_bytes + disk.inside.free_bytes < disk.size_bytes * FILE_SYSTEM_SHARE_MIN
 
 
 def reserved_bytes(disk: DiskSpace, *, room_bytes: int) -> int:

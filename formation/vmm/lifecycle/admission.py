@@ -20,7 +20,7 @@ from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord, VmSpec
 from formation.core.units import MIB
 from formation.vmm.allocator.limits import NO_USAGE, Usage, eviction_reason, usage_of
 from formation.vmm.allocator.reservations import Reservations
-from formation.vmm.allocator.scoring import NOTHING, larger
+from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.disks.catalog import DiskCatalog
 from formation.vmm.disks.growth import charged_gib, load_bytes
@@ -116,13 +116,16 @@ class Admission:
                 return previous, GROWTH_REJECTED + shortfall
         raise ConflictError(f"the node lacks capacity for the VM's requested size: {shortfall}", hint="formation vm resize")
 
-    def size_of(self, record: VmRecord, *, incoming: Path | None = None) -> Resources:
+    def size_of(
+        self, record: VmRecord, *, incoming: Path | None = None, more_bytes: Mapping[str, int] | None = None
+    ) -> Resources:
         """Return the resources in a VM's spec, with the real size of disks that are larger or that the spec lacks.
 
         Growing disks count by their data.
 
         Args:
           incoming: a snapshot or a retained set whose disks the VM is about to get. They may be of a larger VM.
+          more_bytes: the data on growing disks that are about to be restored, by name.
         """
         spec, removed = record.spec, self._catalog().get(record.vm_id).volumes.removed
         sizes = Counter(spec.disk_sizes_gib)
@@ -130,7 +133,19 @@ class Admission:
         sizes |= Counter({name: size_gib for name, size_gib in own.items() if name not in removed})
         if incoming is not None:
             sizes |= Counter(disk_sizes_gib(incoming))
-        return msgspec.structs.replace(spec.resources, disk_gib=charged_gib(spec, sizes, self._loads(record, incoming)))
+        loads = {**self._loads(record, incoming), **(more_bytes or {})}
+        return msgspec.structs.replace(spec.resources, disk_gib=charged_gib(spec, sizes, loads))
+
+    def grant_data(self, record: VmRecord, loads_bytes: Mapping[str, int]) -> None:
+        """Reserve the space for growing volumes that are about to be restored. Raises `ConflictError` if they do not fit."""
+        if loads_bytes and (shortfall := self.grant(record, disk_only(self.size_of(record, more_bytes=loads_bytes)))):
+            names = ", ".join(loads_bytes)
+            raise ConflictError(f"volume {names} does not fit on the node: {shortfall}", hint="formation account usage")
+
+    def size_to_keep(self, record: VmRecord) -> Resources:
+        """Like `size_of`, but growing disks keep their margin. Only `hold_disk` lowers what they hold."""
+        held = disk_only(self._reservations.held(record)) if record.spec.growing_disks else NOTHING
+        return larger(self.size_of(record), held)
 
     def _loads(self, record: VmRecord, incoming: Path | None = None) -> dict[str, int]:
         if not record.spec.growing_disks:

@@ -236,7 +236,7 @@ class Provisioner:
         if self._host_devices is not None:
             # Another VM may have been given dedicated CPUs meanwhile.
             await self._host_devices.spread(self._observer.running().values())
-        name, has = vm.capabilities.name, larger(self._admission.size_of(record), resumed)
+        name, has = vm.capabilities.name, larger(self._admission.size_to_keep(record), resumed)
         await self._reporter.report(
             VmCreated(**status_fields(record), hypervisor=name, revision=applied_revision, has=has, rest=rest), record.vm_id
         )
@@ -293,7 +293,7 @@ class Provisioner:
         snapshots = await trio.to_thread.run_sync(self._hypervisor.snapshots, record.vm_id)
         await self._note_snapshot_sizes(record.vm_id, snapshots, had)
         if not is_growth_rejected(fitted.rest):
-            fitted = replace(fitted, has=larger(fitted.has, disk_only(self._admission.size_of(record))))
+            fitted = replace(fitted, has=larger(fitted.has, disk_only(self._admission.size_to_keep(record))))
         event = VmFitted(
             **status_fields(record),
             revision=spec.revision,

@@ -308,7 +308,9 @@ class VmmService:
             data_dir=data_dir,
             clock=clock,
             uses_disks=self._may_have_guest,
-            restore=lambda record, point, folder, name: self.copies.restorer.restore(record, point, folder, only=name),
+            restore=lambda record, point, folder, name: self.copies.restorer.restore(
+                record, point, folder, only=name, reserve=lambda _, loads: self._admission.grant_data(record, loads)
+            ),
             copy_now=self._copy_last,
             on_changed=self._count_unused_disks,
         )

@@ -36,6 +36,10 @@ GUEST_TIMEOUT_S = 60.0
 RETRY_S_MAX = 300.0
 # When a budget falls, the guest needs time to get its cap, and then still writes out its cache.
 OVERRUN_DELAY_S, OVERRUN_BYTES_MAX = 15.0, 2 * GIB
+# A guest that is over its budget may rely on an earlier cap until this many new ones have failed, or `GUEST_TIMEOUT_S` is over.
+CAP_FAILURE_COUNT_MAX = 3
+# For a file system that stays smaller than its device. The count is per process.
+REGROW_PAUSE_S, REGROW_COUNT_MAX = 120.0, 10
 OVERRUN_REASON = "its guest wrote more than the space that its node and its owner's limit allow"
 
 
@@ -47,7 +51,13 @@ class _Guest:
     within_budget_s: float
     caps: dict[str, tuple[int, int]] = field(default_factory=dict)
     """By disk, for `growth.is_cap_outdated`."""
+    told_bytes: dict[str, int] = field(default_factory=dict)
+    """By disk, the budget from which its last delivered cap was computed."""
+    over_since_s: float = math.inf
+    """Since when it has more than its present budget."""
     has_small_file_system: bool = False
+    regrow_at_s: float = 0.0
+    regrow_count: int = 0
     busy_until_s: float = 0.0
     failed_count: int = 0
 
@@ -88,13 +98,19 @@ class DiskGrower:
     def _follow_all(self, measured: Mapping[str, Mapping[str, DiskSpace]], host: tuple[int, int]) -> None:
         """Nothing awaits here, so no other claim of space can intervene. The sums are repeated only after a change."""
         capacity, accounts = None, dict[str, int | None]()
-        for vm_id, disks in measured.items():
-            if (record := self._find(vm_id)) is None or not disks:
-                continue
+        found = [(record, disks) for vm_id, disks in measured.items() if disks and (record := self._find(vm_id))]
+        grown_bytes = sum(
+            disk.stored_bytes
+            for record, disks in found
+            for name, disk in disks.items()
+            if growth.is_charged_by_use(record.spec, name)
+        )
+        host_bytes = growth.usable_bytes(free_bytes=host[0], total_bytes=host[1], grown_bytes=grown_bytes)
+        for record, disks in found:
             capacity = capacity or self._capacity()
             if record.owner not in accounts:
                 accounts[record.owner] = self._account_free_mib(record.owner)
-            if self._follow(record, disks, host=host, capacity=capacity, account_free_mib=accounts[record.owner]):
+            if self._follow(record, disks, host_bytes=host_bytes, capacity=capacity, account_free_mib=accounts[record.owner]):
                 capacity, accounts = None, {}
 
     def _find(self, vm_id: str) -> VmRecord | None:
@@ -111,7 +127,7 @@ class DiskGrower:
         record: VmRecord,
         disks: Mapping[str, DiskSpace],
         *,
-        host: tuple[int, int],
+        host_bytes: int,
         capacity: tuple[int, int],
         account_free_mib: int | None,
     ) -> bool:
@@ -124,16 +140,23 @@ class DiskGrower:
         held_gib = max(1, context.admission.held_disk_gib(record) - fixed_gib)
         stored_bytes, load_bytes = sum(disk.stored_bytes for disk in growing), sum(map(growth.load_bytes, growing))
         budget = growth.budget_of(
-            held_gib=held_gib, stored_bytes=stored_bytes, host=host, capacity=capacity, account_free_mib=account_free_mib
+            held_gib=held_gib,
+            stored_bytes=stored_bytes,
+            host_bytes=host_bytes,
+            capacity=capacity,
+            account_free_mib=account_free_mib,
         )
-        room_bytes = budget.size_gib * GIB - load_bytes
+        budget_bytes = budget.size_gib * GIB
+        room_bytes = budget_bytes - load_bytes
         self.rooms[record.vm_id] = max(0, room_bytes), budget.limit
         if (vm := runtime.live_vm) is not None and not runtime.is_asleep:
             first = _Guest(allowed_bytes=stored_bytes, within_budget_s=trio.current_time())
             guest = self._guests.setdefault(vm, first)
-            if _has_overrun(guest, budget_bytes=budget.size_gib * GIB, stored_bytes=stored_bytes, load_bytes=load_bytes):
+            if _has_overrun(guest, budget_bytes=budget_bytes, stored_bytes=stored_bytes, load_bytes=load_bytes):
                 context.workers.spawn(self._stop, vm)
-            self._update_guest(record, vm, guest, disks, room_bytes=room_bytes, may_grow=runtime.doing is None)
+            self._update_guest(
+                record, vm, guest, disks, budget_bytes=budget_bytes, room_bytes=room_bytes, may_grow=runtime.doing is None
+            )
         if runtime.doing is not None or context.observer.fitted_revision(record.vm_id) != spec.revision:
             # That step decides what the VM holds.
             return False
@@ -155,29 +178,47 @@ class DiskGrower:
                 log.warning("vm.size_not_reported", vm_id=record.vm_id, error=exc.message)
 
     def _update_guest(
-        self, record: VmRecord, vm: BootedVm, guest: _Guest, disks: Mapping[str, DiskSpace], *, room_bytes: int, may_grow: bool
+        self,
+        record: VmRecord,
+        vm: BootedVm,
+        guest: _Guest,
+        disks: Mapping[str, DiskSpace],
+        *,
+        budget_bytes: int,
+        room_bytes: int,
+        may_grow: bool,
     ) -> None:
         if trio.current_time() < guest.busy_until_s or vm.is_paused or vm.stall_reason or not vm.agent.is_responsive:
             return
         own = {name: disks[name] for name in growth.writable_growing_disks(record.spec) if name in disks}
         guest.caps = {name: cap for name, cap in guest.caps.items() if name in own}
+        guest.told_bytes = {name: told for name, told in guest.told_bytes.items() if name in own}
         caps, sizes_gib = {}, {}
         for name, disk in own.items():
             wanted_bytes = growth.reserved_bytes(disk, room_bytes=room_bytes)
-            if name not in guest.caps or growth.is_cap_outdated(disk, applied=guest.caps[name], wanted_bytes=wanted_bytes):
+            is_urgent = name not in guest.caps or (room_bytes < 0 and guest.told_bytes.get(name, 0) > budget_bytes)
+            if is_urgent or growth.is_cap_outdated(disk, applied=guest.caps[name], wanted_bytes=wanted_bytes):
                 caps[name] = wanted_bytes, growth.load_bytes(disk)
             if may_grow and (size_gib := growth.device_gib(record.spec, name, disk)) * GIB > disk.size_bytes:
                 sizes_gib[name] = size_gib
+        may_regrow = may_grow and guest.regrow_count < REGROW_COUNT_MAX and trio.current_time() >= guest.regrow_at_s
+        if may_regrow and any(map(growth.has_small_file_system, own.values())):
+            # The guest's resize has failed, or the node has restarted before it.
+            guest.has_small_file_system, guest.regrow_at_s = True, trio.current_time() + REGROW_PAUSE_S
+            guest.regrow_count += 1
         if caps or sizes_gib or guest.has_small_file_system:
             guest.busy_until_s = math.inf
-            self._context.workers.spawn(self._send, vm, guest, caps, sizes_gib)
+            self._context.workers.spawn(self._send, vm, guest, caps, sizes_gib, budget_bytes)
 
-    async def _send(self, vm: BootedVm, guest: _Guest, caps: dict[str, tuple[int, int]], sizes_gib: dict[str, int]) -> None:
+    async def _send(
+        self, vm: BootedVm, guest: _Guest, caps: dict[str, tuple[int, int]], sizes_gib: dict[str, int], budget_bytes: int
+    ) -> None:
         try:
             try:
                 if caps:
                     await _run(vm, cap_program({name: cap[0] for name, cap in caps.items()}))
                     guest.caps |= caps
+                    guest.told_bytes |= dict.fromkeys(caps, budget_bytes)
             finally:
                 # A disk that its guest has formatted otherwise takes no cap, and must not keep the others from growing.
                 await _grow(vm, guest, sizes_gib)
@@ -200,7 +241,12 @@ class DiskGrower:
 
 
 def _has_overrun(guest: _Guest, *, budget_bytes: int, stored_bytes: int, load_bytes: int) -> bool:
-    """A guest keeps what it wrote under an earlier budget."""
+    """A guest keeps what it wrote under an earlier budget, which lasts until it has a lower cap or does not take one."""
+    guest.over_since_s = math.inf if load_bytes <= budget_bytes else min(guest.over_since_s, trio.current_time())
+    over_s = trio.current_time() - guest.over_since_s
+    if over_s >= (0 if guest.failed_count >= CAP_FAILURE_COUNT_MAX else GUEST_TIMEOUT_S):
+        guest.told_bytes = {}
+    budget_bytes = max((budget_bytes, *guest.told_bytes.values()))
     if load_bytes <= budget_bytes:
         guest.allowed_bytes, guest.within_budget_s = budget_bytes, trio.current_time()
     elif trio.current_time() >= guest.within_budget_s + OVERRUN_DELAY_S:

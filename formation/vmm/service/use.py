@@ -22,6 +22,7 @@ from formation.core.model.workload.use import DISK_COUNT_MAX, DiskFill, DiskLimi
 from formation.core.spec import VmRecord
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.catalog import disks_of
+from formation.vmm.disks.growth import has_small_file_system
 from formation.vmm.hypervisor.hardware import DiskSpace, HostUsage
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 
@@ -153,10 +154,12 @@ def _footprint(vm: BootedVm | None) -> HostUsage | None:
 
 def _fill(name: str, space: DiskSpace, room_bytes: int | None = None, limit: DiskLimit = DiskLimit.SIZE) -> DiskFill:
     inside = space.inside
+    if room_bytes is not None and room_bytes > inside.free_bytes and has_small_file_system(space):
+        limit = DiskLimit.SIZE
     return DiskFill(
         name=name,
         used_bytes=inside.used_bytes,
-        free_bytes=inside.free_bytes if room_bytes is None else room_bytes,
+        free_bytes=inside.free_bytes if room_bytes is None else min(room_bytes, inside.free_bytes),
         limit=limit,
         stored_bytes=space.stored_bytes,
         inode_percent=100 * inside.used_inode_count // max(1, inside.used_inode_count + inside.free_inode_count),

@@ -18,6 +18,7 @@ from formation.core.spec import Cordon, NodeRecord, VmRecord, cpu_millis_of
 from formation.core.units import GIB
 from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.disks.growth import grown_size
 from formation.vmm.guest.exit_reason import printable
 
 HOLDER_VERSION_MIN = "0.2.0"
@@ -187,7 +188,7 @@ class Candidates:
             and not lacking_share(spec.shares, node.labels)
             and record.vm_id not in policy.evicted,
             has_capacity=node.cordon is Cordon.OPEN
-            and cpu_millis_of(needs := spec.reserved()) <= cpu_millis_of(free)
+            and cpu_millis_of(needs := spec.reserved(grown_size(record))) <= cpu_millis_of(free)
             and needs.memory_mib <= free.memory_mib
             and needs.disk_gib <= free.disk_gib,
             has_data=has_data,

@@ -10,6 +10,7 @@ from formation.core.spec import VmPhase, VmRecord
 from formation.core.units import format_duration
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.growth import grown_size
 from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import status_fields
@@ -54,9 +55,9 @@ class Handover:
             return
         # Reserve the capacity now, so that concurrent claims cannot both use it. It stays reserved while the outcome is
         # unknown.
-        runtime.claim_needs = record.spec.resources
+        runtime.claim_needs = grown_size(record)
         if not is_ours:
-            runtime.granted = record.spec.resources
+            runtime.granted = runtime.claim_needs
         try:
             is_held = await self._leases.claim(record.vm_id, why=why)
         finally:

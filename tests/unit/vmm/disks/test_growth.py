@@ -1,8 +1,15 @@
 """The rules of growing disks."""
 
-import pytest
+from unittest.mock import Mock
 
+import pytest
+from msgspec.structs import replace
+
+from formation.backup.attachment import Attachment, decode_attachment, encode_attachment
 from formation.backup.ext4.space import FileSystemSpace
+from formation.client.apps.placement import _candidate
+from formation.core.codec import decode
+from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, VolumeSpec
 from formation.core.units import GIB, MIB
 from formation.vmm.disks import growth
@@ -37,15 +44,44 @@ def test_a_device_grows_long_before_it_is_full(space, size_gib):
 
 @pytest.mark.parametrize(
     ("free_gib", "unheld_gib", "account_gib", "budget"),
-    [(500, 50, None, (49, "node")), (30, 50, None, (22, "node")), (500, 50, 4, (7, "account")), (5, 0, -9, (3, "account"))],
+    [(500, 50, None, (49, "node")), (30, 50, None, (28, "node")), (500, 50, 4, (7, "account")), (5, 0, -9, (3, "account"))],
     ids=["capacity", "reserve", "limit", "never below what it holds"],
 )
 def test_the_tightest_limit_sets_the_budget(free_gib, unheld_gib, account_gib, budget):
     account_mib = account_gib and account_gib * 1024
-    host, capacity = (free_gib * GIB, 1000 * GIB), (unheld_gib, 900)
+    host_bytes = growth.usable_bytes(free_bytes=free_gib * GIB, total_bytes=1000 * GIB, grown_bytes=2 * GIB)
+    capacity = (unheld_gib, 900)
     assert (
-        growth.budget_of(held_gib=3, stored_bytes=2 * GIB, host=host, capacity=capacity, account_free_mib=account_mib) == budget
+        growth.budget_of(
+            held_gib=3, stored_bytes=2 * GIB, host_bytes=host_bytes, capacity=capacity, account_free_mib=account_mib
+        )
+        == budget
     )
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "grown_gib", "total_gib", "reserve_gib"),
+    [(500, 0, 1000, 10), (11, 0, 100, 1.1), (2, 9, 100, 1.1), (3, 0, 100, 1), (3, 0, 5, 0.5)],
+    ids=["large", "little free", "the same, filled", "minimum", "tiny"],
+)
+def test_the_reserve_follows_the_usable_space(free_gib, grown_gib, total_gib, reserve_gib):
+    usable = growth.usable_bytes(free_bytes=free_gib * GIB, total_bytes=total_gib * GIB, grown_bytes=grown_gib * GIB)
+    assert free_gib - usable / GIB == pytest.approx(reserve_gib)
+
+
+def test_a_point_keeps_new_fields_where_older_versions_ignore_them():
+    attachment = Attachment(replace(SPEC, sizing=Sizing()), b"")
+    stored = decode(encode_attachment(attachment), dict)["spec"]
+    assert not {"sizing", "is_root_growing", "is_growing"} & {*stored, *stored["volumes"][1]}
+    assert decode_attachment(encode_attachment(attachment)) == attachment
+
+
+def test_the_preflight_gains_no_space_from_a_growing_volume():
+    session = Mock()
+    session.api.ask_placement.return_value = {"nodes": [], "next_why": ""}
+    observed = Mock(volumes={"data": Mock(node_id="n0")})
+    spec = replace(SPEC, image="sha256:" + "0" * 64, image_name="db", named_volumes=("data",))
+    assert _candidate(session, spec, observed, ()).needs[2] == 5
 
 
 def test_only_a_guest_that_writes_is_told_of_less_space():
