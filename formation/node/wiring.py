@@ -64,6 +64,7 @@ from formation.p2p.kad.wire import role_key
 from formation.p2p.peers.store import FilePeerStore
 from formation.p2p.service import P2pService, Reach, RelayMode
 from formation.pack.service import PackService
+from formation.pack.store.caches import Cache
 from formation.state.cell_reader import CellReader
 from formation.state.service import StateService
 from formation.state.store.interface import Store
@@ -73,6 +74,7 @@ from formation.vmm.devices.shares import check_folder
 from formation.vmm.host.memory import HostMemory, read_host_memory
 from formation.vmm.hypervisor.hardware import Quota
 from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER
 from formation.vmm.service import VmmService
 
 
@@ -290,6 +292,8 @@ def assemble(
         announcer=announcer,
         key=key,
     )
+    # The hypervisor's driver limits and evicts them, because only it knows when one is being made or cloned.
+    pack.caches.add([Cache(name="VM templates", directory=settings.data_dir / "vms" / TEMPLATES_FOLDER, idle_max_s=None)])
     state.is_peer_blocked = vmm.conditions.is_blocked
     # Read `state.view` on each call, because loading the state replaces it.
     pack.set_needs(lambda digests: image_needs(state.view, key.node_id, digests))

@@ -22,10 +22,8 @@ from formation.node.queries.node import NodeQueries
 from formation.pack.manifest import ImageManifest
 from formation.pack.service import LocalImage, PackService, PullProgress
 from formation.pack.service_options import options_of
-from formation.pack.store.caches import Cache
 from formation.pack.store.gc import RemovalResult
 from formation.pack.store.gc_policy import ImageUse
-from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER
 
 T = TypeVar("T")
 ProgressCallback = Callable[[Mapping[str, Any]], None]
@@ -63,9 +61,6 @@ class ImageApi:
     def __init__(self, reads: NodeQueries, pack: PackService) -> None:
         self._reads, self._pack = reads, pack
         self._images = ImageQueries(reads)
-        # The hypervisor's driver limits and evicts them, because only it knows when one is being made or cloned.
-        templates = reads.settings.data_dir / "vms" / TEMPLATES_FOLDER
-        pack.caches.add([Cache(name="VM templates", directory=templates, idle_max_s=None)])
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. Operations use POST, so an image named like one does not clash with it."""

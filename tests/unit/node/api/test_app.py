@@ -87,6 +87,8 @@ class BrokenBuild:
 def client_with(nodes: Nodes, *, vmm: Any = None, pack: Any = None) -> Client:
     """Return a client of node 0 with its VM or image service replaced."""
     node = nodes[0]
+    if pack is not None:
+        pack.caches = node.pack.caches
     reads = node.reads if vmm is None else dataclasses.replace(node.reads, vmm=cast("VmmService", vmm))
     return Client(
         make_api(

@@ -130,8 +130,8 @@ async def test_the_diff_of_synchronised_peers_is_empty(tmp_path: Path, autojump_
     async with running(tmp_path, voters=4) as nodes:
         await say(nodes, ValuePut(value=b"blue"), f"{ACCOUNT}/color")
         await eventually(lambda: not nodes[0].state.status().uncovered_count)
-        height = nodes[0].state.replica.state.height
-        await eventually(lambda: nodes[1].state.replica.state.height == height and nodes[1].state.status().is_level)
+        first, second = nodes[0].state, nodes[1].state
+        await eventually(lambda: second.replica.state.height == first.replica.state.height and second.status().is_level)
         same = await get(nodes, "/v1/state/diff", "peer=n1")
         assert same["is_same"], same
         assert same["peer"]["node_id"] == nodes.keys[1].node_id
