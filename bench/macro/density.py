@@ -67,7 +67,7 @@ def record(plan: Plan, sheet: Sheet) -> None:
             formation, (node_pid,) = Commands(voters.local), voters.pids()
             is_emulated = voters.local.nodes[0].client.get("/v1/status")["host"]["accelerator"] == "tcg"
             sheet.notes.append("Guests were emulated" if is_emulated else "Guests ran with KVM")
-            formation("image", "import", IMAGE, timeout_s=TIMEOUT_S)
+            formation("image", "import", f"oci:docker.io/library/{IMAGE}", timeout_s=TIMEOUT_S)
             _services(plan, sheet, formation, folder, node_pid)
             _sleepers(plan, sheet, formation, folder, node_pid)
 
