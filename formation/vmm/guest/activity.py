@@ -4,7 +4,7 @@ Traffic is an IP packet from outside the guest. No counter has exactly those: th
 and IP also counts the loopback. So both must have grown. What arrives during the VM's own health check is not counted, because
 a check may well query a database.
 
-The guest is untrusted, but it can only influence when it sleeps itself.
+The guest is untrusted, but it can only influence when it sleeps itself, and delay the next guest's reading by the timeout.
 """
 
 from __future__ import annotations

@@ -45,6 +45,8 @@ log = structlog.get_logger(__name__)
 READING_COUNT = 4
 READING_INTERVAL_S_MIN = 1.0
 READING_INTERVAL_S_MAX = 30.0
+# Guests are read in turn. Otherwise the readings of many guests can take the CPU that their saves need, and none ever sleeps.
+READING_CONCURRENCY_MAX = 1
 # Each save writes a whole guest's memory, and more at once would only keep all of them paused for longer.
 SAVE_CONCURRENCY_MAX = 2
 # After a save has failed, as on a full disk.
@@ -90,6 +92,7 @@ class Sleeper:
         self._workers = context.workers
         self._reservations, self._resolve_image = reservations, resolve_image
         self._supervisor, self._reserved_percent = supervisor, reserved_percent
+        self._reading = trio.CapacityLimiter(READING_CONCURRENCY_MAX)
         self._saving = trio.CapacityLimiter(SAVE_CONCURRENCY_MAX)
 
     def follow(self, vm_id: str) -> None:
@@ -302,20 +305,16 @@ class Sleeper:
                 interval_s = min(left_s if left_s > 0 else after_s, after_s / READING_COUNT, READING_INTERVAL_S_MAX)
                 with trio.move_on_after(max(interval_s, READING_INTERVAL_S_MIN)):
                     await vm.wait_exit()
-                if vm.has_ended:
-                    return
-                if isinstance(runtime.guest, Saving):
-                    continue
-                if (
-                    vm.is_paused
-                    or vm.stall_reason
-                    or runtime.sleep.session_count
-                    or record.spec.trial
-                    or why_cannot_sleep(record.spec)
-                ):
-                    meter.touch()
-                elif (left_s := await meter.left_s(after_s)) <= 0 and trio.current_time() >= runtime.sleep.retry_at_s:
-                    self._context.post(vm, Signal.IDLE)
+                async with self._reading:
+                    if vm.has_ended:
+                        return
+                    if isinstance(runtime.guest, Saving):
+                        continue
+                    is_busy = vm.is_paused or vm.stall_reason or runtime.sleep.session_count or record.spec.trial
+                    if is_busy or why_cannot_sleep(record.spec):
+                        meter.touch()
+                    elif (left_s := await meter.left_s(after_s)) <= 0 and trio.current_time() >= runtime.sleep.retry_at_s:
+                        self._context.post(vm, Signal.IDLE)
         finally:
             if runtime.sleep.meter is meter:
                 runtime.sleep.meter = None

@@ -89,6 +89,27 @@ async def test_a_vm_sleeps_only_once_it_is_idle_and_wakes_with_its_memory(tmp_pa
         await eventually(lambda: guest.process is None, 2 * AFTER_S)
 
 
+async def test_guests_are_read_in_turn(tmp_path, autojump_clock):
+    reading, counts = [], []
+
+    async def read_slowly(run):
+        if run.program.arguments[1] == "grep":
+            reading.append(run)
+            counts.append(len(reading))
+            await trio.sleep(AFTER_S / 4)
+            reading.remove(run)
+        return 0
+
+    async with cluster(tmp_path, voters=1) as nodes:
+        guests = [await running_guest(nodes, name=name) for name in ("a", "b", "c")]
+        for guest in guests:
+            guest.process.guest.programs[BUSYBOX_PROGRAM] = read_slowly
+            await nodes.submit(VmSleepSet(sleep_after_s=AFTER_S), guest.vm_id)
+        await trio.sleep(AFTER_S)
+        assert set(counts) == {1}
+        await eventually(lambda: all(guest.process is None for guest in guests), 5 * AFTER_S)
+
+
 async def test_a_silent_client_delays_the_sleep(tmp_path, autojump_clock, monkeypatch):
     monkeypatch.setattr("formation.vmm.guest.activity.SILENT_CLIENT_S_MAX", 5 * AFTER_S)
     assert SILENT_CLIENT_S_MAX > 5 * AFTER_S
