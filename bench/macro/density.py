@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 from bench.macro.namespaces import require_namespaces
@@ -31,6 +32,8 @@ SERVERS = (("nginx", "-g", "daemon off;"), ("redis-server", "--save", ""))
 SETTINGS = ('hypervisor = "qemu"', "vcpus = 4", "memory_mib = 7168")
 # A Compose file has at most 64 services.
 APP_SERVICE_COUNT = 50
+# Reading a guest changes its memory, so only two of each server are read.
+SAMPLE_COUNT = 2 * len(SERVERS)
 BURST_MIB = 300
 _BURST = f"data = b'x' * ({BURST_MIB} << 20)"
 # A hundred emulated guests take minutes to start on two cores.
@@ -98,17 +101,17 @@ def _services(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_
     code_mib = sum(_code_mib(pid) for own in guests.values() for pid in own)
     # This includes the guards, and whatever else the node has started.
     others_mib = _total_mib(descendants_of(node_pid)) - code_mib
-    own_mib = sum(_own_mib(formation, name) for name in guests)
+    own_mib = mean(_own_mib(formation, f"idle-s{number}") for number in range(min(count, SAMPLE_COUNT)))
     sheet.add("translation cache per service", code_mib / count, "MiB")
-    sheet.add("memory of a service's own processes", own_mib / count, "MiB")
-    sheet.add("memory per service beyond its processes", (others_mib - own_mib) / count, "MiB")
+    sheet.add("memory of a service's own processes", own_mib, "MiB")
+    sheet.add("memory per service beyond its processes", others_mib / count - own_mib, "MiB")
     _burst(plan, sheet, OURS, lambda: guests["idle-s0"], lambda: formation("exec", "idle-s0", "--", "python3", "-c", _BURST))
     formation("down", "-p", "idle", "--yes", timeout_s=TIMEOUT_S)
 
 
 def _sleepers(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_pid: int) -> None:
     count = plan.sleeper_count
-    service = {"command": SERVERS[0], "ports": ["80"], "x-formation": {"sleep_after": "5s"}}
+    service = {"command": SERVERS[0], "ports": ["80"], "x-formation": {"sleep_after": "10s"}}
     for first in range(0, count, APP_SERVICE_COUNT):
         names = (f"s{number}" for number in range(first, min(count, first + APP_SERVICE_COUNT)))
         _up(formation, folder, f"sleepy{first}", dict.fromkeys(names, service))
