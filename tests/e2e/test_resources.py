@@ -71,6 +71,17 @@ def test_clones_of_one_template_start_with_different_randomness(app):
     assert len(list(app.formation.network.nodes[0].folder.glob("vms/templates/*/base"))) == 2
 
 
+@pytest.mark.deep("guests")
+def test_an_unused_page_cache_returns_to_the_host(app):
+    app.await_memory("other", lambda mib: mib < 150, "it is idle")
+    idle_mib = resident_mib(app.pid("other"))
+    app.run("other", "dd if=/dev/zero of=/file bs=1M count=150; sync")
+    assert resident_mib(app.pid("other")) > idle_mib + 100
+    # The guest keeps up to 12 MiB of cache, and the figure includes the emulator's translated code.
+    app.await_memory("other", lambda mib: mib < idle_mib + 50, "its cache has returned")
+    assert app.run("other", "wc -c </file").strip() == str(150 << 20)
+
+
 def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
     app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=540")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
@@ -86,13 +97,12 @@ def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
 
 
 @pytest.mark.deep("guests")
-def test_an_unused_page_cache_returns_to_the_host(app):
+def test_a_cache_also_returns_from_memory_that_heavy_use_has_fragmented(app):
+    """This follows the kill, so the guest may drop the cache while it is being written."""
     app.await_memory("other", lambda mib: mib < 150, "it is idle")
     idle_mib = resident_mib(app.pid("other"))
-    app.run("other", "dd if=/dev/zero of=/file bs=1M count=150; sync")
-    assert resident_mib(app.pid("other")) > idle_mib + 100
+    app.run("other", "dd if=/dev/zero of=/second bs=1M count=150; sync")
     app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
-    assert app.run("other", "wc -c </file").strip() == str(150 << 20)
 
 
 @pytest.mark.deep("apps")

@@ -40,6 +40,8 @@ enum {
     REFAULT_PAGES_MAX = PAGES_PER_MIB,
     PAUSE_MS_MIN = 60 * 1000,
     PAUSE_MS_MAX = 16 * PAUSE_MS_MIN,
+    /* The balloon reports only whole free blocks of 2 MiB, so memory is compacted once the cache has shrunk by this much. */
+    COMPACT_PAGES_MIN = 48 * PAGES_PER_MIB,
 };
 
 /* Dirty pages cannot be given back, and by default they may take a fifth of the memory. */
@@ -84,7 +86,7 @@ int trim_cache(void) {
     long share_pages = sysconf(_SC_PHYS_PAGES) / SHARE_DIVISOR;
     int64_t step_at_ms = now_ms() + PAUSE_MS_MIN / 2, pressed_until_ms = 0, pause_ms = PAUSE_MS_MIN;
     struct sample last = take_sample();
-    long refault_count = last.refault_count;
+    long refault_count = last.refault_count, peak_pages = 0;
     write_text("/proc/sys/vm/dirty_bytes", DIRTY_BYTES_MAX);
     write_text("/proc/sys/vm/dirty_background_bytes", DIRTY_BACKGROUND_BYTES);
     for (bool is_busy = false;;) {
@@ -95,6 +97,12 @@ int trim_cache(void) {
         long surplus = now.spare_pages - share_pages;
         if (now_ms() < pressed_until_ms) surplus = now.spare_pages + MAX(0, now.mapped_pages - PRESSED_MAPPED_PAGES) - PRESSED_PAGES;
         is_busy = now.spare_pages - last.spare_pages >= GROWTH_PAGES_MIN || (surplus > 0 && now.spare_pages != last.spare_pages);
+        peak_pages = MAX(peak_pages, now.spare_pages);
+        bool is_settled = !is_busy && last.spare_pages - now.spare_pages < STEP_PAGES_MIN / 2;
+        if (is_settled && peak_pages - now.spare_pages >= COMPACT_PAGES_MIN) {
+            write_text("/proc/sys/vm/compact_memory", "1");
+            peak_pages = 0;
+        }
         last = now;
         if (surplus > 0) reclaim(surplus);
         if (surplus > 0 || now_ms() < step_at_ms) {
