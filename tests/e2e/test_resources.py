@@ -77,8 +77,7 @@ def test_an_unused_page_cache_returns_to_the_host(app):
     idle_mib = resident_mib(app.pid("other"))
     app.run("other", "dd if=/dev/zero of=/file bs=1M count=150; sync")
     assert resident_mib(app.pid("other")) > idle_mib + 100
-    # The guest keeps up to 12 MiB of cache, and the figure includes the emulator's translated code.
-    app.await_memory("other", lambda mib: mib < idle_mib + 50, "its cache has returned")
+    app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
     assert app.run("other", "wc -c </file").strip() == str(150 << 20)
 
 
