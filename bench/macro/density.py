@@ -51,6 +51,7 @@ class Plan:
 
     service_count: int
     sleeper_count: int
+    sleep_after_s: int
     settle_s: float
     idle_s: float
     freed_s: float
@@ -111,7 +112,7 @@ def _services(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_
 
 def _sleepers(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_pid: int) -> None:
     count = plan.sleeper_count
-    service = {"command": SERVERS[0], "ports": ["80"], "x-formation": {"sleep_after": "10s"}}
+    service = {"command": SERVERS[0], "ports": ["80"], "x-formation": {"sleep_after": f"{plan.sleep_after_s}s"}}
     for first in range(0, count, APP_SERVICE_COUNT):
         names = (f"s{number}" for number in range(first, min(count, first + APP_SERVICE_COUNT)))
         _up(formation, folder, f"sleepy{first}", dict.fromkeys(names, service))
