@@ -37,6 +37,7 @@ SECTIONS = {
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
         "app": _entry("Inspect, roll back and restore apps.", "apps.inspect apps.logs apps.rollback apps.backup"),
+        "compose": _entry("Manage an app with the verbs of Docker Compose.", "compose.inspect"),
     },
     "Monitoring": {
         "status": _entry("Show node and cluster status.", "node.status"),

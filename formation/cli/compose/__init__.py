@@ -1,0 +1,1 @@
+"""`formation compose`: the verbs of Docker Compose, over the client for apps."""

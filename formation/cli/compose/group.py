@@ -1,0 +1,124 @@
+"""The `formation compose` command group, whose options come before the verb, as in Docker Compose.
+
+A verb is a function whose first parameter is a `Project`. Verbs have Docker's `-q` and `--format`, not our output options.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import wraps
+from typing import Annotated, Any, Literal
+
+import typer
+
+from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName
+from formation.cli.compose.project import Project
+from formation.cli.framework.command import F, command, root_group
+from formation.cli.framework.context import Cli
+from formation.core.errors import UsageError
+
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
+_Ansi = Literal["auto", "always", "never"]
+_Progress = Literal["auto", "tty", "plain", "json", "quiet"]
+_BEFORE_THE_VERB = ("-f", "--file", "-p", "--project-name", "--profile", "--env-file", "--project-directory", "--ansi")
+
+group = root_group("compose")
+
+
+@group.callback(invoke_without_command=True)
+def _read_options(
+    context: typer.Context,
+    files: Files = None,
+    name: ProjectName = "",
+    profiles: Profiles = None,
+    env_files: EnvFiles = None,
+    project_directory: ProjectDirectory = None,
+    progress: Annotated[_Progress | None, typer.Option("--progress", help="Progress format on stderr.")] = None,
+    ansi: Annotated[_Ansi | None, typer.Option("--ansi", help="Colour the output.")] = None,
+    dry_run: DryRun = False,
+    no_ansi: Annotated[bool, typer.Option("--no-ansi", hidden=True)] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", hidden=True)] = False,
+    compatibility: Annotated[bool, typer.Option("--compatibility", hidden=True)] = False,
+    parallel: Annotated[int, typer.Option("--parallel", hidden=True)] = -1,
+    version: Annotated[bool, typer.Option("--version", "-v", hidden=True)] = False,
+) -> None:
+    if version:
+        from formation import __version__
+
+        typer.echo(f"formation {__version__}")
+        raise typer.Exit
+    if context.invoked_subcommand is None:
+        typer.echo(context.get_help())
+    form = progress or _variable("COMPOSE_PROGRESS", _Progress)
+    context.obj = Project(
+        cli=Cli(
+            progress="auto" if form == "quiet" else form,
+            quiet=form == "quiet",
+            color="never" if no_ansi else ansi or _variable("COMPOSE_ANSI", _Ansi),
+            is_verbose=verbose,
+        ),
+        files=tuple(files or ()),
+        given_name=name,
+        profiles=tuple(profiles or ()),
+        env_files=tuple(env_files or ()),
+        directory=project_directory,
+        is_dry_run=dry_run,
+    )
+
+
+def verb(
+    name: str,
+    *,
+    examples: Sequence[str],
+    aliases: Sequence[str] = (),
+    hidden: bool = False,
+    passes_on: bool = False,
+    has_dry_run: bool = False,
+    unsupported: Mapping[str, str] | None = None,
+) -> Callable[[F], F]:
+    """Register a function as a verb. The other arguments are those of `command`.
+
+    Args:
+      has_dry_run: the verb honours `Project.is_dry_run`, or changes nothing. The others refuse `--dry-run`.
+      unsupported: Docker's flags that the verb rejects, separated by spaces, each with a hint.
+    """
+    hints = {flag: f"put it before the verb: formation compose {flag} … {name}" for flag in _BEFORE_THE_VERB}
+    hints |= {flag: hint for flags, hint in (unsupported or {}).items() for flag in flags.split()}
+
+    def register(function: F) -> F:
+        @wraps(function)
+        def call(cli: Cli, *, parent: typer.Context, dry_run: bool = False, **values: Any) -> Any:
+            given: Project = parent.obj
+            if given.is_dry_run and not has_dry_run:
+                raise UsageError(f"formation compose {name} has no dry run; nothing was done", hint="omit --dry-run")
+            cli = replace(
+                cli,
+                progress=given.cli.progress,
+                quiet=given.cli.quiet,
+                color=given.cli.color if cli.color == "auto" else cli.color,
+                is_verbose=cli.is_verbose or given.cli.is_verbose,
+            )
+            return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
+
+        keyword = inspect.Parameter.KEYWORD_ONLY
+        parameters = [
+            *inspect.signature(function, eval_str=True).parameters.values(),
+            inspect.Parameter("parent", keyword, annotation=typer.Context),
+            *([inspect.Parameter("dry_run", keyword, default=False, annotation=DryRun)] if has_dry_run else ()),
+        ]
+        call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        command(
+            group, name, examples=examples, aliases=aliases, hidden=hidden, output=False, passes_on=passes_on, unsupported=hints
+        )(call)
+        return function
+
+    return register
+
+
+def _variable(name: str, choices: Any) -> Any:
+    if (value := os.environ.get(name) or "auto") not in choices.__args__:
+        raise UsageError(f"{name} is {value[:40]!r}", hint=f"set it to one of {', '.join(choices.__args__)}")
+    return value

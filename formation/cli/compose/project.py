@@ -1,0 +1,132 @@
+"""The project that a `formation compose` command means, and the VMs of its services.
+
+Only `definition` and `model` read a whole Compose file. Everything else needs just the project's name, so a file that cannot be
+deployed, or none at all with `-p`, does not keep anyone from a running app.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from formation.cli.actions.lookup import own_id
+from formation.cli.apps.applying import apps_of
+from formation.cli.apps.options import load_definition
+from formation.cli.apps.project import find_project
+from formation.cli.framework.context import Cli
+from formation.core.errors import FormationError, NotFoundError, UsageError
+
+if TYPE_CHECKING:
+    from formation.client.apps.api import Apps
+    from formation.compose.definition import AppDefinition
+    from formation.compose.load.model import Project as Model
+
+Service = Annotated[str, typer.Argument(metavar="SERVICE", help="A service, by its name in the Compose file.")]
+Services = Annotated[list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Default: all services.")]
+Index = Annotated[int, typer.Option("--index", metavar="NUMBER", help="The replica, from 1, if the service has several.")]
+Vm = dict[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Project:
+    """One invocation of `formation compose`, with the options before its verb."""
+
+    cli: Cli
+    files: tuple[Path, ...] = ()
+    given_name: str = ""
+    profiles: tuple[str, ...] = ()
+    env_files: tuple[Path, ...] = ()
+    directory: Path | None = None
+    is_dry_run: bool = False
+
+    @cached_property
+    def name(self) -> str:
+        """The app's name."""
+        return find_project(self.given_name, self.files, self.directory, self.env_files)[0]
+
+    @cached_property
+    def apps(self) -> Apps:
+        """The client for apps."""
+        return apps_of(self.cli)
+
+    def definition(self, services: Sequence[str] | None = None) -> AppDefinition:
+        """Load the app, or some services with their dependencies, and print its warnings. Raises UsageError."""
+        return load_definition(
+            self.cli,
+            files=self.files,
+            name=self.given_name,
+            profiles=self.profiles,
+            env_files=self.env_files,
+            project_directory=self.directory,
+            services=services,
+        )
+
+    def model(self, services: Sequence[str] = ()) -> Model:
+        """Load the merged files, whether or not they can be deployed. Raises ComposeError."""
+        from formation.compose.load.project import load_project
+
+        return load_project(
+            self.files,
+            directory=Path.cwd(),
+            project_directory=self.directory,
+            name=self.given_name,
+            env_files=self.env_files,
+            profiles=self.profiles,
+            services=services,
+            environ=os.environ,
+        )
+
+    def vms(self, services: Sequence[str] | None = None) -> list[Vm]:
+        """Return the API's records of the VMs of all or some services, by service and replica, without stand-ins.
+
+        Raises:
+          NotFoundError: a service has no VM, and is not in the Compose file either.
+        """
+        from formation.client.apps.status import app_vms
+
+        vms = [vm for vm in app_vms(self.cli.client, own_id(self.cli), self.name) if not vm["spec"].get("stands_in_for")]
+        known = {service_of(vm) for vm in vms}
+        if set(services or ()) - known:
+            known |= self._declared()
+        if unknown := [name for name in services or () if name not in known]:
+            hint = f"{self.name} has {', '.join(sorted(known))}" if known else "formation compose ls lists your apps"
+            raise NotFoundError(f"no such service: {unknown[0][:80]}", hint=hint)
+        chosen = (vm for vm in vms if not services or service_of(vm) in services)
+        return sorted(chosen, key=lambda vm: (service_of(vm), replica_of(vm)))
+
+    def vm(self, service: str, index: int = 0) -> Vm:
+        """Return the API's record of a service's VM, in any state. Without an index, a replica that runs is preferred.
+
+        Raises:
+          NotFoundError: there is no such service or replica, or the service has not been created.
+        """
+        if index < 0:
+            raise UsageError(f"--index {index}: replicas are numbered from 1")
+        if not (vms := self.vms([service])):
+            raise NotFoundError(f"service {service} is not running", hint=f"formation compose up -d {service}")
+        if not (chosen := [vm for vm in vms if index in (0, replica_of(vm))]):
+            raise NotFoundError(f"service {service} has no replica {index}", hint=f"formation compose ps -a {service}")
+        return min(chosen, key=lambda vm: vm["phase"] != "running")
+
+    def _declared(self) -> set[str]:
+        try:
+            model = self.model()
+        except FormationError:
+            return set()
+        return {*model.model.entries["services"].entries, *model.inactive_services}
+
+
+def service_of(vm: Vm) -> str:
+    """Return the name that a VM's service has in the Compose file."""
+    return str(vm["spec"]["app"]["service"])
+
+
+def replica_of(vm: Vm) -> int:
+    """Return a VM's number among its service's replicas, from 1."""
+    return int(vm["spec"].get("replica") or 1)
