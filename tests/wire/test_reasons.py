@@ -32,6 +32,7 @@ GOLDEN = {
     "its new owner has no room for it on this node: no memory": Reason.BARRED,
     "its lease could not be renewed: no quorum": Reason.LAPSED,
     "its service does not need it now": Reason.SPARE,
+    "in maintenance: the service is not running": Reason.MAINTENANCE,
 }
 
 

@@ -283,6 +283,13 @@ class VmDesired(Event, frozen=True, kw_only=True):
     """See `VmSpec`. A request other than a restart repeats the current value."""
     restore: Annotated[str, msgspec.Meta(max_length=63)] = ""
     """The snapshot to restore. Only valid with a restart."""
+    maintenance_generation: int | msgspec.UnsetType = msgspec.UNSET
+    """See `VmSpec`. If it is set, it equals `generation`."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.maintenance_generation,)
 
 
 class VmDeleted(Event, frozen=True, kw_only=True):

@@ -342,6 +342,18 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Absent: as `FIXED`. It is then not encoded at all, because version 0.2.0 rejects unknown fields."""
     is_root_growing: bool | UnsetType = UNSET
     """As `VolumeSpec.is_growing`, for the root disk."""
+    maintenance_generation: int | UnsetType = UNSET
+    """The generation that boots the guest without its service. Any later request therefore ends the maintenance."""
+
+    @property
+    def is_in_maintenance(self) -> bool:
+        """Whether the guest is to run without its service."""
+        return self.maintenance_generation == self.generation and self.desired is Desired.RUNNING
+
+    @property
+    def active_job(self) -> JobSpec | None:
+        """`job`, except in maintenance, when a boot is no run."""
+        return None if self.is_in_maintenance else self.job
 
     @property
     def disk_sizes_gib(self) -> dict[str, int]:

@@ -25,6 +25,7 @@ SPARE_REASON = "its service does not need it now"
 EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
 OVER_RESERVATION = "over its reservation: "
+IN_MAINTENANCE = "in maintenance: the service is not running"
 
 
 class Reason(Enum):
@@ -53,6 +54,8 @@ class Reason(Enum):
     """The node's operator does not let the VM run."""
     LAPSED = auto()
     SPARE = auto()
+    MAINTENANCE = auto()
+    """The guest is up without its service, and runs commands."""
 
     @property
     def is_failing(self) -> bool:
@@ -79,6 +82,7 @@ _PREFIXES: dict[Reason, str | tuple[str, ...]] = {
     Reason.BARRED: (EVICTED_BY, NO_ROOM_FOR_OWNER),
     Reason.LAPSED: LAPSED_REASON,
     Reason.SPARE: SPARE_REASON,
+    Reason.MAINTENANCE: IN_MAINTENANCE,
 }
 _RESTARTING = re.compile(r"; restarting in [^;,]+, for the \w+ time$")
 

@@ -1,0 +1,168 @@
+"""Boots a VM without its service, so that commands can reach its files.
+
+A VM in maintenance has all its mounts and its network. Its phase stays `booting`, so it gets no traffic and meets nobody's
+dependency. Any start, stop, restart or update ends the maintenance, and an unused guest powers itself off.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from formation.client.intents import network_id_of, sign_and_submit
+from formation.client.keystore import Signer
+from formation.client.node import Client, segment
+from formation.client.vms.updates import Vm, spec_of
+from formation.core.errors import ConflictError, FormationError, QuorumError
+from formation.core.event import VmDesired
+from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.spec import Desired, VmPhase, VmRecord, VmStatus
+from formation.core.units import format_duration
+
+POLL_INTERVAL_S = 0.1
+# A first boot may have to fetch its image, for which its node allows ten minutes.
+OPEN_TIMEOUT_S = 900.0
+# A guest without a service stops within seconds, unless it has much to write to a slow disk.
+CLOSE_TIMEOUT_S = 120.0
+_RESTING = (VmPhase.STOPPED, VmPhase.FAILED)
+# With these reasons, a VM that is still `booting` has a guest that runs commands.
+_GUEST_REASONS = (Reason.STARTING, Reason.UNHEALTHY, Reason.MAINTENANCE)
+
+
+def open_event(vm: Vm) -> VmDesired:
+    """Return the event that boots a VM in maintenance. A service that is running stops first."""
+    spec = spec_of(vm)
+    generation = spec.generation + 1
+    return VmDesired(
+        desired=Desired.RUNNING, generation=generation, boot_generation=spec.boot_generation, maintenance_generation=generation
+    )
+
+
+def close_event(vm: Vm, desired: Desired = Desired.STOPPED) -> VmDesired:
+    """Return the event that ends the maintenance: an ordinary stop, or with `RUNNING` a boot with the service."""
+    spec = spec_of(vm)
+    return VmDesired(desired=desired, generation=spec.generation + 1, boot_generation=spec.boot_generation)
+
+
+def is_open(vm: Vm) -> bool:
+    """Whether a VM has booted in maintenance, and runs commands."""
+    spec, status = spec_of(vm), _status_of(vm)
+    return spec.is_in_maintenance and status.generation == spec.generation and parse_reason(status.reason) is Reason.MAINTENANCE
+
+
+def open_failure(vm: Vm) -> str:
+    """Return why a VM that was asked to boot in maintenance is not going to; empty if it has, or still may."""
+    spec, status = spec_of(vm), _status_of(vm)
+    if not spec.is_in_maintenance:
+        return "another request has started, stopped or changed it"
+    return (status.reason or f"it is {status.phase}") if _is_resting(vm) else ""
+
+
+def runs_commands(vm: Vm) -> bool:
+    """Whether a VM has a guest that runs commands, with or without its service. A sleeping one wakes for them."""
+    spec, status = spec_of(vm), _status_of(vm)
+    if spec.desired is not Desired.RUNNING or status.generation != spec.generation:
+        return False
+    kind = parse_reason(status.reason)
+    is_up = status.phase is VmPhase.BOOTING and (kind in _GUEST_REASONS or kind.is_guest_report)
+    return is_up or status.phase is VmPhase.RUNNING
+
+
+@contextmanager
+def opened(
+    api: Client,
+    signer: Signer,
+    vm_id: str,
+    *,
+    timeout_s: float = OPEN_TIMEOUT_S,
+    on_tick: Callable[[dict[str, Any]], None] | None = None,
+) -> Iterator[dict[str, Any]]:
+    """Yield a VM's API record once it runs commands.
+
+    A guest that runs, or is about to, is used as it is. Otherwise the VM boots in maintenance, and stops again afterwards, also
+    after an error. A schedule, or the retries of a failing boot, then continue.
+
+    Args:
+      on_tick: called with the VM's API record while waiting for the boot.
+
+    Raises:
+      ConflictError: the VM is paused, or a member runs a version before 0.3.0.
+      FormationError: the VM cannot boot.
+      QuorumError: the timeout expired.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    vm = _wait(api, vm_id, lambda each: not _is_about_to_run(each), deadline_s, on_tick)
+    spec = spec_of(vm)
+    if spec.desired is Desired.PAUSED and not _is_resting(vm):
+        raise ConflictError(f"cannot open {spec.name}: it is paused", hint=f"formation vm resume {spec.name}")
+    if runs_commands(vm):
+        yield vm
+        return
+    is_scheduled = spec.job is not None and bool(spec.job.schedule)
+    goes_on = spec.desired is Desired.RUNNING and not spec.is_in_maintenance and (is_scheduled or not _is_resting(vm))
+    event, network_id = open_event(vm), network_id_of(api)
+    try:
+        sign_and_submit(api, signer, network_id, event, vm_id)
+        vm = _wait(api, vm_id, lambda each: _has_outcome(each, event), deadline_s, on_tick)
+        if not is_open(vm):
+            raise FormationError(f"cannot open {spec.name}: {open_failure(vm)}", hint=f"formation vm logs {spec.name}")
+        yield vm
+    finally:
+        vm = _read(api, vm_id)
+        if spec_of(vm).is_in_maintenance and spec_of(vm).generation == event.generation:
+            sign_and_submit(api, signer, network_id, close_event(vm, Desired.RUNNING if goes_on else Desired.STOPPED), vm_id)
+            if not goes_on and vm.get("placement"):
+                _wait(api, vm_id, lambda each: _has_stopped(each, event), time.monotonic() + CLOSE_TIMEOUT_S, None)
+
+
+def _status_of(vm: Vm) -> VmStatus:
+    return vm.status if isinstance(vm, VmRecord) else msgspec.convert(vm["status"], VmStatus)
+
+
+def _is_resting(vm: Vm) -> bool:
+    status = _status_of(vm)
+    return status.generation == spec_of(vm).generation and status.phase in _RESTING
+
+
+def _is_about_to_run(vm: Mapping[str, Any]) -> bool:
+    """Whether a boot is under way that nothing holds up."""
+    is_held_up = parse_reason(_status_of(vm).reason) in (Reason.RESTARTING, Reason.WAITING)
+    is_wanted = spec_of(vm).desired is Desired.RUNNING and vm["phase"] != VmPhase.STANDBY
+    return is_wanted and not (is_held_up or _is_resting(vm) or runs_commands(vm))
+
+
+def _has_outcome(vm: Mapping[str, Any], event: VmDesired) -> bool:
+    return spec_of(vm).generation >= event.generation and (is_open(vm) or bool(open_failure(vm)))
+
+
+def _has_stopped(vm: Mapping[str, Any], event: VmDesired) -> bool:
+    spec = spec_of(vm)
+    return spec.generation > event.generation and (_is_resting(vm) or spec.desired is not Desired.STOPPED)
+
+
+def _read(api: Client, vm_id: str) -> dict[str, Any]:
+    return dict(api.get(f"/v1/vms/{segment(vm_id)}"))
+
+
+def _wait(
+    api: Client,
+    vm_id: str,
+    is_done: Callable[[dict[str, Any]], bool],
+    deadline_s: float,
+    on_tick: Callable[[dict[str, Any]], None] | None,
+) -> dict[str, Any]:
+    began_s = time.monotonic()
+    while not is_done(vm := _read(api, vm_id)):
+        if time.monotonic() > deadline_s:
+            name, state = spec_of(vm).name, ": ".join(filter(None, (vm["phase"], vm.get("reason"))))
+            raise QuorumError(
+                f"{name} is still {state} after {format_duration(time.monotonic() - began_s)}", hint=f"formation vm why {name}"
+            )
+        if on_tick is not None:
+            on_tick(vm)
+        time.sleep(POLL_INTERVAL_S)
+    return vm
