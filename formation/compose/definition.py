@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from formation.core.app import Route
+from formation.core.app import BindMount, Route
 from formation.core.model.workload.private import PrivateConfig
 
 # The file is sparse, but its whole size counts against a node's capacity.
@@ -66,6 +66,18 @@ class CopiedPath:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostFolder:
+    """A directory that a service uses where it is, on its node. It is also among the service's shares."""
+
+    source: Path
+    """Absolute and resolved. It may exist only on the node's machine."""
+    path: str
+    is_read_only: bool
+    origin: str
+    """The path as the user knows it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeDefinition:
     """A named volume of an app."""
 
@@ -97,6 +109,8 @@ class ServiceDefinition:
     """The services after whose update it restarts."""
     private: PrivateConfig = field(default_factory=PrivateConfig)
     copied: tuple[CopiedPath, ...] = ()
+    folders: tuple[HostFolder, ...] = ()
+    bind_mounts: tuple[BindMount, ...] = ()
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Its DNS names, by network."""
     routes: tuple[Route, ...] = ()

@@ -34,6 +34,35 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     has_proxy_protocol: bool = False
 
 
+class MountKind(StrEnum):
+    """What a path of the owner's machine becomes."""
+
+    COPY = "copy"
+    """Each release copies it. With a volume, that keeps what the service writes, as in version 0.2.0."""
+    DATA = "data"
+    """It is sent to a volume once, and later edits are merged."""
+    HOST = "host"
+    """The service uses the directory on its node."""
+
+
+class BindMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Where the files of a path are. A service may mount the path, a part of it, or a directory that contains it."""
+
+    source: str
+    """The resolved path: relative to the project's directory, as in `./data`, if it is among the project's files."""
+    kind: MountKind
+    volume: str = ""
+    subpath: str = ""
+    """The directory or file in the volume; empty: the whole volume."""
+    is_file: bool = False
+    is_sent: bool = False
+    """The path existed when its kind was decided, so the service must not start before it has arrived."""
+    is_separate: bool = False
+    """It does not appear in the mounts of its parent directories."""
+    digest: str = ""
+    """Identifies the local files from which the release was made."""
+
+
 class ServiceRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One service in a release."""
 
@@ -52,6 +81,8 @@ class ServiceRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """A digest of the copied files."""
     may_start_first: bool = True
     """Whether the owner allows two versions to run at once during an update."""
+    bind_mounts: tuple[BindMount, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The paths that it uses. Unset if a client or a member had version 0.2.0."""
 
 
 class Outcome(StrEnum):

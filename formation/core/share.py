@@ -5,7 +5,10 @@ A node advertises a share with the label `share-NAME=ro` or `share-NAME=rw`, whi
 
 from __future__ import annotations
 
+import hashlib
+import os
 from collections.abc import Iterable
+from pathlib import PurePath
 
 import msgspec
 
@@ -28,6 +31,11 @@ class ShareSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     path: str
     """The absolute mount point in the guest."""
     is_read_only: bool = True
+
+
+def folder_share_name(path: PurePath) -> str:
+    """Return the name under which a node offers this host folder. It does not reveal the path."""
+    return f"folder-{hashlib.sha256(os.fsencode(path)).hexdigest()[:24]}"
 
 
 def check_share_name(name: str, *, what: str) -> str:

@@ -13,12 +13,13 @@ from formation import __version__
 from formation.client.vm_request import request_like
 from formation.core.event import EVENT_TYPES, Event, VmRedefined, VmRenamed, event_body, parse_event
 from formation.core.event.base import release_of
+from formation.core.model.workload.guest import BoundMount, GuestOptions
 from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, definition_of
 
 FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "425238158810c85a"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
-LATER_FIELDS = ("sizing", "Sizing", "is_growing", "is_root_growing")
+LATER_FIELDS = ("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount")
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 
 
@@ -45,6 +46,14 @@ def test_a_later_field_is_encoded_only_if_the_event_needs_its_release() -> None:
         for event in (request_like(each), VmRedefined(definition=definition_of(each))):
             assert (event.needed_release, b"sizing" in event_body(event)) == (release, release == "0.3.0")
             assert parse_event(event.verb, event_body(event)) == event
+
+
+def test_a_later_guest_option_needs_its_release() -> None:
+    spec = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="", vcpus=1, memory_mib=256, disk_gib=1)
+    for bound, release in ((msgspec.UNSET, "0.2.0"), ((BoundMount(source="/a", path="/b"),), "0.3.0")):
+        each = msgspec.structs.replace(spec, guest=GuestOptions(hostname="web", bound=bound))
+        for event in (request_like(each), VmRedefined(definition=definition_of(each))):
+            assert (event.needed_release, b"bound" in event_body(event)) == (release, release == "0.3.0")
 
 
 def test_digest_detects_an_added_field_with_a_default() -> None:

@@ -268,7 +268,7 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (*super().later_fields, self.sizing)
+        return (*super().later_fields, self.sizing, *(self.guest.later_fields if self.guest else ()))
 
 
 class VmDesired(Event, frozen=True, kw_only=True):

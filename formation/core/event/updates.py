@@ -30,7 +30,8 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
     @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (self.definition.sizing,)
+        guest = self.definition.guest
+        return (self.definition.sizing, *(guest.later_fields if guest else ()))
 
 
 class VmTrialRequested(VmChange, frozen=True, kw_only=True):

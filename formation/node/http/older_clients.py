@@ -10,18 +10,29 @@ from formation.core.model.workload.sizing import SIZING_SINCE
 
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
+# Each field that version 0.3.0 has added, with an older one that identifies its record among the keys that users choose.
+_LATER_FIELDS = {"sizing": "memory_mib", "bound": "service_restart", "bind_mounts": "may_start_first"}
+
+
+def is_older_client(version: str) -> bool:
+    """Whether a client lacks those fields. The version is empty if the client sent none."""
+    return release_of(version) < release_of(SIZING_SINCE)
 
 
 def for_client(answer: Any, version: str) -> Any:
-    """Return a JSON value as a client of this version can decode it. The version is empty if the client sent none."""
-    return answer if release_of(version) >= release_of(SIZING_SINCE) else _without_sizing(answer)
+    """Return a JSON value as a client of this version can decode it."""
+    return _without_later_fields(answer) if is_older_client(version) else answer
 
 
-def _without_sizing(value: Any) -> Any:
+def _without_later_fields(value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return [_without_sizing(each) for each in value]
+        return [_without_later_fields(each) for each in value]
     if not isinstance(value, Mapping):
         return value
-    is_spec = isinstance(value.get("sizing"), Mapping) and "memory_mib" in value
-    kept = {name: each for name, each in value.items() if not (name in _GROWTH_FIELDS and isinstance(each, bool))}
-    return {name: _without_sizing(each) for name, each in kept.items() if not (is_spec and name == "sizing")}
+    return {name: _without_later_fields(each) for name, each in value.items() if not _is_later(value, name)}
+
+
+def _is_later(record: Mapping[str, Any], name: str) -> bool:
+    if name in _GROWTH_FIELDS:
+        return isinstance(record[name], bool)
+    return name in _LATER_FIELDS and _LATER_FIELDS[name] in record and not isinstance(record[name], str)

@@ -18,6 +18,7 @@ TMPFS_COUNT_MAX = 32
 GROUP_COUNT_MAX = 32
 COPIED_COUNT_MAX = 64
 SHARED_COUNT_MAX = 32
+BOUND_COUNT_MAX = 64
 # Far above the memory of any VM.
 SIZE_MIB_MAX = 1024 * 1024
 _SIGNAL_MAX = 64
@@ -74,6 +75,19 @@ class SharedMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """The server fills the volume with files from the owner's machine, so the image does not."""
 
 
+class BoundMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A file or directory of a mounted volume that also appears at `path`, and hides what the image has there."""
+
+    source: str
+    """A path in the guest."""
+    subpath: str = ""
+    """A directory below `source`, which is created if it is missing; or an existing file there."""
+    path: str
+    is_read_only: bool = False
+    is_awaited: bool = False
+    """The owner sends `source`, and the service does not start without it. Otherwise it is created."""
+
+
 class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A field that has its default value changes nothing."""
 
@@ -93,6 +107,12 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     service_restart: ServiceRestart = ServiceRestart.ALWAYS
     copied: tuple[CopiedMount, ...] = ()
     shared: tuple[SharedMount, ...] = ()
+    bound: tuple[BoundMount, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """The values of the fields that version 0.3.0 has added."""
+        return (self.bound,)
 
 
 def check_guest_options(options: GuestOptions) -> None:
@@ -108,6 +128,7 @@ def check_guest_options(options: GuestOptions) -> None:
         ("groups", len(options.groups), GROUP_COUNT_MAX),
         ("copied", len(options.copied), COPIED_COUNT_MAX),
         ("shared", len(options.shared), SHARED_COUNT_MAX),
+        ("bound", len(options.bound or ()), BOUND_COUNT_MAX),
     ):
         if count > count_max:
             raise UsageError(f"{field}: too many entries ({count})", hint=f"give at most {count_max}")
@@ -128,6 +149,9 @@ def check_guest_options(options: GuestOptions) -> None:
             check_volume_path(mount.path, what="copied")
     for shared in options.shared:
         _check_shared(shared)
+    for bound in options.bound or ():
+        check_guest_file(bound.path, what="bound")
+        check_guest_file(f"{bound.source}/{bound.subpath}".removesuffix("/"), what="bound")
     _check_size(options.shm_size_mib, what="shm_size")
     if not 0 <= options.stop_signal <= _SIGNAL_MAX:
         raise UsageError(f"stop_signal: {options.stop_signal} is not a signal", hint=f"give 1 to {_SIGNAL_MAX}")
