@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,6 +13,9 @@ from formation.cli.framework.command import command, root
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from formation.client.apps.removal import Removal
 
 
 @command(
@@ -43,8 +47,6 @@ def remove_app(
     Stops its services in reverse order, and deletes its VMs, routes and networks. Its volumes stay for the next up.
     """
     from formation.cli.apps.project import find_project
-    from formation.client.apps.operations import origin_of
-    from formation.client.apps.planning.targets import is_from_elsewhere
     from formation.client.apps.removal import prepare_removal, remove
     from formation.client.apps.session import Session
 
@@ -52,23 +54,38 @@ def remove_app(
     app, directory = find_project(name, files, project_directory, env_files)
     session = Session(cli.client, cli.signer, app)
     removal = prepare_removal(session, volumes=volumes)
-    lost = [*(f"volume {volume}" for volume in removal.deleted_volumes), *removal.losses]
-    doubts = [f"this would delete {', '.join(lost)} with all data"] if lost else []
-    if (removal.vms or lost) and is_from_elsewhere(removal.observed, origin_of(directory)):
-        doubts.insert(0, f"the app {app} was deployed from another directory or machine, and may be another project")
-    if doubts and not yes:
-        text = "; ".join(doubts)
-        refusal = UsageError(f"{text}; nothing was changed", hint="confirm it with --yes" + ("" if lost else f" or -p {app}"))
-        if not is_confirmed(cli, f"{text[0].upper()}{text[1:]}. Continue?", refusal=refusal):
-            return 1
+    if not (yes or is_removal_confirmed(cli, removal, directory)):
+        return 1
     with live_progress(cli, app) as on_progress:
         remove(session, removal, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if not cli.out.is_for_people:
         lists = {key: list(getattr(removal, key)) for key in ("vms", "deleted_volumes", "kept_volumes")}
         cli.out.record({"name": app, **lists}, (), name="name")
-    elif removal.observed.app is None and not removal.vms:
-        cli.out.warn(f"there is no app named {app}; formation app list shows yours")
+    else:
+        print_removal(cli, removal)
+    return 0
+
+
+def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, asks_about_volumes: bool = True) -> bool:
+    """Ask if a removal deletes data, or may concern another project than that of `directory`."""
+    from formation.client.apps.operations import origin_of
+    from formation.client.apps.planning.targets import is_from_elsewhere
+
+    app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]
+    is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
+    lost = [*(volumes if asks_about_volumes or is_doubtful else ()), *removal.losses]
+    doubts = [f"the app {app} was deployed from another directory or machine, and may be another project"] * is_doubtful
+    doubts += [f"this would delete {', '.join(lost)} with all data"] if lost else []
+    if not (text := "; ".join(doubts)):
+        return True
+    refusal = UsageError(f"{text}; nothing was changed", hint="confirm it with --yes" + ("" if lost else f" or -p {app}"))
+    return is_confirmed(cli, f"{text[0].upper()}{text[1:]}. Continue?", refusal=refusal)
+
+
+def print_removal(cli: Cli, removal: Removal) -> None:
+    """Say that an app is down, and where its data stays."""
+    if removal.observed.app is None and not removal.vms:
+        cli.out.warn(f"there is no app named {removal.name}; formation app list shows yours")
     else:
         kept = f" Its data stays in {', '.join(removal.kept_volumes)}." if removal.kept_volumes else ""
-        cli.out.line(f"{app} is down.{kept}")
-    return 0
+        cli.out.line(f"{removal.name} is down.{kept}")

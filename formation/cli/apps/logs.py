@@ -16,7 +16,7 @@ from formation.cli.framework.terminal_text import printable_lines, without_seque
 from formation.core.errors import FormationError, UnavailableError
 
 # Red is left out, because it would look like an error.
-_COLOURS = ("cyan", "yellow", "green", "magenta", "blue")
+COLOURS = ("cyan", "yellow", "green", "magenta", "blue")
 
 
 @command(
@@ -48,9 +48,9 @@ def show_app_logs(
     Lines are ordered by time, and begin with their service. --follow continues across restarts and updates. Without it, the
     exit status is 3 if a log was unavailable.
     """
-    from formation.client.apps.log_lines import format_time
     from formation.client.apps.logs import app_logs
     from formation.client.apps.status import app_vms
+    from formation.client.vms.log_lines import format_time
 
     app, services = (app, names or []) if app else _split(cli, names or [])
     vms = [vm["spec"] for vm in app_vms(cli.client, own_id(cli), app)]
@@ -64,13 +64,18 @@ def show_app_logs(
             status = UnavailableError.exit_status
             continue
         width = max(width, len(label))
-        colour = _COLOURS[colours.setdefault(line.service, len(colours)) % len(_COLOURS)]
+        colour = COLOURS[colours.setdefault(line.service, len(colours)) % len(COLOURS)]
         prefix = paint(f"{label:<{width}} |", colour, color=cli.out.color_out)
         prefix += f" {format_time(line.time_ms)}" if timestamps else ""
-        # A carriage return would let a guest overwrite its prefix with another service's.
-        for text in without_sequences(line.text).lstrip("\r").split("\r"):
-            cli.out.styled_line(f"{prefix} {printable_lines(text)}")
+        print_log_text(cli, f"{prefix} ", line.text)
     return status
+
+
+def print_log_text(cli: Cli, prefix: str, text: str) -> None:
+    """Print a guest's line after a prefix that is already printable."""
+    # A carriage return would let a guest overwrite its prefix with another service's.
+    for part in without_sequences(text).lstrip("\r").split("\r"):
+        cli.out.styled_line(prefix + printable_lines(part))
 
 
 def _split(cli: Cli, names: list[str]) -> tuple[str, list[str]]:

@@ -152,11 +152,16 @@ class Apps:
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
         from formation.client.apps.operations import apply_plan
+        from formation.client.images.staged import StagedImages
+        from formation.core.app import release_in_use
 
         session = self._session(plan.name)
+        fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
         number, has_changed = apply_plan(
             session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
         )
+        if (staged := StagedImages(self._api, session.signer, plan.name)).by_source:
+            staged.drop_deployed(release_in_use(self.history(plan.name)).services, fetched)
         return self._deployment(session, number, has_changed=has_changed)
 
     def up(
@@ -221,6 +226,98 @@ class Apps:
 
         session = self._session(name)
         return remove(session, prepare_removal(session, volumes=volumes), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+
+    def stop(
+        self,
+        name: str,
+        services: Sequence[str] = (),
+        *,
+        stop_timeout_s: int | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> tuple[str, ...]:
+        """Stop all or some services, each before its dependencies, and return those that ran. They stay off after a reboot.
+
+        Args:
+          stop_timeout_s: shortens the time between the stop signal and SIGKILL.
+        """
+        from formation.client.apps.progress import Reporter
+        from formation.client.apps.services.lifecycle import stop_services, stopping_within
+
+        session, report = self._session(name), Reporter(on_progress)
+        with stopping_within(session, services, stop_timeout_s, report):
+            return stop_services(session, services, report)
+
+    def start(
+        self,
+        name: str,
+        services: Sequence[str] = (),
+        *,
+        must_run: bool = True,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> tuple[str, ...]:
+        """Start all or some services as they were deployed, after their dependencies, and return those that were not up.
+
+        Args:
+          must_run: raise if a service does not become healthy. Otherwise that is a warning, unless another one needs it.
+        """
+        from formation.client.apps.progress import Reporter
+        from formation.client.apps.services.lifecycle import start_services
+
+        report = Reporter(on_progress)
+        return start_services(self._session(name), services, report, is_restart=False, must_run=must_run, timeout_s=timeout_s)
+
+    def restart(
+        self,
+        name: str,
+        services: Sequence[str] = (),
+        *,
+        stop_timeout_s: int | None = None,
+        must_run: bool = True,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> tuple[str, ...]:
+        """Restart all or some services, keeping their root disks. The arguments are those of `stop` and `start`."""
+        from formation.client.apps.progress import Reporter
+        from formation.client.apps.services.lifecycle import start_services, stopping_within
+
+        session, report = self._session(name), Reporter(on_progress)
+        with stopping_within(session, services, stop_timeout_s, report):
+            return start_services(session, services, report, is_restart=True, must_run=must_run, timeout_s=timeout_s)
+
+    def pull(
+        self,
+        app: AppDefinition,
+        services: Sequence[str] = (),
+        *,
+        only_missing: bool = False,
+        ignore_buildable: bool = False,
+        ignore_failures: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> dict[str, str]:
+        """Pull what the tags mean now, and return the digests by service. Only the next `up` puts the images to use."""
+        from formation.client.apps.progress import Reporter
+        from formation.client.apps.services.upgrades import pull_images
+
+        options = {"only_missing": only_missing, "ignore_buildable": ignore_buildable, "ignore_failures": ignore_failures}
+        return pull_images(self._session(app.name), self._images, app, services, Reporter(on_progress), **options)
+
+    def build(
+        self,
+        app: AppDefinition,
+        services: Sequence[str] = (),
+        *,
+        args: Mapping[str, str] | None = None,
+        no_cache: bool = False,
+        pull: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> dict[str, str]:
+        """Build the services' images, and return the digests by service. Only the next `up` puts the images to use."""
+        from formation.client.apps.progress import Reporter
+        from formation.client.apps.services.upgrades import build_images
+
+        session, report = self._session(app.name), Reporter(on_progress)
+        return build_images(session, self._images, app, services, report, args=args or {}, no_cache=no_cache, pull=pull)
 
     def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[dict[str, Any], ...]:
         """Back up an app to all targets, and return a row for each. Without a target, the backup stays in the cluster.

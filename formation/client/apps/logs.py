@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from formation.client.apps.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.client.apps.status import app_vms, find_app
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.intents import network_id_of, sign_permit
+from formation.client.vms.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
@@ -68,12 +68,14 @@ def app_logs(
     lines: int | None = None,
     since: str = "",
     follow: bool = False,
+    is_over: Callable[[Sequence[Vm]], bool] = lambda _: False,
 ) -> Iterator[LogLine]:
     """Return the log lines of an app, or of some of its services, oldest first. Closing the iterator ends its connections.
 
     Args:
       lines: the number of past lines of each VM; by default 200, or all since `since`.
       since: a time such as `10m` or `2026-01-31T12:00:00Z`.
+      is_over: called with the VMs at each poll. While it is true, following ends as soon as no VM can log any more.
 
     Raises:
       NotFoundError: the account has no such app or service.
@@ -97,7 +99,7 @@ def app_logs(
         timeout_s = None if "follow" in query else _RESPONSE_TIMEOUT_S
         return api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=timeout_s)
 
-    logs = _Interleaver(request, since)
+    logs = _Interleaver(request, since, is_over)
     return logs.run(selected(vms), lines, (lambda: selected(app_vms(api, signer.account_id, app))) if follow else None)
 
 
@@ -183,8 +185,13 @@ class _Reader:
 class _Interleaver:
     """Owns the readers of one call."""
 
-    def __init__(self, request: Callable[[str, Mapping[str, str]], Iterator[bytes]], since: str) -> None:
-        self._request, self._since = request, since
+    def __init__(
+        self,
+        request: Callable[[str, Mapping[str, str]], Iterator[bytes]],
+        since: str,
+        may_end: Callable[[Sequence[Vm]], bool] = lambda _: False,
+    ) -> None:
+        self._request, self._since, self._may_end = request, since, may_end
         self._readers: dict[str, _Reader] = {}
         self._queue: queue.Queue[LogLine] = queue.Queue(_QUEUED_COUNT_MAX)
         self._is_over = False
@@ -227,8 +234,11 @@ class _Interleaver:
                 time.sleep(HOLD_S if self._queue.qsize() < _QUEUED_COUNT_MAX // 2 else 0)
                 yield from self._drain()
             try:
-                self._update(poll())
+                self._update(vms := poll())
                 seen_s = time.monotonic()
+                if self._may_end(vms) and not any(each.is_busy or each.may_have_more for each in self._readers.values()):
+                    yield from self._drain()
+                    return
             except UnavailableError:
                 if time.monotonic() - seen_s > ABSENCE_S_MAX:
                     raise

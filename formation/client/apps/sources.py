@@ -20,6 +20,7 @@ from formation.client.images.names import unique_name
 from formation.client.images.operations import describe_image, pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_digest
+from formation.client.images.staged import StagedImages
 from formation.client.node import segment
 from formation.client.vms.private import encode_private, private_digest
 from formation.client.vms.restriction import resolve_only_on
@@ -84,6 +85,7 @@ class Sources:
     ) -> None:
         self._session, self._images, self._app, self._observed = session, images, app, observed
         self._described: dict[str, Image | None] = {}
+        self._staged = StagedImages(session.api, session.signer, app.name).by_source
         self.by_service = {service.name: self._find(service, build=build, pull=pull) for service in app.services}
 
     def fetch(self, reporter: Reporter) -> None:
@@ -92,7 +94,7 @@ class Sources:
         for name, source in self.by_service.items():
             try:
                 if source.base is None:
-                    source.base = made[source.digest] = made.get(source.digest) or self._make(source, reporter)
+                    source.base = made[source.digest] = made.get(source.digest) or self.make(source, reporter)
                 if source.copies.needs_layer and not self._find_layer(source):
                     done = "copied its files into its image" if source.copies.layer_parts else "added NFS to its image"
                     with reporter.task(name, done, awaited=f"the files of {name}") as on_line:
@@ -101,7 +103,8 @@ class Sources:
             except FormationError as exc:
                 raise error_from_code(exc.code, f"service {name}: {exc.message}", exc.hint) from exc
 
-    def _make(self, source: Source, reporter: Reporter) -> Image:
+    def make(self, source: Source, reporter: Reporter) -> Image:
+        """Pull or build an image."""
         service = source.service
         if source.build is None:
             with reporter.task(service.name, f"pulled {service.image}", awaited=f"the pull of {service.image}") as on_line:
@@ -134,7 +137,7 @@ class Sources:
         if recipe is None and (built := self._built_by_inactive(service, source.digest)):
             source.digest, is_forced = built, False
         if not is_forced:
-            source.base = (None if recipe else self._own_image(service.image)) or self._pinned(source)
+            source.base = (None if recipe else self.own_image(service.image)) or self._pinned(source)
         if source.base is None and recipe is None and policy == "never":
             raise NotFoundError(
                 f"service {service.name}: the cluster does not have {service.image}, and its pull policy is never",
@@ -159,6 +162,8 @@ class Sources:
             yield from sorted(release.services, key=lambda service: service.name != name)
 
     def _pinned(self, source: Source) -> Image | None:
+        if source.digest in self._staged:
+            return self._describe(self._staged[source.digest])
         earlier = (each for each in self._earlier(source.service.name) if each.source == source.digest)
         return next(filter(None, (self._describe(each.base_image or each.spec.image) for each in earlier)), None)
 
@@ -169,7 +174,7 @@ class Sources:
             source.layered = next(filter(self._describe, digests), "")
         return bool(source.layered)
 
-    def _own_image(self, reference: str) -> Image | None:
+    def own_image(self, reference: str) -> Image | None:
         """Return the account's own image of this name or tag. As in Docker, it takes precedence over a registry's."""
         if "/" in reference or "@" in reference:
             return None

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, strategies
 
 from formation.client.apps import logs
-from formation.client.apps.log_lines import LINE_SIZE_MAX_BYTES, LogCursor, format_time
+from formation.client.vms.log_lines import LINE_SIZE_MAX_BYTES, LogCursor, format_time
 from formation.core.errors import UnavailableError, UsageError
 
 pytestmark = pytest.mark.timeout(120)

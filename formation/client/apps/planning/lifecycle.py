@@ -1,0 +1,151 @@
+"""Plans stopping, starting, restarting and removing some of an app's services, with the definitions that they have. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+import msgspec
+
+from formation.client.apps.planning.conditions import with_conditions
+from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
+from formation.client.apps.planning.planner import plan_removal, removal_order
+from formation.client.apps.planning.steps import (
+    Action,
+    AwaitReplicas,
+    AwaitVm,
+    ChangeVm,
+    Plan,
+    ServicePlan,
+    StartVm,
+    Step,
+    StopVm,
+)
+from formation.client.vm_request import desire_of
+from formation.core.app import ServiceRelease
+from formation.core.errors import NotFoundError
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.model.workload.member import Condition
+from formation.core.spec import Desired, VmPhase, VmSpec
+
+Edges = Mapping[str, Collection[str]]
+
+
+def is_file_server(spec: VmSpec) -> bool:
+    """Whether a VM serves its app's shared volumes, and is therefore in no Compose file."""
+    return any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes)
+
+
+def dependencies_of(observed: Observed) -> dict[str, set[str]]:
+    """Return the services that each service depends on. Each key comes after its dependencies."""
+    vms = removal_order(observed.members())[::-1]
+    names = {target_of(vm.spec): service_of(vm.spec) for vm in vms}
+    return {service_of(vm.spec): {names[each.name] for each in vm.spec.depends_on if each.name in names} for vm in vms}
+
+
+def reversed_edges(edges: Edges) -> dict[str, set[str]]:
+    """Return the services that lead to each service."""
+    return {name: {other for other in edges if name in edges[other]} for name in edges}
+
+
+def reachable(names: Iterable[str], edges: Edges) -> set[str]:
+    """Return these services, and all that the edges lead to from them."""
+    found, todo = set(names), list(names)
+    while todo:
+        todo += (new := set(edges.get(todo.pop(), ())) - found)
+        found |= new
+    return found
+
+
+def selected(observed: Observed, services: Collection[str]) -> set[str]:
+    """Return the named services that have VMs; all of them if none is named.
+
+    Raises:
+      NotFoundError: the app has never had such a service.
+    """
+    existing = {service_of(vm.spec) for vm in observed.members()}
+    known = existing | {service.name for release in observed.releases for service in release.services}
+    if unknown := sorted(set(services) - known):
+        hint = f"its services: {', '.join(sorted(known))}" if known else "formation app list"
+        raise NotFoundError(f"app {observed.name} has no service {unknown[0][:80]!r}", hint=hint)
+    return existing & set(services) if services else existing
+
+
+def is_off(vm: ObservedVm) -> bool:
+    """Whether a VM does not run, and will not until it is started."""
+    is_idle = vm.is_standby or _is_scheduled(vm.spec)
+    return vm.spec.desired is Desired.STOPPED or (vm.has_ended and not is_idle)
+
+
+def plan_stop(observed: Observed, services: Collection[str]) -> Plan:
+    """Plan to stop services, each before those that it depends on."""
+    users, plans = reversed_edges(dependencies_of(observed)), []
+    for name in reversed(users):
+        vms = removal_order(observed.members(name)) if name in services else []
+        steps = tuple(step for vm in vms for step in _stop(vm))
+        # Services without steps are listed too, because they pass the order on.
+        plans.append(ServicePlan(name=name, action=Action.CHANGE, steps=steps, after=frozenset(users[name])))
+    return Plan(services=tuple(plans))
+
+
+def plan_start(observed: Observed, services: Collection[str], *, is_restart: bool = False, must_run: bool = False) -> Plan:
+    """Plan to start or restart services. Their dependencies are started first, because a node would wait for those.
+
+    A named service that has finished runs again. A dependency that has finished does not.
+
+    Args:
+      must_run: a service that does not stay up is an error. Otherwise it is one only if another cannot boot without it.
+    """
+    needs = dependencies_of(observed)
+    wanted, plans, releases = reachable(services, needs), [], []
+    for name in (name for name in needs if name in wanted):
+        if not (vms := [vm for vm in observed.members(name) if not vm.spec.stands_in_for]):
+            continue
+        is_named = name in services
+        steps = () if vms[0].is_finished and not is_named else tuple(_start(vms, is_restart=is_restart and is_named))
+        plans.append(ServicePlan(name=name, action=Action.START, steps=steps, after=frozenset(needs[name])))
+        releases.append(ServiceRelease(name=name, spec=vms[0].spec))
+    conditions = (each for release in releases for each in release.spec.depends_on)
+    required = {each.name for each in conditions if each.is_required and each.condition is not Condition.STARTED}
+    optional = {each.name for each in releases if not must_run and target_of(each.spec) not in required}
+    return Plan(
+        services=tuple(
+            dataclasses.replace(plan, is_optional=plan.is_optional or plan.name in optional)
+            for plan in with_conditions(plans, releases, observed)
+        )
+    )
+
+
+def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
+    """Plan to delete the VMs of services. The app's release, routes and networks stay for the next `up`."""
+    others = {vm.spec.name for vm in observed.members() if service_of(vm.spec) not in services}
+    part = plan_removal(dataclasses.replace(observed, vms={k: vm for k, vm in observed.vms.items() if k not in others}))
+    return Plan(services=part.services, losses=part.losses)
+
+
+def _is_scheduled(spec: VmSpec) -> bool:
+    return spec.job is not None and bool(spec.job.schedule)
+
+
+def _stop(vm: ObservedVm) -> Iterator[Step]:
+    if _is_scheduled(vm.spec) and vm.phase is VmPhase.STOPPED and vm.spec.desired is not Desired.STOPPED:
+        # It is off already, but would run again at its next time.
+        yield ChangeVm(vm.spec.name, desire_of(msgspec.to_builtins(vm.record), Desired.STOPPED))
+    elif not (vm.has_ended and vm.phase is VmPhase.STOPPED):
+        yield StopVm(vm.spec.name)
+
+
+def _start(vms: list[ObservedVm], *, is_restart: bool) -> Iterator[Step]:
+    """Replicas restart one at a time. The standby ones start last, or they would take the place of the others."""
+    first = vms[0].spec
+    for vm in sorted(vms, key=lambda vm: vm.is_standby):
+        is_idle = vm.is_standby or _is_scheduled(vm.spec)
+        if is_restart and not (is_idle or is_off(vm)):
+            yield from (StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))
+        elif is_off(vm) or vm.spec.desired is not Desired.RUNNING:
+            yield StartVm(vm.spec.name)
+            yield from [AwaitVm(vm.spec)] * (first.scaling is None)
+        elif not (is_idle or vm.is_up or first.scaling):
+            yield AwaitVm(vm.spec)
+    if first.scaling is not None and sum(vm.is_up and not is_off(vm) for vm in vms) < first.scaling.replicas_min:
+        yield AwaitReplicas(first)

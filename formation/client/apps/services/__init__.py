@@ -1,0 +1,1 @@
+"""Operations on the services of a deployed app that make no release."""

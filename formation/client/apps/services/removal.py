@@ -1,0 +1,78 @@
+"""Takes some of an app's services down, and removes the images of those that are gone."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from formation.client.apps.deployer import Deployer
+from formation.client.apps.planning.lifecycle import plan_service_removal
+from formation.client.apps.planning.observed import service_of
+from formation.client.apps.progress import Reporter
+from formation.client.apps.removal import Removal
+from formation.client.apps.session import Session
+from formation.client.images.session import ImageSession
+from formation.client.volumes import Volumes
+from formation.compose.names import anonymous_volume_name
+from formation.core.errors import ConflictError, FormationError
+
+
+def narrowed(removal: Removal, services: Collection[str], *, only_anonymous: bool = False) -> Removal:
+    """Return the part of an app's removal that concerns these services. With `only_anonymous`, named volumes stay."""
+    specs = [vm.spec for vm in removal.observed.members() if service_of(vm.spec) in services]
+    mounted = {volume.name: (service_of(spec), volume.path) for spec in specs for volume in spec.volumes}
+    deleted = tuple(
+        name
+        for name in removal.deleted_volumes
+        if name in mounted and (not only_anonymous or name == anonymous_volume_name(removal.name, *mounted[name]))
+    )
+    return replace(
+        removal,
+        vms=tuple(spec.name for spec in specs),
+        deleted_volumes=deleted,
+        kept_volumes=tuple(name for spec in specs for name in spec.named_volumes if name not in deleted),
+        losses=plan_service_removal(removal.observed, services).losses,
+        forgets_history=False,
+    )
+
+
+def remove_services(session: Session, removal: Removal, report: Reporter) -> None:
+    """Carry out a removal that was `narrowed` and confirmed. The next `up` creates the VMs again."""
+    services = {service_of(removal.observed.vms[name].spec) for name in removal.vms}
+    plan = plan_service_removal(session.observe(), services)
+    if unseen := set(plan.losses) - set(removal.losses):
+        raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
+    Deployer(session, report, number=removal.observed.number, is_removal=True).apply(plan)
+    for name in removal.deleted_volumes:
+        with report.task("", f"deleted volume {name}"):
+            Volumes(session.api, lambda: session.signer).remove(name)
+
+
+def remove_images(images: ImageSession, removal: Removal, report: Reporter, *, only_untagged: bool) -> None:
+    """Remove the images of removed services from the connected node, unless a VM, a backup or another app needs them.
+
+    Args:
+      only_untagged: only those of services without `image`.
+    """
+    observed = removal.observed
+    staying = {service_of(vm.spec) for vm in observed.members() if vm.spec.name not in removal.vms}
+    names = {
+        digest: each.spec.image_name
+        for release in observed.releases[-1:] + ((observed.applied,) if observed.applied else ())
+        for each in release.services
+        for digest in filter(None, (each.spec.image, each.base_image))
+        if each.name not in staying and (not only_untagged or each.spec.image_name == each.name)
+    }
+    *_, usage = images.stream("usage", {})
+    for image in (each for each in usage["result"]["images"] if each["digest"] in names):
+        name = names[image["digest"]]
+        others = [
+            why for why in image["kept_by"] if not (why.startswith("its name ") or why.endswith(f" of app {removal.name}"))
+        ]
+        try:
+            if others:
+                raise ConflictError(f"it is kept by {others[0]}")
+            with report.task("", f"removed image {name}"):
+                list(images.stream("remove", {"image": image["digest"], "force": "1"}))
+        except FormationError as exc:
+            report("warning", "", f"image {name} stays: {exc.message}")
