@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from formation.core.crypto.keys import KeyPair
+from formation.core.crypto.registry_login import RegistryLogin
 from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
 from formation.core.files.containment import stays_inside
 from formation.core.ids import Digest, NodeId, check_digest, check_label
@@ -261,6 +262,8 @@ class PackService:
         formfile_path: Path | None = None,
         name: str | None = None,
         find_image: FindImage | None = None,
+        login: RegistryLogin | None = None,
+        registry: RegistryWorker | None = None,
         progress: Callable[[BuildProgress], None],
     ) -> BuiltImage:
         """Build an image from a Formfile and its context. The same inputs give the same image.
@@ -269,6 +272,8 @@ class PackService:
           formfile_path: defaults to `Formfile` in the context.
           name: overrides NAME.
           find_image: resolves FROM image:NAME.
+          login: the caller's, for the base's registry.
+          registry: the client that has already been asked for the base.
           progress: called in the caller's thread.
 
         Raises:
@@ -307,7 +312,8 @@ class PackService:
                     partial(self._builder.make_plain, plan, files, built_from, make_room=make_room)
                 )
             else:
-                ground = await self._find_base(plan, context_dir, find_image, progress)
+                registry = registry or RegistryWorker(plan.base, self._mirrors, login=login)
+                ground = await self._find_base(plan, context_dir, find_image, registry, progress)
                 inherited = ground or Base(layers=())
                 plan = expand_environment(plan, base_env=inherited.defaults.env, base_service_env=inherited.service_env)
                 parts = await self._builder.make_by_steps(
@@ -335,6 +341,7 @@ class PackService:
         plan: BuildPlan,
         context_dir: Path,
         find_image: FindImage | None,
+        registry: RegistryWorker,
         progress: Callable[[BuildProgress], None],
     ) -> Base | None:
         """Resolve the base image, or return None for scratch, busybox and Debian."""
@@ -345,7 +352,7 @@ class PackService:
                 progress(BuildProgress(step="base", text=text))
 
             made = await oci_base(
-                reference, context_dir=context_dir, cache_dir=self._cache_dir, report=report, mirrors=self._mirrors
+                reference, context_dir=context_dir, cache_dir=self._cache_dir, report=report, registry=registry
             )
             return Base(layers=made.layers, defaults=made.run)
         if reference.kind != "image":
@@ -415,13 +422,20 @@ class PackService:
         return await self._exchange.export(Digest(digest), self.manifest(digest), key=key, built_by=built_by)
 
     async def import_image(
-        self, reference: BaseReference, *, context_dir: Path, name: str = "", progress: Callable[[BuildProgress], None]
+        self,
+        reference: BaseReference,
+        *,
+        context_dir: Path,
+        name: str = "",
+        login: RegistryLogin | None = None,
+        progress: Callable[[BuildProgress], None],
     ) -> ImportedImage:
         """Import an image from a registry, layout or tar. A Formation image keeps its digest; a container image is converted.
 
         Args:
           context_dir: the directory that a layout's path is relative to.
           name: the name of a converted image. The default is derived from the reference.
+          login: the caller's, for the registry.
           progress: called in the caller's thread.
 
         Raises:
@@ -435,16 +449,16 @@ class PackService:
             progress(BuildProgress(step="read", text=text))
 
         with self._store.temporary_directory() as work:
-            async with RegistryWorker(reference, self._mirrors) as registry:
+            async with RegistryWorker(reference, self._mirrors, login=login) as registry:
                 if not await is_converted(reference, cache_dir=self._cache_dir, registry=registry):
                     async with open_source(
                         reference, context_dir=context_dir, store=self._store, work=work, report=report, registry=registry
                     ) as source:
                         if imported := await self._import_exported(source, reference, report):
                             return imported
-            formfile = work / FORMFILE_NAME
-            formfile.write_text(f"NAME {name or name_of(reference)}\nFROM {reference}\n")
-            built = await self.build_image(context_dir, formfile_path=formfile, progress=progress)
+                formfile = work / FORMFILE_NAME
+                formfile.write_text(f"NAME {name or name_of(reference)}\nFROM {reference}\n")
+                built = await self.build_image(context_dir, formfile_path=formfile, registry=registry, progress=progress)
             return ImportedImage(digest=built.digest, manifest=built.manifest, provenance=(), was_container=True)
 
     async def _import_exported(

@@ -127,7 +127,7 @@ def _build_formfile(cli: Cli, directory: Path, formfile: Path, name: str, on_lin
     if not is_inside:
         # The node keeps files by their hash, so the upload of the directory will not ask for this one.
         send_context(session, real.parent, [describe_file(real)], on_line)
-    return build_formfile(session, directory, items, name=name, formfile=inside, on_line=on_line)
+    return build_formfile(session, directory, items, name=name, formfile=inside, read_from=real, on_line=on_line)
 
 
 def _build_file(directory: Path, file: Path | None) -> Path:

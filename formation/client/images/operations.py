@@ -5,6 +5,7 @@ An image is returned as the API's record with `volumes` (the paths of its `VOLUM
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,11 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from formation.client.images.context import find_form_ignore_file, read_ignore_file, walk_context
+from formation.client.images.login import login_body
 from formation.client.images.names import docker_reference
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
 from formation.client.images.upload import describe_files, send_context
 from formation.client.node import segment
 from formation.core.errors import FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
+from formation.core.files.text_file import decode_text
 from formation.core.ids import check_label
 from formation.core.model.build_context import ContextItem
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, with_build
@@ -26,6 +29,9 @@ FORMFILE_NAME = "Formfile"
 _HOLDER_COUNT_MAX = 8
 # A node of version 0.1.0 reports neither.
 _DEFAULTS = {"volumes": [], "stop_signal": 0}
+# The node parses a Formfile. A wrong match here would only send a login that the node does not use.
+_FROM = re.compile(r"""^[ \t]*FROM[\s\\]+["']?([^\s"']+)""", re.IGNORECASE | re.MULTILINE)
+_FORMFILE_START_BYTES = 1024 * 1024
 
 
 def pull_image(session: ImageSession, reference: str, *, name: str = "", on_line: OnLine = ignore_line) -> dict[str, Any]:
@@ -54,7 +60,7 @@ def import_image(
     query = {"reference": reference} | ({"name": check_label(name, what="image name")} if name else {})
     if directory is not None:
         query["context"] = send_context(session, directory, items, on_line)
-    return _run(session, "import", query, on_line)
+    return _run(session, "import", query, on_line, pulled=reference)
 
 
 def import_layout(session: ImageSession, layout: Path, *, name: str, on_line: OnLine = ignore_line) -> dict[str, Any]:
@@ -71,6 +77,7 @@ def build_formfile(
     *,
     name: str = "",
     formfile: str = FORMFILE_NAME,
+    read_from: Path | None = None,
     on_line: OnLine = ignore_line,
 ) -> dict[str, Any]:
     """Upload a build context, and have the node build its Formfile.
@@ -79,6 +86,7 @@ def build_formfile(
       items: what to upload, sorted by path and including the Formfile; None: all that the ignore file leaves.
       name: replaces the Formfile's NAME.
       formfile: its path in the context.
+      read_from: its real path, if that is outside the directory.
 
     Raises:
       FormationError: the context is unreadable, the Formfile is invalid, or a step failed.
@@ -89,7 +97,8 @@ def build_formfile(
     if items is None:
         items = _describe_directory(directory, formfile, on_line)
     query["context"] = send_context(session, directory, items, on_line)
-    return _image_of(_run(session, "build", query | session.account_query(), on_line))
+    base = _base_of(read_from or directory / formfile)
+    return _image_of(_run(session, "build", query | session.account_query(), on_line, pulled=base))
 
 
 def describe_image(session: ImageSession, digest: str) -> dict[str, Any]:
@@ -123,13 +132,23 @@ def _describe_directory(directory: Path, formfile: str, on_line: OnLine) -> tupl
     return describe_files(directory, [path for path in paths if path.is_symlink() or path.is_dir() or path.is_file()], on_line)
 
 
+def _base_of(formfile: Path) -> str:
+    """Return what follows FROM; empty if there is none."""
+    try:
+        with formfile.open("rb") as file:
+            found = _FROM.search(decode_text(file.read(_FORMFILE_START_BYTES), errors="replace"))
+    except OSError:
+        return ""
+    return found[1] if found else ""
+
+
 def _image_of(last: Mapping[str, Any]) -> dict[str, Any]:
     return _DEFAULTS | dict(last["image"])
 
 
-def _run(session: ImageSession, verb: str, query: Mapping[str, str], on_line: OnLine) -> dict[str, Any]:
+def _run(session: ImageSession, verb: str, query: Mapping[str, str], on_line: OnLine, *, pulled: str) -> dict[str, Any]:
     last: dict[str, Any] = {}
-    for last in session.stream(verb, query):
+    for last in session.stream(verb, query, login_body(pulled, on_line)):
         if last.get("step", "done") != "done":
             on_line(ProgressLine(str(last["step"]), str(last.get("text", ""))))
     if not isinstance(last.get("image"), dict):

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import trio
 
 from formation.core.crypto.keys import KeyPair
+from formation.core.crypto.registry_login import LOGIN_SIZE_MAX_BYTES, RegistryLogin, parse_login
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event import ImageBuilt, ImageHeld
 from formation.core.ids import NodeId, check_label
@@ -98,7 +99,7 @@ class ImageBuildApi:
         return Job(job)
 
     async def build_image(self, request: RouteRequest) -> RouteResponse:
-        """Build an image from an uploaded `context`, or from a tar archive in the body."""
+        """Build an image from an uploaded `context`, with any registry login in the body, or from a tar archive in the body."""
         name = _name(request)
         formfile = request.query.get("formfile", "")
         account = account_of(request)
@@ -113,6 +114,7 @@ class ImageBuildApi:
             return match.record.digest, tuple(map(NodeId, match.record.holders))
 
         async def job(send: SendLine) -> None:
+            login = await read_login(request) if request.query.get("context") else None
             async with self._context(request, formfile=formfile or FORMFILE_NAME) as context:
                 path = inside(context, formfile) if formfile else None
                 async with self._builds:
@@ -123,6 +125,7 @@ class ImageBuildApi:
                             formfile_path=path,
                             name=name or None,
                             find_image=partial(find_base, on_progress),
+                            login=login,
                             progress=on_progress,
                         ),
                     )
@@ -134,7 +137,7 @@ class ImageBuildApi:
         return Job(job)
 
     async def import_image(self, request: RouteRequest) -> RouteResponse:
-        """Import an image from a registry, or from an OCI layout in an uploaded `context`."""
+        """Import an image from a registry, with any login in the body, or from an OCI layout in an uploaded `context`."""
         name = _name(request)
         reference = parse_base(request.query.get("reference", ""))
         if reference.kind not in ("registry", "layout"):
@@ -144,11 +147,12 @@ class ImageBuildApi:
             )
 
         async def job(send: SendLine) -> None:
+            login = await read_login(request)
             async with self._context(request) as context, self._builds:
                 found = await self._with_steps(
                     send,
                     lambda on_progress: self._pack.import_image(
-                        reference, context_dir=context, name=name, progress=on_progress
+                        reference, context_dir=context, name=name, login=login, progress=on_progress
                     ),
                 )
             image = await announce_image(self._reads, self._submitter, found.digest, found.manifest)
@@ -228,6 +232,15 @@ async def with_heartbeat(on_progress: ProgressCallback, work: Callable[[Callable
         result = await work(report)
         nursery.cancel_scope.cancel()
     return result
+
+
+async def read_login(request: RouteRequest) -> RegistryLogin | None:
+    """Return the registry login in a request's body, if there is one. It must not outlive the request."""
+    data = b""
+    async for chunk in request.chunks:
+        if len(data := data + chunk) > LOGIN_SIZE_MAX_BYTES:
+            break
+    return parse_login(data) if data else None
 
 
 def _name(request: RouteRequest) -> str:

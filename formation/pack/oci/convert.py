@@ -80,12 +80,16 @@ async def oci_base(
     cache_dir: Path,
     report: Report,
     mirrors: Sequence[Mirror] = (),
+    registry: RegistryWorker | None = None,
     make_layers: MakeLayers = _IN_WORKER,
 ) -> OciBase:
     """Convert a container image from a registry or a layout in `context_dir`, or find it in the cache.
 
     A cached image named by digest needs no request to the registry. A tag is resolved every time; if the registry is
     unreachable or busy, the image that the tag last named is used, with a warning.
+
+    Args:
+      registry: the client to use, instead of a new one with `mirrors`. Its process has ended on return.
 
     Raises:
       UsageError: the image is missing, not for linux/amd64, corrupt or unsafe.
@@ -94,9 +98,9 @@ async def oci_base(
     """
     directory = cache_dir / "oci"
     try:
-        async with RegistryWorker(reference, mirrors) as registry:
-            cached = await _find_cached(reference, directory, registry, report)
-            return cached or await _convert(reference, context_dir, directory, registry, report, make_layers)
+        async with registry or RegistryWorker(reference, mirrors) as client:
+            cached = await _find_cached(reference, directory, client, report)
+            return cached or await _convert(reference, context_dir, directory, client, report, make_layers)
     except UnavailableError as exc:
         if (last := await _find_last(reference, directory)) is None:
             raise

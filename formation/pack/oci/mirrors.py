@@ -1,7 +1,8 @@
 """Registry mirrors: the setting `node.registry_mirrors`, and a client that tries them before the registry itself.
 
 1. Each request goes to the registry's mirrors in order, and then to the registry. Any failure of one leads to the next.
-2. Each server gets only the login that is stored for its own host.
+2. Each server gets only the login that is stored for its own host. A client's login goes only to the registry itself, and
+if that rejects it, the node's own is tried.
 3. A mirror is trusted to resolve tags. Everything else is verified against its digest.
 """
 
@@ -16,7 +17,7 @@ from typing import TypeVar
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import Digest
 from formation.pack.oci.registry import Registry
-from formation.pack.oci.registry_auth import find_credentials
+from formation.pack.oci.registry_auth import ANONYMOUS, Credentials, find_credentials
 from formation.pack.oci.schema import parse_document
 from formation.pack.store.blobs import PartialBlob
 
@@ -73,15 +74,25 @@ class MirroredRegistry:
     """A client for one repository, with the methods of `Registry`. Use as an async context manager.
 
     Args:
+      credentials: the client's login for the registry itself.
       report: receives a warning for each mirror that fails.
     """
 
-    def __init__(self, host: str, repository: str, *, mirrors: Sequence[Mirror] = (), report: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        host: str,
+        repository: str,
+        *,
+        mirrors: Sequence[Mirror] = (),
+        credentials: Credentials = ANONYMOUS,
+        report: Callable[[str], None],
+    ) -> None:
         self._name, self._report = f"{host}/{repository}", report
         registry = _canonical(host)
         self._repository = f"library/{repository}" if registry == _HUB and "/" not in repository else repository
         self._servers: list[Mirror] = []
-        for server in (*(mirror for mirror in mirrors if mirror.registry == registry), Mirror(registry=registry, host=host)):
+        self._origin, self._credentials = Mirror(registry=registry, host=host), credentials
+        for server in (*(mirror for mirror in mirrors if mirror.registry == registry), self._origin):
             if not server.host:
                 break
             self._servers.append(server)
@@ -140,12 +151,23 @@ class MirroredRegistry:
             except (DeniedError, NotFoundError, UnavailableError, UsageError) as exc:
                 failed = self._servers.pop(0)
                 self._report(f"warning: mirror {failed.host} failed: {exc.message}; trying {self._servers[0].host}")
-        return await request(await self._client(self._servers[0]))
+        try:
+            return await request(await self._client(self._servers[0]))
+        except DeniedError:
+            if self._servers[0] != self._origin or self._credentials == ANONYMOUS:
+                raise
+        # An expired login must not stand in the way of a public image.
+        self._credentials = ANONYMOUS
+        del self._clients[self._origin]
+        self._report(f"warning: {self._origin.host} does not accept your login for {self._repository}; trying without it")
+        return await request(await self._client(self._origin))
 
     async def _client(self, server: Mirror) -> Registry:
         if server not in self._clients:
             repository = server.prefix + self._repository
-            credentials = await find_credentials(server.host, repository, report=self._report)
+            credentials = self._credentials
+            if server != self._origin or credentials == ANONYMOUS:
+                credentials = await find_credentials(server.host, repository, report=self._report)
             client = Registry(
                 server.host, repository, credentials=credentials, scheme=server.scheme, may_retry=len(self._servers) == 1
             )

@@ -27,7 +27,7 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError, Re
 from formation.core.ids import Digest, digest_of
 from formation.core.linux.proxy import proxy_for
 from formation.core.units import KIB, MIB
-from formation.pack.oci.registry_auth import ANONYMOUS, CREDENTIALS_VARIABLE, Challenge, Credentials, parse_challenge
+from formation.pack.oci.registry_auth import ANONYMOUS, Challenge, Credentials, parse_challenge
 from formation.pack.oci.schema import DOCUMENT_SIZE_MAX_BYTES, INDEX_TYPES, MANIFEST_TYPES
 from formation.pack.store.blobs import PartialBlob
 
@@ -89,6 +89,8 @@ class Registry:
         if host == "docker.io" and "/" not in repository:
             repository = f"library/{repository}"
         self._name = f"{host}/{repository}"
+        self._login_command = "docker login" if host == "docker.io" else f"docker login {host}"
+        self._login_hint = f"check the name; for a private image, run {self._login_command} (or podman login) first"
         self._is_local = _is_loopback(host)
         scheme = scheme or ("http" if self._is_local else "https")
         self._may_retry = may_retry
@@ -325,7 +327,7 @@ class Registry:
         if challenge.scheme == "basic":
             if not basic:
                 who = self._name if is_home else f"the server to which {self._name} redirects"
-                raise DeniedError(f"{who} requires a username and password", hint=_LOGIN_HINT)
+                raise DeniedError(f"{who} requires a username and password", hint=self._login_hint)
             return basic
         scope = f"repository:{self._repository}:pull"
         query = {"service": challenge.service, "scope": scope if is_home else challenge.scope or scope}
@@ -357,18 +359,20 @@ class Registry:
         detail = "".join(letter for letter in words[:200] if letter.isprintable())
         status = response.status_code
         if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
-            return DeniedError(f"{self._name} does not exist or is private: {detail}", hint=_LOGIN_HINT)
+            return DeniedError(f"{self._name} does not exist or is private: {detail}", hint=self._login_hint)
         if status == httpx.codes.NOT_FOUND:
             return NotFoundError(f"{self._name} was not found: {detail}", hint="check its name and tag")
         if status == httpx.codes.TOO_MANY_REQUESTS or response.is_server_error:
             wait = response.headers.get("retry-after", "")
-            busy = _BusyError(f"{self._name} is busy: {status} {detail}", hint="try again later")
+            hint = "try again later"
+            if status == httpx.codes.TOO_MANY_REQUESTS and self._credentials == ANONYMOUS:
+                hint = f"a login raises the pull limit: run {self._login_command} (or podman login), or try again later"
+            elif status == httpx.codes.TOO_MANY_REQUESTS:
+                hint = "the login has reached its pull limit; try again later"
+            busy = _BusyError(f"{self._name} is busy: {status} {detail}", hint=hint)
             busy.wait_s = float(wait) if wait.isdigit() and len(wait) < 10 else 0.0
             return busy
         return UsageError(f"{self._name} rejected the request: {status} {detail}", hint="check its name and tag")
-
-
-_LOGIN_HINT = f"check the name; for a private image, log in with skopeo and start the node with {CREDENTIALS_VARIABLE} set"
 
 
 class _BusyError(UnavailableError):

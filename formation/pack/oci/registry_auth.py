@@ -1,41 +1,42 @@
-"""Registry authentication: challenges and the credentials file.
+"""Registry authentication: challenges, and the node's own logins.
 
 A `Bearer` challenge names a token server, which also issues anonymous tokens for public images. `Basic` needs a username and
-password. Credentials come from the file in `REGISTRY_AUTH_FILE`, as `docker login`, `podman login` or `skopeo login` writes it.
-Anyone who may build on the node can use the images that these credentials unlock.
-Source: distribution specification 1.1, "Authentication"; RFC 9110 section 11.6.1; containers-auth.json(5); docker-login(1).
+password. Anyone who may build on the node can use the images that the logins in its `REGISTRY_AUTH_FILE` unlock.
+Source: distribution specification 1.1, "Authentication"; RFC 9110 section 11.6.1.
 """
 
 from __future__ import annotations
 
-import base64
 import os
 import re
-import subprocess
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-import msgspec
 import trio
 
-from formation.core.crypto.keys import read_secret_file
-from formation.core.errors import HostError, UsageError
-from formation.core.files.text_file import decode_text
+from formation.core.crypto.registry_login import (
+    ANONYMOUS,
+    CREDENTIALS_VARIABLE,
+    HELPER_TIMEOUT_S,
+    Credentials,
+    read_credentials,
+)
 from formation.core.units import KIB
 
-CREDENTIALS_VARIABLE = "REGISTRY_AUTH_FILE"
-# Enough for several hundred registries.
-_FILE_SIZE_MAX_BYTES = 256 * KIB
+__all__ = [
+    "ANONYMOUS",
+    "CREDENTIALS_VARIABLE",
+    "HELPER_TIMEOUT_S",
+    "Challenge",
+    "Credentials",
+    "find_credentials",
+    "parse_challenge",
+]
+
 _CHALLENGE_SIZE_MAX = 4 * KIB
 _PARAMETER = re.compile(r'([A-Za-z_]+)="([^"]*)"')
-# A cloud provider's helper makes a request of its own. One that waits for a passphrase never finishes.
-HELPER_TIMEOUT_S = 60.0
-_HELPER_NAME = re.compile(r"[A-Za-z0-9_.-]*")
-_HELPER_HAS_NONE = b"credentials not found"
-# The username with which a helper marks its secret as an identity token.
-_TOKEN_USER = "<token>"  # noqa: S105
-_HUB, _HUB_ALIASES, _HUB_URL = "docker.io", ("index.docker.io", "registry-1.docker.io"), "https://index.docker.io/v1/"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,37 +51,6 @@ class Challenge:
     scope: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Credentials:
-    """The login for one repository. Both fields are empty for anonymous access."""
-
-    basic: str = field(default="", repr=False)
-    """The base64 of NAME:PASSWORD."""
-    identity_token: str = field(default="", repr=False)
-    """An OAuth 2 refresh token, which takes precedence at a token server."""
-
-
-ANONYMOUS = Credentials()
-
-
-class _Entry(msgspec.Struct):
-    auth: str = ""
-    username: str = ""
-    password: str = ""
-    identitytoken: str = ""
-
-
-class _AuthFile(msgspec.Struct, rename="camel"):
-    auths: dict[str, _Entry] | None = None
-    cred_helpers: dict[str, str] | None = None
-    creds_store: str = ""
-
-
-class _HelperResponse(msgspec.Struct, rename="pascal"):
-    username: str
-    secret: str
-
-
 def parse_challenge(header: str) -> Challenge | None:
     """Parse a `WWW-Authenticate` header, or return None if its scheme is unsupported."""
     scheme, _, rest = header[:_CHALLENGE_SIZE_MAX].partition(" ")
@@ -93,92 +63,11 @@ def parse_challenge(header: str) -> Challenge | None:
 
 
 async def find_credentials(host: str, repository: str, *, report: Callable[[str], None]) -> Credentials:
-    """Return the login for a repository: from the host's helper, else from the default helper, else from the file itself.
-
-    A helper that fails is only reported, because a public image needs no login.
-
-    Raises:
-      UsageError: the file is unreadable or invalid. The message never includes its content.
-    """
+    """Return the node's login for a repository. Raises like `read_credentials`."""
     if not (path := os.environ.get(CREDENTIALS_VARIABLE)):
         return ANONYMOUS
-    file = await trio.to_thread.run_sync(_read_file, Path(path))
-    host = _scope_of(host)
-    repository = f"library/{repository}" if host == _HUB and "/" not in repository else repository
-    helpers, entries = file.cred_helpers or {}, file.auths or {}
-    own = _keys_for(helpers, host, repository)
-    if helper := helpers[own[0]] if own else file.creds_store:
-        try:
-            for server in dict.fromkeys((*own, *_keys_for(entries, host, repository), _HUB_URL if host == _HUB else host)):
-                if (found := await _run_helper(f"docker-credential-{helper}", server)) != ANONYMOUS:
-                    return found
-        except HostError as exc:
-            report(f"warning: cannot get the login for {host}: {exc.message}")
-    for entry in (entries[key] for key in _keys_for(entries, host, repository)):
-        found = Credentials(basic=entry.auth or _basic(entry.username, entry.password), identity_token=entry.identitytoken)
-        if found != ANONYMOUS:
-            return found
-    return ANONYMOUS
 
+    def warn(text: str) -> None:
+        trio.from_thread.run_sync(report, f"warning: {text}")
 
-def _read_file(path: Path) -> _AuthFile:
-    hint = f"skopeo login --authfile {path} HOST writes one; or unset {CREDENTIALS_VARIABLE}"
-    try:
-        data, _ = read_secret_file(path, size_max_bytes=_FILE_SIZE_MAX_BYTES)
-        file = msgspec.json.decode(decode_text(data), type=_AuthFile)
-        for entry in (file.auths or {}).values():
-            base64.b64decode(entry.auth, validate=True)
-        if not all(_HELPER_NAME.fullmatch(name) for name in (file.creds_store, *(file.cred_helpers or {}).values())):
-            raise ValueError("invalid helper name")
-    except OSError as exc:
-        raise UsageError(f"cannot read {path}: {exc.strerror}", hint=hint) from exc
-    except (ValueError, RecursionError):
-        raise UsageError(f"{path} is not a valid registry credentials file", hint=hint) from None
-    return file
-
-
-def _keys_for(table: Mapping[str, object], host: str, repository: str) -> list[str]:
-    """Return the keys that cover a repository: the longest namespace first, and a plain name before a URL.
-
-    Last come URLs of the same host with another path, because Docker reduces a URL to its host.
-    """
-    keys = [key for key in table if f"{host}/{repository}/".startswith(f"{_scope_of(key)}/")]
-    urls = [key for key in table if "://" in key and key not in keys and _scope_of(key).partition("/")[0] == host != _HUB]
-    return sorted(keys, key=lambda key: (-len(_scope_of(key)), "://" in key)) + urls
-
-
-def _scope_of(key: str) -> str:
-    """Return the HOST or HOST/NAMESPACE of a key. `https://index.docker.io/v1/` is Docker Hub; `…/v1/access-token` is not."""
-    host, _, path = key.rpartition("://")[2].rstrip("/").partition("/")
-    host = _HUB if host.lower() in _HUB_ALIASES else host.lower()
-    return host if path in ("", "v1", "v2") else f"{host}/{path}"
-
-
-async def _run_helper(program: str, server: str) -> Credentials:
-    """Request a server's login from a credential helper. Raises HostError if the helper fails."""
-    try:
-        with trio.fail_after(HELPER_TIMEOUT_S):
-            done = await trio.run_process(
-                [program, "get"], stdin=server.encode(), capture_stdout=True, stderr=subprocess.DEVNULL, check=False
-            )
-    except OSError as exc:
-        raise HostError(f"{program} could not run: {exc.strerror}", hint="put it in the node's PATH") from exc
-    except trio.TooSlowError:
-        raise HostError(f"{program} did not finish in {HELPER_TIMEOUT_S:g} s", hint="unlock its store") from None
-    # The output is never quoted, because it may be a secret.
-    hint = f"run echo {server} | {program} get as the node's user"
-    if done.returncode:
-        if _HELPER_HAS_NONE in done.stdout:
-            return ANONYMOUS
-        raise HostError(f"{program} failed with status {done.returncode}; to see why, {hint}", hint=hint)
-    try:
-        login = msgspec.json.decode(done.stdout[:_FILE_SIZE_MAX_BYTES], type=_HelperResponse)
-    except (ValueError, RecursionError):
-        raise HostError(f"{program} returned an invalid response", hint=hint) from None
-    if login.username == _TOKEN_USER:
-        return Credentials(identity_token=login.secret)
-    return Credentials(basic=_basic(login.username, login.secret))
-
-
-def _basic(username: str, password: str) -> str:
-    return base64.b64encode(f"{username}:{password}".encode()).decode() if password else ""
+    return await trio.to_thread.run_sync(partial(read_credentials, Path(path), host, repository, report=warn))

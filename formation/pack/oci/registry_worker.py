@@ -3,7 +3,7 @@
 Python cannot unload modules, so httpx and the certificate store would take several MiB of a node's memory for good.
 
 The worker runs this file as a script. It reads one `_Request` per line, and responds with `_Message` lines, of which the last
-has a result or an error. It finds logins and proxies through its environment, and exits when its input ends.
+has a result or an error. It finds proxies and the node's logins through its environment, and exits when its input ends.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ import msgspec
 import structlog
 import trio
 
+from formation.core.crypto.registry_login import ANONYMOUS, Credentials, RegistryLogin
 from formation.core.errors import FormationError, HostError, error_from_code
 from formation.core.ids import Digest
 from formation.core.units import MIB, format_size
@@ -46,6 +47,7 @@ class _Repository(msgspec.Struct, frozen=True):
     host: str
     name: str
     mirrors: tuple[Mirror, ...]
+    credentials: Credentials = ANONYMOUS
 
 
 class _Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,11 +71,14 @@ class _Message(msgspec.Struct, frozen=True):
 class RegistryWorker:
     """A client for a reference's repository, whose methods raise like those of `Registry`. Use as an async context manager.
 
-    The process starts at the first request. Make one request at a time.
+    The process starts at the first request. Make one request at a time, and use one instance for one pull.
     """
 
-    def __init__(self, reference: BaseReference, mirrors: Sequence[Mirror] = ()) -> None:
-        self._repository = _Repository(reference.host, reference.name, tuple(mirrors))
+    def __init__(self, reference: BaseReference, mirrors: Sequence[Mirror] = (), *, login: RegistryLogin | None = None) -> None:
+        credentials = login.credentials_for(reference.host) if login else ANONYMOUS
+        self._repository = _Repository(reference.host, reference.name, tuple(mirrors), credentials)
+        self._documents: dict[str, bytes] = {}
+        """At most the chain of indexes that leads to one manifest."""
         self._process: trio.Process | None = None
         self.begin_session()
 
@@ -105,8 +110,10 @@ class RegistryWorker:
         return Digest((await self._request("tag", tag)).decode()) or None
 
     async def fetch_document(self, reference: str) -> bytes:
-        """Fetch a manifest or index by tag or digest."""
-        return await self._request("document", reference)
+        """Fetch a manifest or index by tag or digest, and only once, because Docker Hub counts each request as a pull."""
+        if reference not in self._documents:
+            self._documents[reference] = await self._request("document", reference)
+        return self._documents[reference]
 
     async def fetch_small(self, digest: Digest) -> bytes:
         """Fetch a small blob, such as a config."""
@@ -179,7 +186,9 @@ async def _serve() -> None:
                     return
                 request = msgspec.json.decode(line, type=_Request)
                 if new := request.repository:
-                    registry = MirroredRegistry(new.host, new.name, mirrors=new.mirrors, report=_send_progress)
+                    registry = MirroredRegistry(
+                        new.host, new.name, mirrors=new.mirrors, credentials=new.credentials, report=_send_progress
+                    )
                     await stack.enter_async_context(registry)
                 assert registry is not None
                 nursery.start_soon(_respond, registry, request)

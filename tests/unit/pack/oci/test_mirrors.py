@@ -19,6 +19,8 @@ from formation.pack.oci.registry import Registry
 from formation.pack.reference import parse_base
 from tests.unit.pack.container_images import Layout, make_tar, member
 
+EXPIRED = b64encode(b"me:expired").decode()
+
 
 class Server(ThreadingHTTPServer):
     """Serves a layout's only image as `REPOSITORY:1`."""
@@ -29,6 +31,7 @@ class Server(ThreadingHTTPServer):
         self.host = f"127.0.0.1:{self.server_port}"
         self.logins: list[str] = []
         """One for each request."""
+        self.manifest_gets: list[str] = []
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -39,13 +42,18 @@ class Handler(BaseHTTPRequestHandler):
         server.logins.append(self.headers.get("Authorization", ""))
         digest = server.layout.entries[0]["digest"] if name == "1" else name
         status, data = (200, server.layout.path(digest).read_bytes()) if repository == server.repository else (404, b"")
-        if server.fault == "login" and not server.logins[-1]:
+        if server.logins[-1] == f"Basic {EXPIRED}" or (server.fault == "login" and not server.logins[-1]):
             status = 401
+        elif server.fault == "limit":
+            status = 429
         elif server.fault == "busy":
             status = 503
         elif server.fault == "html" or (server.fault == "layer" and kind == "blobs" and data.startswith(b"\x1f\x8b")):
             digest, data = "", b"<" * len(data)
+        if (self.command, kind, status) == ("GET", "manifests", 200):
+            server.manifest_gets.append(name)
         self.send_response(status)
+        self.send_header("Retry-After", "3600")
         self.send_header("Content-Length", str(len(data)))
         self.send_header("Docker-Content-Digest", digest)
         self.send_header("WWW-Authenticate", 'Basic realm="here"')
