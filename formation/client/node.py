@@ -6,10 +6,11 @@ Each request uses a new connection, which on a unix socket costs less than manag
 from __future__ import annotations
 
 import json
+import socket
 import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
@@ -372,6 +373,11 @@ class DuplexStream:
     def receive(self) -> bytes:
         """Return the next bytes of the response, or b"" at its end."""
         return next(self._chunks, b"")
+
+    def abort(self) -> None:
+        """Break the connection, which wakes a thread that is in `receive`."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
 
 
 def _read(response: httpx.Response, size_max_bytes: int) -> bytes:

@@ -92,6 +92,11 @@ class Session:
             "the connection to the command in the guest was lost", hint="check the VM's state: formation vm show VM"
         )
 
+    def abort(self) -> None:
+        """Break the connection, which ends the command and wakes the threads that read or write."""
+        self._end()
+        self._stream.abort()
+
     def _end(self) -> None:
         with self._changed:
             self._has_ended = True

@@ -23,6 +23,7 @@
 | `net/connect.c` | `agent connect`: whether a port responds |
 | `net/resolver.c`, `net/answers.c`, `net/redirect.c` | the guest's name server on 127.0.0.11 |
 | `setup/volumes.c`, `setup/volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
+| `setup/tree.c`, `setup/tree_change.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for `client/trees` |
 | `net/nfs_server.c`, `net/nfs_client.c` | `agent export`, the service of an app's file server; the mounts of its volumes |
 
 The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`), which a clone of a template

@@ -114,6 +114,15 @@ int mount_private_files(const char *directory);
 /* Set the owner of each private file. These ids apply where the file specifies none. */
 void own_private_files(uid_t user, gid_t group);
 
+/* ---- setup/tree.c, setup/tree_change.c */
+
+/* `agent volumes tree ROOT read|write` serves a client that transfers files. Returns the exit status. */
+int serve_tree(const char *root, bool may_write);
+/* Finish a transfer that was interrupted while it put its files in place. */
+void recover_tree(const char *root);
+/* Whether the volume has only a part of an import or a transfer, so that no service may use it. */
+bool is_tree_unfinished(const char *root);
+
 /* ---- setup/volume_fill.c */
 
 /* Fill the volume that is mounted at `root` from `source` if it is new. Returns NULL, or why it failed. */

@@ -7,6 +7,7 @@
  *   grow                     grow every file system, including the root, to its disk's current size
  *   trim                     after a minute, give the free space of every file system back to the host
  *   sync                     write out every file system on the VM's own disks
+ *   tree PATH read|write     transfer files for a client (tree.c)
  *   seal                     stop all writes before power-off
  *
  * Commands are idempotent, because the host may have missed the first response. A failure prints the reason and returns 1.
@@ -91,6 +92,7 @@ static const char *mount_writable(const char *device, const char *path) {
     /* An interrupted call may have left a volume here. */
     umount2(STAGING, MNT_DETACH);
     if (mount(device, STAGING, "ext4", MS_NOATIME | MS_NODEV, "discard")) return strerror(errno);
+    recover_tree(STAGING);
     mkdir(ORIGINAL, 0700);
     umount2(ORIGINAL, MNT_DETACH);
     const char *failure = mount(path, ORIGINAL, NULL, MS_BIND, NULL) ? strerror(errno) : fill_volume(STAGING, ORIGINAL);
@@ -213,6 +215,7 @@ int manage_volumes(int count, char **arguments) {
     if (!strcmp(verb, "mount")) return add_listed();
     if (!strcmp(verb, "add") && count == 4)
         return add(arguments[1], arguments[2], arguments[3]) || mount_private_files(arguments[2]);
+    if (!strcmp(verb, "tree") && count == 3) return serve_tree(arguments[1], !strcmp(arguments[2], "write"));
     if (!strcmp(verb, "grow")) return for_each(grow);
     if (!strcmp(verb, "trim")) return sleep(TRIM_DELAY_S), for_each(trim);
     if (!strcmp(verb, "sync")) return for_each(sync_disk);
