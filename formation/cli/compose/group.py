@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
@@ -18,12 +20,13 @@ from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirecto
 from formation.cli.compose.project import Project
 from formation.cli.framework.command import F, command, root_group
 from formation.cli.framework.context import Cli
-from formation.core.errors import UsageError
+from formation.core.errors import EXIT_INTERRUPTED, FormationError, UsageError
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 _Ansi = Literal["auto", "always", "never"]
 _Progress = Literal["auto", "tty", "plain", "json", "quiet"]
 _BEFORE_THE_VERB = ("-f", "--file", "-p", "--project-name", "--profile", "--env-file", "--project-directory", "--ansi")
+_STDIN = Path("-")
 
 group = root_group("compose")
 
@@ -52,6 +55,9 @@ def _read_options(
         raise typer.Exit
     if context.invoked_subcommand is None:
         typer.echo(context.get_help())
+    if files and _STDIN in files:
+        project_directory = project_directory or next((path.parent for path in files if path != _STDIN), Path())
+        files = [_saved_input(context) if path == _STDIN else path for path in files]
     form = progress or _variable("COMPOSE_PROGRESS", _Progress)
     context.obj = Project(
         cli=Cli(
@@ -101,7 +107,12 @@ def verb(
                 color=given.cli.color if cli.color == "auto" else cli.color,
                 is_verbose=cli.is_verbose or given.cli.is_verbose,
             )
-            return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
+            try:
+                return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
+            except FormationError as error:
+                # Docker Compose has one status for all its own errors.
+                vars(error)["exit_status"] = EXIT_INTERRUPTED if error.exit_status == EXIT_INTERRUPTED else 1
+                raise
 
         keyword = inspect.Parameter.KEYWORD_ONLY
         parameters = [
@@ -116,6 +127,17 @@ def verb(
         return function
 
     return register
+
+
+def _saved_input(context: typer.Context) -> Path:
+    """Copy standard input to a private file, because a verb may load the project more than once."""
+    import tempfile
+
+    from formation.compose.load.yaml_file import FILE_SIZE_MAX_BYTES
+
+    path = Path(context.with_resource(tempfile.TemporaryDirectory()), "stdin")
+    path.write_bytes(sys.stdin.buffer.read(FILE_SIZE_MAX_BYTES + 1))
+    return path
 
 
 def _variable(name: str, choices: Any) -> Any:

@@ -7,8 +7,10 @@ deployed, or none at all with `-p`, does not keep anyone from a running app.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,6 +26,7 @@ from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     from formation.client.apps.api import Apps
+    from formation.client.apps.session import Session
     from formation.compose.definition import AppDefinition
     from formation.compose.load.model import Project as Model
 
@@ -46,9 +49,34 @@ class Project:
     is_dry_run: bool = False
 
     @cached_property
+    def _found(self) -> tuple[str, Path | None]:
+        return find_project(self.given_name, self.files, self.directory, self.env_files)
+
+    @property
     def name(self) -> str:
         """The app's name."""
-        return find_project(self.given_name, self.files, self.directory, self.env_files)[0]
+        return self._found[0]
+
+    @property
+    def origin(self) -> Path | None:
+        """The project's directory, if the app has its name only from that."""
+        return self._found[1]
+
+    @cached_property
+    def messages(self) -> Cli:
+        """A `cli` that prints its results on stderr. As in Docker, stdout has only listings and the services' output."""
+        cli = replace(self.cli)
+        vars(cli)["keystore"] = self.cli.keystore
+        with redirect_stdout(sys.stderr):
+            _ = cli.out
+        return cli
+
+    @cached_property
+    def session(self) -> Session:
+        """The account's connection for this app."""
+        from formation.client.apps.session import Session
+
+        return Session(self.cli.client, self.cli.signer, self.name)
 
     @cached_property
     def apps(self) -> Apps:
@@ -122,7 +150,7 @@ class Project:
         return {*model.model.entries["services"].entries, *model.inactive_services}
 
 
-def service_of(vm: Vm) -> str:
+def service_of(vm: Mapping[str, Any]) -> str:
     """Return the name that a VM's service has in the Compose file."""
     return str(vm["spec"]["app"]["service"])
 

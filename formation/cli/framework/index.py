@@ -37,7 +37,11 @@ SECTIONS = {
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
         "app": _entry("Inspect, roll back and restore apps.", "apps.inspect apps.logs apps.rollback apps.backup"),
-        "compose": _entry("Manage an app with the verbs of Docker Compose.", "compose.inspect"),
+        "compose": _entry(
+            "Manage an app with the verbs of Docker Compose.",
+            "compose.up compose.down compose.inspect compose.logs compose.lifecycle compose.images compose.config "
+            "compose.other",
+        ),
     },
     "Monitoring": {
         "status": _entry("Show node and cluster status.", "node.status"),

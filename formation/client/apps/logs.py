@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import queue
+import re
 import threading
 import time
 from collections import Counter, defaultdict, deque
@@ -69,6 +70,7 @@ def app_logs(
     since: str = "",
     follow: bool = False,
     is_over: Callable[[Sequence[Vm]], bool] = lambda _: False,
+    omitted: re.Pattern[str] | None = None,
 ) -> Iterator[LogLine]:
     """Return the log lines of an app, or of some of its services, oldest first. Closing the iterator ends its connections.
 
@@ -76,6 +78,7 @@ def app_logs(
       lines: the number of past lines of each VM; by default 200, or all since `since`.
       since: a time such as `10m` or `2026-01-31T12:00:00Z`.
       is_over: called with the VMs at each poll. While it is true, following ends as soon as no VM can log any more.
+      omitted: lines that match it are left out, and do not count for `lines`.
 
     Raises:
       NotFoundError: the account has no such app or service.
@@ -99,7 +102,7 @@ def app_logs(
         timeout_s = None if "follow" in query else _RESPONSE_TIMEOUT_S
         return api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=timeout_s)
 
-    logs = _Interleaver(request, since, is_over)
+    logs = _Interleaver(request, since, is_over, omitted)
     return logs.run(selected(vms), lines, (lambda: selected(app_vms(api, signer.account_id, app))) if follow else None)
 
 
@@ -190,8 +193,9 @@ class _Interleaver:
         request: Callable[[str, Mapping[str, str]], Iterator[bytes]],
         since: str,
         may_end: Callable[[Sequence[Vm]], bool] = lambda _: False,
+        omitted: re.Pattern[str] | None = None,
     ) -> None:
-        self._request, self._since, self._may_end = request, since, may_end
+        self._request, self._since, self._may_end, self._omitted = request, since, may_end, omitted
         self._readers: dict[str, _Reader] = {}
         self._queue: queue.Queue[LogLine] = queue.Queue(_QUEUED_COUNT_MAX)
         self._is_over = False
@@ -199,7 +203,8 @@ class _Interleaver:
     def run(self, vms: Sequence[Vm], lines: int, poll: Callable[[], Sequence[Vm]] | None) -> Iterator[LogLine]:
         try:
             self._update(vms)
-            yield from self._history(lines, tail=lines if poll is None else min(lines + _EARLIER_COUNT, TAIL_COUNT_MAX))
+            is_exact = poll is None and self._omitted is None
+            yield from self._history(lines, tail=lines if is_exact else min(lines + _EARLIER_COUNT, TAIL_COUNT_MAX))
             if poll is not None:
                 yield from self._follow(poll)
         finally:
@@ -216,7 +221,7 @@ class _Interleaver:
             for reader, log in batch:
                 # If this request fails, the first one that works must not show more past lines than were asked for.
                 reader.next_tail = lines
-                reader.start(_sorter(log, notices), tail=tail, follow=False)
+                reader.start(self._filtered(_sorter(log, notices)), tail=tail, follow=False)
             for reader, _ in batch:
                 reader.wait()
                 if reader.error is not None:
@@ -265,7 +270,10 @@ class _Interleaver:
             if reader not in busy and reader.may_have_more:
                 follow = reader.vm["phase"] not in _ENDED and streams[reader.vm["node"]] < STREAM_COUNT_MAX
                 streams[reader.vm["node"]] += follow
-                reader.start(self._put, tail=reader.next_tail, follow=follow)
+                reader.start(self._filtered(self._put), tail=reader.next_tail, follow=follow)
+
+    def _filtered(self, take: Callable[[LogLine], None]) -> Callable[[LogLine], None]:
+        return lambda line: None if self._omitted and self._omitted.fullmatch(line.text) else take(line)
 
     def _put(self, line: LogLine) -> None:
         while not self._is_over:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from signal import Signals
 
 from formation.client.apps.deployer import Deployer
 from formation.client.apps.planning.lifecycle import is_file_server, plan_start, plan_stop, selected
@@ -26,7 +28,7 @@ _SIGNAL = f'read -r pid <{_HOME}/cgroup/service/cgroup.procs && kill -s "$1" "$p
 
 def stop_services(session: Session, services: Collection[str], report: Reporter) -> tuple[str, ...]:
     """Stop services, and return the names of those that were running."""
-    observed = session.observe()
+    observed, started_s = session.observe(), time.monotonic()
     plan = plan_stop(observed, selected(observed, services))
     Deployer(session, report, number=observed.number, is_removal=True).apply(plan)
     names, now = tuple(each.name for each in plan.services if each.steps), session.observe()
@@ -34,7 +36,7 @@ def stop_services(session: Session, services: Collection[str], report: Reporter)
         if late := [vm for vm in now.members(name) if vm.node_id and not vm.has_ended]:
             message = f"{late[0].spec.name} has not stopped yet: {late[0].reason or late[0].phase}"
             raise QuorumError(message, hint=f"{late[0].node} stops it as soon as it can; see formation app show {session.name}")
-        report("done", name, "stopped")
+        report("done", name, "stopped", since_s=started_s)
     return names
 
 
@@ -55,13 +57,13 @@ def start_services(
     return tuple(each.name for each in plan.services if each.steps)
 
 
-def signal_services(session: Session, services: Collection[str], signal: str, report: Reporter) -> None:
-    """Send a signal, such as `HUP`, to the main process of each running VM of these services."""
+def signal_services(session: Session, services: Collection[str], signal: Signals, report: Reporter) -> None:
+    """Send a signal to the main process of each running VM of these services."""
     if not (vms := _running(session, services, wakes=True)):
-        raise ConflictError(f"cannot send {signal}: no such service is running", hint=f"formation app show {session.name}")
+        raise ConflictError(f"cannot send {signal.name}: no such service is running", hint=f"formation app show {session.name}")
     for vm in vms:
-        with report.task(service_of(vm.spec), f"sent {signal} to {vm.spec.name}"):
-            _run_script(session, vm, _SIGNAL, signal)
+        with report.task(service_of(vm.spec), f"sent {signal.name} to {vm.spec.name}"):
+            _run_script(session, vm, _SIGNAL, str(signal.value))
 
 
 @contextmanager

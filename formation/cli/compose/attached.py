@@ -1,0 +1,110 @@
+"""`formation compose up` without `-d`: show the logs until the services have ended, and stop them on Ctrl-C or SIGTERM."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from formation.cli.apps.applying import live_progress
+from formation.cli.compose.logs import ROUTINE, LogPrinter
+from formation.cli.compose.project import Project, service_of
+from formation.cli.compose.states import exit_status_of, has_ended, is_file_server
+from formation.client.vms.log_lines import format_time
+from formation.core.errors import EXIT_INTERRUPTED, InterruptedByUserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attachment:
+    """What an attached `up` shows, and when it ends."""
+
+    services: Collection[str]
+    """Those that the command runs. It stops them when it ends."""
+    shown: Collection[str]
+    abort_on: Literal["", "exit", "failure"]
+    exit_code_from: str
+    stop_timeout_s: int | None
+    style: Mapping[str, bool]
+    """The options of `LogPrinter`."""
+
+
+def run_attached(project: Project, attachment: Attachment, deploy: Callable[[], int]) -> int:
+    """Call `deploy`, follow the logs from that moment on, and return the exit status of `up`."""
+    watcher = _Watcher(project, attachment)
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        return deploy() or watcher.follow()
+    except (KeyboardInterrupt, InterruptedByUserError):
+        project.cli.out.remark("Stopping the services. Press Ctrl-C again to leave that to their nodes.")
+        watcher.stop()
+        watcher.print_logs(follow=False)
+        return EXIT_INTERRUPTED
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+class _Watcher:
+    def __init__(self, project: Project, attachment: Attachment) -> None:
+        self._project, self._attachment = project, attachment
+        self._since_ms = time.time_ns() // 1_000_000
+        self._statuses: dict[str, int] = {}
+        """By service, for those that have ended by themselves."""
+        self._cause = ""
+        """The service whose end has stopped the others."""
+
+    def follow(self) -> int:
+        self.print_logs(follow=True)
+        for name, status in self._statuses.items():
+            self._project.cli.out.remark(f"{name} exited with code {status}")
+        if wanted := self._attachment.exit_code_from:
+            # The status of a service that was stopped is not recorded, and must not pass for a success.
+            return self._statuses.get(wanted, 128 + signal.SIGTERM)
+        return self._statuses.get(self._cause, 0)
+
+    def print_logs(self, *, follow: bool) -> None:
+        from formation.client.apps.logs import app_logs
+
+        project, shown = self._project, self._attachment.shown
+        if not (vms := project.vms()):
+            return
+        printer = LogPrinter(project, [vm for vm in vms if service_of(vm) in shown], **self._attachment.style)
+        api, signer, since = project.cli.client, project.cli.signer(), format_time(self._since_ms)
+        names = sorted({*map(service_of, vms)} & {*self._attachment.services})
+        for line in app_logs(
+            api, signer, project.name, names, since=since, follow=follow, is_over=self._is_over, omitted=ROUTINE
+        ):
+            self._since_ms = max(self._since_ms, line.time_ms + 1)
+            if line.service in shown:
+                printer.print(line)
+
+    def stop(self) -> None:
+        project = self._project
+        existing = {service_of(vm): vm for vm in project.vms()}
+        others = [vm for name, vm in existing.items() if name not in self._attachment.services and not has_ended(vm)]
+        # Services that this command did not start may still need the file server.
+        names = [
+            name for name, vm in existing.items() if name in self._attachment.services and not (others and is_file_server(vm))
+        ]
+        if names:
+            with live_progress(project.messages, project.name) as on_progress:
+                timeout_s = self._attachment.stop_timeout_s
+                project.apps.stop(project.name, names, stop_timeout_s=timeout_s, on_progress=on_progress)
+
+    def _is_over(self, vms: Sequence[Mapping[str, Any]]) -> bool:
+        if self._cause:
+            return True
+        own = [vm for vm in vms if not (is_file_server(vm) or vm["spec"].get("stands_in_for") or vm["phase"] == "standby")]
+        needed = {each["name"] for vm in own for each in vm["spec"].get("depends_on", ()) if each["condition"] == "completed"}
+        for vm in sorted(own, key=lambda vm: vm["status"].get("since_ms", 0)):
+            name, status, abort_on = service_of(vm), exit_status_of(vm), self._attachment.abort_on
+            if status is not None:
+                self._statuses[name] = status
+                # A job that others wait for is meant to end.
+                is_cause = bool(status) or (abort_on == "exit" and vm["spec"]["name"] not in needed)
+                self._cause = self._cause or (name if abort_on and is_cause else "")
+        if not (self._cause or all(map(has_ended, own))):
+            return False
+        self.stop()
+        return True

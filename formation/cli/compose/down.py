@@ -1,0 +1,109 @@
+"""`formation compose down|rm`: delete the VMs of an app, or of some of its services."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+
+from formation.cli.apps.applying import Yes, live_progress
+from formation.cli.apps.down import is_removal_confirmed, print_removal
+from formation.cli.compose.group import verb
+from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
+from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.framework.confirm import is_confirmed
+from formation.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from formation.client.apps.removal import Removal
+
+
+@verb(
+    "down",
+    examples=(
+        "formation compose down              its data stays",
+        "formation compose down -v           also deletes its volumes, without asking",
+        "formation compose down worker       only this service, and those that depend on it",
+    ),
+    has_dry_run=True,
+)
+def take_down(
+    project: Project,
+    services: Services = None,
+    volumes: Annotated[bool, typer.Option("--volumes", "--volume", "-v", help="Also delete the volumes.")] = False,
+    rmi: Annotated[
+        Literal["local", "all"] | None, typer.Option("--rmi", help="Also remove images: those without a name, or all.")
+    ] = None,
+    timeout: StopTimeout = None,
+    remove_orphans: Annotated[bool, typer.Option("--remove-orphans", help="No effect: all services are removed.")] = False,
+    yes: Yes = False,
+) -> int:
+    """Stop and remove services."""
+    from formation.cli.image.session import image_session
+    from formation.client.apps.planning.lifecycle import dependencies_of, reachable, reversed_edges
+    from formation.client.apps.progress import Reporter
+    from formation.client.apps.removal import prepare_removal, remove
+    from formation.client.apps.services.lifecycle import stopping_within
+    from formation.client.apps.services.removal import narrowed, remove_images, remove_services
+
+    cli, session, names = project.messages, project.session, set[str]()
+    removal = prepare_removal(session, volumes=volumes)
+    if services:
+        names = reachable(set(map(service_of, project.vms(services))), reversed_edges(dependencies_of(removal.observed)))
+        removal = narrowed(removal, names)
+    if project.is_dry_run or (services and not names):
+        return _preview(project, removal)
+    if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
+        return 1
+    with live_progress(cli, project.name) as on_progress:
+        report = Reporter(on_progress)
+        with stopping_within(session, names, stop_timeout_of(timeout), report):
+            if services:
+                remove_services(session, removal, report)
+            else:
+                remove(session, removal, yes=True, timeout_s=None, on_progress=on_progress)
+        if rmi:
+            remove_images(image_session(cli), removal, report, only_untagged=rmi == "local")
+    if not services and not cli.quiet:
+        print_removal(cli, removal)
+    return 0
+
+
+@verb("rm", examples=("formation compose rm -f", "formation compose rm -sf web"), has_dry_run=True)
+def remove_stopped(
+    project: Project,
+    services: Services = None,
+    force: Annotated[bool, typer.Option("--force", "-f", help="Do not ask for confirmation.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", "-s", help="Also stop and remove running services.")] = False,
+    volumes: Annotated[bool, typer.Option("--volumes", "-v", help="Also delete their anonymous volumes.")] = False,
+    all_: Annotated[bool, typer.Option("--all", "-a", hidden=True)] = False,
+    yes: Yes = False,
+) -> int:
+    """Remove stopped services.
+
+    Deletes their VMs with their root disks. Named volumes stay.
+    """
+    from formation.client.apps.progress import Reporter
+    from formation.client.apps.removal import prepare_removal
+    from formation.client.apps.services.removal import narrowed, remove_services
+
+    cli, vms = project.messages, [vm for vm in project.vms(services) if not is_file_server(vm)]
+    names = set(map(service_of, vms)) - {service_of(vm) for vm in vms if not (stop or has_ended(vm))}
+    removal = narrowed(prepare_removal(project.session, volumes=volumes), names, only_anonymous=True)
+    if project.is_dry_run or not names:
+        return _preview(project, removal)
+    refusal = UsageError(f"this would remove {', '.join(removal.vms)}; nothing was changed", hint="confirm it with -f")
+    if not (force or yes or is_confirmed(cli, f"Remove {', '.join(removal.vms)}?", refusal=refusal)):
+        return 1
+    if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
+        return 1
+    with live_progress(cli, project.name) as on_progress:
+        remove_services(project.session, removal, Reporter(on_progress))
+    return 0
+
+
+def _preview(project: Project, removal: Removal) -> int:
+    parts = [*removal.vms, *(f"volume {name}" for name in removal.deleted_volumes), *removal.losses]
+    project.cli.out.remark(f"This would delete {', '.join(parts)}." if parts else "There is nothing to remove.")
+    return 0

@@ -1,0 +1,140 @@
+"""`formation compose start|stop|restart|kill|pause|unpause`: change which services run, but not their definitions."""
+
+from __future__ import annotations
+
+import signal as signals
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from formation.cli.apps.applying import live_progress
+from formation.cli.compose.group import verb
+from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.states import has_ended, is_file_server
+from formation.core.errors import FormationError, UsageError
+
+StopTimeout = Annotated[
+    int | None, typer.Option("--timeout", "-t", metavar="SECONDS", help="Kill a service sooner than its stop_grace_period.")
+]
+Wait = Annotated[bool, typer.Option("--wait", help="Fail if a service does not become healthy.")]
+WaitTimeout = Annotated[
+    int, typer.Option("--wait-timeout", metavar="SECONDS", help="Time for each service to become healthy. Default: 5m.")
+]
+
+
+def stop_timeout_of(timeout: int | None) -> int | None:
+    """Check `--timeout`. For Docker, a negative one means no limit."""
+    if timeout is not None and timeout < 0:
+        raise UsageError("a service cannot have unlimited time to stop", hint="give it a long stop_grace_period")
+    return timeout
+
+
+@verb("stop", examples=("formation compose stop", "formation compose stop -t 2 web"), has_dry_run=True)
+def stop_services(project: Project, services: Services = None, timeout: StopTimeout = None) -> None:
+    """Stop services.
+
+    Each stops before those that it depends on, and stays stopped after a reboot.
+    """
+    if names := _chosen(project, services, "stop"):
+        with live_progress(project.messages, project.name) as on_progress:
+            seconds = stop_timeout_of(timeout)
+            project.apps.stop(project.name, names if services else (), stop_timeout_s=seconds, on_progress=on_progress)
+
+
+@verb("start", examples=("formation compose start", "formation compose start --wait web"), has_dry_run=True)
+def start_services(project: Project, services: Services = None, wait: Wait = False, wait_timeout: WaitTimeout = 0) -> None:
+    """Start stopped services.
+
+    Also starts their dependencies. Edits of mounted files arrive; other changes of the Compose file need up.
+    """
+    from formation.client.apps.planning.lifecycle import dependencies_of, reachable
+
+    _chosen(project, services, "start")
+    if project.is_dry_run:
+        return
+    # As in Docker, a job that a named service depends on runs again.
+    names = sorted(reachable(services, dependencies_of(project.session.observe()))) if services else []
+    with live_progress(project.messages, project.name) as on_progress:
+        project.apps.start(project.name, names, must_run=wait, timeout_s=wait_timeout or None, on_progress=on_progress)
+
+
+@verb("restart", examples=("formation compose restart", "formation compose restart web"), has_dry_run=True)
+def restart_services(
+    project: Project,
+    services: Services = None,
+    timeout: StopTimeout = None,
+    no_deps: Annotated[bool, typer.Option("--no-deps", help="Leave the dependents that have restart: true alone.")] = False,
+) -> None:
+    """Restart services.
+
+    Edits of mounted files arrive; other changes of the Compose file need up.
+    """
+    if names := _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart"):
+        with live_progress(project.messages, project.name) as on_progress:
+            seconds = stop_timeout_of(timeout)
+            project.apps.restart(project.name, names, stop_timeout_s=seconds, must_run=False, on_progress=on_progress)
+
+
+@verb("kill", examples=("formation compose kill", "formation compose kill -s HUP proxy"), has_dry_run=True)
+def kill_services(
+    project: Project,
+    services: Services = None,
+    signal: Annotated[str, typer.Option("--signal", "-s", metavar="SIGNAL", help="The signal to send.")] = "KILL",
+    remove_orphans: Annotated[bool, typer.Option("--remove-orphans", hidden=True)] = False,
+) -> None:
+    """Kill services, or send them a signal."""
+    from formation.client.apps.progress import Reporter
+    from formation.client.apps.services.lifecycle import signal_services
+
+    numbers = {key: each.value for each in signals.Signals for key in (str(each.value), each.name.removeprefix("SIG"))}
+    if (number := numbers.get(signal.upper().removeprefix("SIG"))) is None:
+        raise UsageError(f"unknown signal {signal[:40]!r}", hint="give a name such as HUP, or a number")
+    if number == signals.SIGKILL:
+        stop_services(project, services, timeout=0)
+    elif names := _chosen(project, services, "signal"):
+        with live_progress(project.messages, project.name) as on_progress:
+            signal_services(project.session, names, signals.Signals(number), Reporter(on_progress))
+
+
+@verb("pause", examples=("formation compose pause web",))
+def pause_services(project: Project, services: Services = None) -> int:
+    """Pause services, keeping their memory."""
+    from formation.cli.vm.lifecycle import pause_vm
+
+    vms = [vm for vm in project.vms(services) if vm["phase"] == "running" and (services or not is_file_server(vm))]
+    return pause_vm(project.messages, [vm["vm_id"] for vm in vms]) if vms else 0
+
+
+@verb("unpause", examples=("formation compose unpause web",))
+def resume_services(project: Project, services: Services = None) -> int:
+    """Resume paused services."""
+    from formation.cli.vm.lifecycle import resume_vm
+
+    ids = [vm["vm_id"] for vm in project.vms(services) if vm["phase"] == "paused"]
+    return resume_vm(project.messages, ids) if ids else 0
+
+
+def _chosen(project: Project, services: Sequence[str] | None, action: str) -> list[str]:
+    """Return the services that exist and are to be changed. A dry run only prints them."""
+    names = list(dict.fromkeys(service_of(vm) for vm in project.vms(services) if services or not is_file_server(vm)))
+    if project.is_dry_run:
+        project.cli.out.remark(f"This would {action} {', '.join(names) or 'nothing'}.")
+        return []
+    return names
+
+
+def _with_dependents(project: Project, services: Sequence[str]) -> list[str]:
+    """Add the running services that ask to restart with these. Only the Compose file says so."""
+    from formation.client.apps.planning.lifecycle import reachable, reversed_edges
+
+    try:
+        nodes = project.model(services=()).section("services")
+    except FormationError:
+        return list(services)
+    edges = {
+        name: [other for other, how in node.value_at("depends_on", default={}).items() if how.get("restart")]
+        for name, node in nodes.items()
+    }
+    running = {service_of(vm) for vm in project.vms() if not has_ended(vm)}
+    return sorted({*services, *(reachable(services, reversed_edges(edges)) & running)})

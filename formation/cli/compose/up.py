@@ -1,0 +1,294 @@
+"""`formation compose up|create`: deploy a project with Docker Compose's flags and defaults."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import tempfile
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from formation.cli.apps.applying import IgnoreBackupFailure, Yes, apply_plan, live_progress, print_plan
+from formation.cli.apps.up import Build, NoDeps, Recreate
+from formation.cli.compose.attached import Attachment, run_attached
+from formation.cli.compose.group import verb
+from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeout_of
+from formation.cli.compose.logs import NoColor, NoPrefix
+from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.states import has_ended, is_file_server
+from formation.core.errors import NotFoundError, UsageError
+
+if TYPE_CHECKING:
+    from formation.client.apps.proposal import AppPlan
+    from formation.compose.definition import AppDefinition
+    from formation.compose.load.model import Project as Model
+
+_Policy = Literal["policy", "missing", "always", "never", "build"]
+Pull = Annotated[_Policy, typer.Option("--pull", metavar="always|missing|never", help="When to pull images.")]
+NoBuild = Annotated[bool, typer.Option("--no-build", help="Build nothing; pull the images that have a name.")]
+NoRecreate = Annotated[bool, typer.Option("--no-recreate", help="Leave the definitions of existing services as they are.")]
+RemoveOrphans = Annotated[bool, typer.Option("--remove-orphans", help="Remove the services that have left the file.")]
+Scale = Annotated[list[str] | None, typer.Option("--scale", metavar="SERVICE=COUNT", help="Set a service's replicas.")]
+Ignored = Annotated[bool, typer.Option("--quiet-pull", "--quiet-build", hidden=True)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Request:
+    """The flags that decide what is deployed."""
+
+    services: Sequence[str]
+    build: bool
+    no_build: bool
+    pull: _Policy
+    force_recreate: bool
+    no_recreate: bool
+    remove_orphans: bool
+    scale: Sequence[str]
+    no_deps: bool = False
+    recreates_deps: bool = False
+    no_start: bool = False
+    aborts: bool = False
+
+
+@verb(
+    "up",
+    examples=(
+        "formation compose up -d                     return once the services are healthy",
+        "formation compose up                        show the logs; Ctrl-C stops the services",
+        "formation compose up -d --build web",
+        "formation compose up --exit-code-from tests",
+    ),
+    has_dry_run=True,
+    unsupported={
+        "-V --renew-anon-volumes": "first delete them: formation compose rm -sfv SERVICE",
+        "-w --watch": "run formation compose up -d again after a change",
+        "--menu": "omit it",
+    },
+)
+def bring_up(
+    project: Project,
+    services: Services = None,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Return once the services are healthy.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Same as --detach.")] = False,
+    wait_timeout: WaitTimeout = 0,
+    timeout: StopTimeout = None,
+    build: Build = False,
+    no_build: NoBuild = False,
+    pull: Pull = "policy",
+    force_recreate: Recreate = False,
+    recreate_deps: Annotated[bool, typer.Option("--always-recreate-deps", help="Recreate the dependencies.")] = False,
+    no_recreate: NoRecreate = False,
+    no_deps: NoDeps = False,
+    no_start: Annotated[bool, typer.Option("--no-start", help="Create the services without starting them.")] = False,
+    remove_orphans: RemoveOrphans = False,
+    scale: Scale = None,
+    abort_on_exit: Annotated[bool, typer.Option("--abort-on-container-exit", help="Stop all when one ends.")] = False,
+    abort_on_failure: Annotated[bool, typer.Option("--abort-on-container-failure", help="Stop all when one fails.")] = False,
+    exit_code_from: Annotated[
+        str, typer.Option("--exit-code-from", metavar="SERVICE", help="Stop all when one ends, and exit with its status.")
+    ] = "",
+    attach: Annotated[list[str] | None, typer.Option("--attach", metavar="SERVICE", help="Show only its log.")] = None,
+    no_attach: Annotated[list[str] | None, typer.Option("--no-attach", metavar="SERVICE", help="Hide its log.")] = None,
+    attach_dependencies: Annotated[bool, typer.Option("--attach-dependencies", help="Show their logs too.")] = False,
+    timestamps: Annotated[bool, typer.Option("--timestamps", help="Show each line's time in UTC.")] = False,
+    no_color: NoColor = False,
+    no_log_prefix: NoPrefix = False,
+    ignore_backup_failure: IgnoreBackupFailure = False,
+    yes: Yes = False,
+    ignored: Ignored = False,
+) -> int:
+    """Create and start services.
+
+    Deploys as formation up does, but leaves the services that have left the file running. Without -d, it then shows the logs
+    until the services have ended, and Ctrl-C stops them.
+    """
+    from formation.client.apps.progress import Reporter
+    from formation.client.apps.services.lifecycle import stopping_within
+
+    aborts, is_detached, stop_timeout_s = (
+        abort_on_exit or abort_on_failure or bool(exit_code_from),
+        detach or wait,
+        stop_timeout_of(timeout),
+    )
+    _refuse_both(is_detached and (aborts or attach or attach_dependencies), "-d or --wait", "the options that abort or attach")
+    _refuse_both(abort_on_exit and abort_on_failure, "--abort-on-container-exit", "--abort-on-container-failure")
+    request = _Request(
+        services=services or (),
+        build=build,
+        no_build=no_build,
+        pull=pull,
+        force_recreate=force_recreate,
+        no_recreate=no_recreate,
+        remove_orphans=remove_orphans,
+        scale=scale or (),
+        no_deps=no_deps,
+        recreates_deps=recreate_deps,
+        no_start=no_start,
+        aborts=aborts,
+    )
+    model = project.model(request.services)
+    own = [name for name in model.section("services") if not (no_deps and services) or name in request.services]
+    if unknown := [name for name in (*(attach or ()), *filter(None, [exit_code_from])) if name not in own]:
+        raise NotFoundError(f"no such service: {unknown[0][:80]}", hint=f"this command starts {', '.join(own)}")
+    plan, later = _plan(project, model, request, is_attached=not is_detached)
+    cli, timeout_s = project.messages, wait_timeout or None
+
+    def deploy() -> int:
+        updated = [each.name for each in plan.plan.services if each.steps or each.action == "remove"]
+        with live_progress(cli, plan.name) as on_progress:
+            with stopping_within(project.session, updated, stop_timeout_s if updated else None, Reporter(on_progress)):
+                status = apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
+            if later and not status:
+                project.apps.start(plan.name, later, must_run=is_detached, timeout_s=timeout_s, on_progress=on_progress)
+        return status
+
+    if project.is_dry_run:
+        return _preview(project, plan)
+    if is_detached or no_start:
+        return deploy()
+    named = own if attach_dependencies else services or own
+    wanted = attach or [name for name in named if model.section("services")[name].value_at("attach", default=True)]
+    attachment = Attachment(
+        services={*own, *(each.name for each in plan.plan.services if each.action != "remove")},
+        shown=set(wanted) - set(no_attach or ()),
+        abort_on="failure" if abort_on_failure else "exit" if aborts else "",
+        exit_code_from=exit_code_from,
+        stop_timeout_s=stop_timeout_s,
+        style={"has_color": not no_color, "has_prefix": not no_log_prefix, "has_times": timestamps},
+    )
+    return run_attached(project, attachment, deploy)
+
+
+@verb("create", examples=("formation compose create",), has_dry_run=True)
+def create_services(
+    project: Project,
+    services: Services = None,
+    build: Build = False,
+    no_build: NoBuild = False,
+    pull: Pull = "policy",
+    force_recreate: Recreate = False,
+    no_recreate: NoRecreate = False,
+    remove_orphans: RemoveOrphans = False,
+    scale: Scale = None,
+    yes: Yes = False,
+    ignored: Ignored = False,
+) -> int:
+    """Create services without starting them."""
+    return bring_up(
+        project,
+        services,
+        build=build,
+        no_build=no_build,
+        pull=pull,
+        force_recreate=force_recreate,
+        no_recreate=no_recreate,
+        remove_orphans=remove_orphans,
+        scale=scale,
+        yes=yes,
+        no_start=True,
+    )
+
+
+def _refuse_both(is_both: object, one: str, other: str) -> None:
+    if is_both:
+        raise UsageError(f"{one} cannot be combined with {other}", hint="omit one of them")
+
+
+def _preview(project: Project, plan: AppPlan) -> int:
+    print_plan(replace(project.cli, quiet=False), plan)
+    plan.check()
+    return 0
+
+
+def _plan(project: Project, model: Model, request: _Request, *, is_attached: bool) -> tuple[AppPlan, list[str]]:
+    """Return the plan, and the services to start after it."""
+    _refuse_both(request.build and request.no_build, "--build", "--no-build")
+    _refuse_both(request.no_recreate and (request.force_recreate or request.recreates_deps), "--no-recreate", "recreation")
+    app, vms, declared = _definition(project, model, request), project.vms(), model.section("services")
+    existing, running = set(map(service_of, vms)), {service_of(vm) for vm in vms if not has_ended(vm)}
+    orphans = {service_of(vm) for vm in vms if not is_file_server(vm)} - {*declared, *model.inactive_services}
+    removes = request.remove_orphans or _is_set(model, "COMPOSE_REMOVE_ORPHANS")
+    if orphans and not (removes or _is_set(model, "COMPOSE_IGNORE_ORPHANS")):
+        project.cli.out.warn(f"found orphan services ({', '.join(sorted(orphans))}); remove them with --remove-orphans")
+    named = request.services or [each.name for each in app.services if each.name in declared]
+    wanted = [each.name for each in app.services if each.name in declared and (each.name in named or not request.no_deps)]
+    kept = {*declared} - {*wanted} if request.no_deps and request.services else set()
+    app = _without(app, {*kept, *(() if removes else orphans), *(existing if request.no_recreate else ())})
+    # A service that ends while it is being deployed would fail the release, so these start afterwards.
+    stopped = wanted if request.no_start else [name for name in wanted if request.aborts and name not in running]
+    options: dict[str, Any] = {"stopped": stopped} if stopped else {}
+    plan = project.apps.plan(
+        app,
+        build=request.build or request.pull == "build",
+        pull=None if request.pull in ("policy", "build") else request.pull,  # type: ignore[arg-type]
+        force_recreate=[name for name in wanted if (request.force_recreate if name in named else request.recreates_deps)],
+        remove_orphans=removes,
+        **options,
+    )
+    for name, source in plan.sources.by_service.items() if plan.sources and request.no_build else ():
+        if source.work == "build" and name in declared:
+            raise UsageError(f"the image of {name} has to be built", hint="omit --no-build")
+    # As in Docker, a service that has finished runs again, but only if it is what the user has asked for.
+    idle = {each.name for each in plan.plan.services if not each.steps}
+    needed = {name for node in declared.values() for name in node.value_at("depends_on", default={})}
+    again = [name for name in named if name in idle - running and (request.services or (is_attached and name not in needed))]
+    later = (
+        []
+        if request.no_start
+        else [*stopped, *again, *(existing.intersection(wanted) - running if request.no_recreate else ())]
+    )
+    return replace(plan, command=_command(project, request)), later
+
+
+def _definition(project: Project, model: Model, request: _Request) -> AppDefinition:
+    """Load the app, with the flags that change a service as one more Compose file."""
+    overrides: dict[str, dict[str, Any]] = {}
+    for text in request.scale:
+        name, _, count = text.partition("=")
+        if not (count.isascii() and count.isdecimal() and len(count) < 10):
+            raise UsageError(f"--scale {text[:80]!r} is not SERVICE=COUNT", hint="write --scale worker=3")
+        if name not in model.section("services"):
+            raise NotFoundError(f"no such service: {name[:80]}", hint="formation compose config --services")
+        overrides[name] = {"scale": int(count), "deploy": {"replicas": int(count)}}
+        if model.section("services")[name].get("x-formation", "replicas"):
+            overrides[name]["x-formation"] = {"replicas": int(count)}
+    for name, node in model.section("services").items() if request.aborts else ():
+        # Otherwise a service that fails would run again before this command has seen its end.
+        if not (node.get("restart") or node.get("deploy", "restart_policy")):
+            overrides.setdefault(name, {})["restart"] = "no"
+    if not overrides:
+        app = project.definition(request.services)
+    else:
+        with tempfile.TemporaryDirectory() as directory:
+            (path := Path(directory, "flags.yaml")).write_text(json.dumps({"services": overrides}))
+            with_flags = replace(project, files=(*model.files, path), directory=model.directory)
+            app = with_flags.definition(request.services)
+    if request.no_build:
+        app = replace(app, services=tuple(replace(each, build=None) if each.image else each for each in app.services))
+    return app
+
+
+def _without(app: AppDefinition, untouched: Collection[str]) -> AppDefinition:
+    services = tuple(each for each in app.services if each.name not in untouched)
+    return replace(app, services=services, inactive_services=tuple(sorted({*app.inactive_services, *untouched})))
+
+
+def _is_set(model: Model, variable: str) -> bool:
+    return model.environment.get(variable, "").lower() in ("1", "t", "true", "y")
+
+
+def _command(project: Project, request: _Request) -> str:
+    """Return the command that resumes the release."""
+    paths = {"-f": project.files, "--env-file": project.env_files, "--project-directory": filter(None, [project.directory])}
+    words = ["formation", "compose", "-p", project.name, *(f"--profile={each}" for each in project.profiles)]
+    words += [word for flag, given in paths.items() for path in given for word in (flag, os.path.relpath(path))]
+    flags = {"--no-deps": request.no_deps, "--remove-orphans": request.remove_orphans, "--build": request.build}
+    flags |= {"--force-recreate": request.force_recreate, "--no-start": request.no_start, "--no-build": request.no_build}
+    words += ["up", "-d", *(flag for flag, is_set in flags.items() if is_set), *(f"--scale={each}" for each in request.scale)]
+    words += [f"--pull={request.pull}"] * (request.pull != "policy")
+    return shlex.join([*words, *request.services]).encode(errors="replace").decode()

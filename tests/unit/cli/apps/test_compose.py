@@ -1,0 +1,130 @@
+"""`formation compose` on complete nodes in virtual time. Only registries and guests are fakes."""
+
+import json
+import re
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from formation.cli.main import run_command_line
+from formation.client.apps import sources
+from formation.core.crypto.keys import write_key_file
+from formation.core.errors import UnavailableError
+from formation.core.spec import Desired
+from tests.unit.client.apps.test_deployer import digest_of, shop, user  # noqa: F401 - a fixture
+from tests.unit.node.nodes import USER
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def project(user, home, monkeypatch, capsys):  # noqa: F811
+    (home / "config" / "formation" / "account.key").unlink()
+    write_key_file(home / "config" / "formation" / "account.key", USER)
+
+    @asynccontextmanager
+    async def start(services):
+        async with user() as me:
+
+            async def compose(line, status=0):
+                actual = await me.call(run_command_line, ["compose", *line.split()])
+                out, me.errors = capsys.readouterr()
+                assert actual == status, me.errors
+                # The nodes log to the same stream.
+                return re.sub(r"(?m)^\S+ \S+ \[\w+ *\] .*\n", "", out)
+
+            monkeypatch.chdir(me.write(services))
+            assert await compose("up -d") == ""
+            me.boots.clear()
+            yield me, compose
+
+    return start
+
+
+async def test_services_stop_and_start_in_order_also_without_a_usable_file(project, autojump_clock):
+    async with project(shop(web={"ports": ["8080:80"]})) as (me, compose):
+        assert await compose("port web 80") == "127.0.0.1:8080\n"
+        assert await compose("ps --services") == "db\nweb\n"
+        assert await compose("ls --format json") == '[{"Name":"shop","Status":"running(2)"}]\n'
+        me.write(shop(web={"volumes_from": ["db"]}))
+        await compose("up -d", 1)
+        await compose("--dry-run stop")
+        assert me.vms["shop-web"].spec.desired is Desired.RUNNING
+        await compose("stop")
+        assert me.vms["shop-web"].status.since_ms < me.vms["shop-db"].status.since_ms
+        assert me.vms["shop-db"].spec.desired is Desired.STOPPED
+        rows = [json.loads(line) for line in (await compose("ps -a --format json")).splitlines()]
+        assert [(row["Service"], row["State"]) for row in rows] == [(name, "exited") for name in ("db", "migrate", "web")]
+        (me.directory / "compose.yaml").unlink()
+        await compose("-p shop start web")
+        assert me.boots == ["shop-db", "shop-migrate", "shop-web"]
+        await compose("-p shop restart web")
+        assert me.boots[3:] == ["shop-web"]
+        await compose("-p shop stop nothing", 1)
+        assert "no such service: nothing" in me.errors
+        assert await me.outcomes() == ["applied"]
+
+
+async def test_a_pulled_image_waits_for_up_and_a_rollback_outlasts_it(project, autojump_clock, monkeypatch):
+    def pull(_, reference, **__):
+        if reference == "db:1":
+            raise UnavailableError("the registry is busy")
+        return {"digest": digest_of("web:2")}
+
+    def images():
+        return [me.vms[name].spec.image == digest_of("web:2") for name in ("shop-web", "shop-worker")]
+
+    async with project({"db": shop()["db"], "web": {"image": "web:1"}, "worker": {"image": "web:1"}}) as (me, compose):
+        monkeypatch.setattr(sources, "pull_image", pull)
+        await compose("up -d")
+        await compose("pull", 1)
+        assert "service db: the registry is busy" in me.errors
+        await compose("restart web")
+        assert (images(), me.boots) == ([False, False], ["shop-web"])
+        await compose("up -d web")
+        assert images() == [True, False]
+        await compose("up -d")
+        assert images() == [True, True]
+        await me.call(me.apps.rollback, "shop", to=1)
+        await compose("up -d")
+        assert images() == [False, False]
+
+
+async def test_orphans_stay_until_asked_and_down_takes_only_what_is_named(project, autojump_clock):
+    services = {"db": shop()["db"], "web": {"image": "web:1", "depends_on": ["db"]}, "old": {"image": "web:2"}}
+    async with project(services) as (me, compose):
+        del services["old"]
+        me.write(services)
+        await compose("up -d")
+        assert "orphan services (old)" in me.errors
+        await compose("down db")
+        assert list(me.vms) == ["shop-old"]
+        await compose("up -d --remove-orphans --scale web=2")
+        assert sorted(me.vms) == ["shop-db", "shop-web-1", "shop-web-2"]
+        await compose("stop web")
+        await compose("rm", 1)
+        await compose("rm -f")
+        assert list(me.vms) == ["shop-db"]
+        elsewhere = me.write(services, me.directory / "other" / "shop")
+        await compose(f"--project-directory {elsewhere} down -v", 1)
+        assert "may be another project" in me.errors
+        await compose("down -v")
+        assert (me.vms, await me.call(me.cloud.volumes.list)) == ({}, ())
+
+
+@pytest.mark.deep("faults")
+async def test_a_stopped_schedule_does_not_run_and_replicas_return(project, autojump_clock):
+    cron = {"image": "migrate:1", "working_dir": "/exit-0", "x-formation": {"schedule": "* * * * *"}}
+    async with project({"cron": cron, "web": {"image": "web:1", "x-formation": {"replicas": "2..3"}}}) as (me, compose):
+        await trio.sleep(90)
+        await compose("stop")
+        me.boots.clear()
+        await trio.sleep(200)
+        assert me.boots == []
+        await compose("start --wait")
+        await trio.sleep(90)
+        assert {"shop-cron", "shop-web-1", "shop-web-2"} == set(me.boots)
+        me.boots.clear()
+        await compose("restart web")
+        assert [name for name in me.boots if "web" in name] == ["shop-web-1", "shop-web-2"]
