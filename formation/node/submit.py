@@ -16,6 +16,7 @@ from functools import partial
 import msgspec
 import structlog
 import trio
+from msgspec import UNSET
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
@@ -54,8 +55,8 @@ from formation.state.log.op import PlainOp
 from formation.state.machine.time_steps import FUTURE_VOID
 from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
-from formation.vmm.lifecycle.transitions import Verb, check_verb
 from formation.vmm.machine.status import is_retrying
+from formation.vmm.machine.verbs import Verb, check_verb
 
 PROTOCOL = "/formation/intent/1"
 # An intent must fit in one operation. One with a full environment stays below this.
@@ -182,6 +183,11 @@ class IntentSubmitter:
             raise UsageError(
                 "restore is only valid in a restart", hint="set boot_generation = generation and desired = running"
             )
+        if isinstance(event, VmDesired) and event.maintenance_generation is not UNSET and not _is_valid_maintenance(event):
+            raise UsageError(
+                "maintenance_generation is only valid in a start without a snapshot",
+                hint="set maintenance_generation = generation and desired = running",
+            )
         view = self._state.view
         if not self._state.has_acted(signed):
             view.check_volumes(event, signed.intent.object_id, signed.account_id)
@@ -239,6 +245,9 @@ class IntentSubmitter:
         verb = _verb_of(event)
         if vm.spec.job is not None and verb is Verb.PAUSE:
             raise ConflictError(f"cannot pause {vm.spec.name}: it is a job", hint=f"formation vm stop {vm.spec.name}")
+        if event.maintenance_generation is not UNSET or (vm.spec.is_in_maintenance and verb is not Verb.PAUSE):
+            # Maintenance can begin and end in any phase, like a restart.
+            verb = Verb.RESTART
         if vm.spec.job is not None and vm.spec.job.schedule:
             # These suspend and resume the schedule, whatever the phase, and need no memory.
             return
@@ -343,6 +352,10 @@ class IntentSubmitter:
 
 def _no_image(digest: str) -> NotFoundError:
     return NotFoundError(f"no node has image {digest[:19]}…", hint="build the image first: formation image build")
+
+
+def _is_valid_maintenance(event: VmDesired) -> bool:
+    return event.maintenance_generation == event.generation and event.desired is Desired.RUNNING and not event.restore
 
 
 def _verb_of(event: VmDesired) -> Verb:

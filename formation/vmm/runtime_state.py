@@ -143,6 +143,8 @@ class SleepState:
     meter: ActivityMeter | None = None
     session_count: int = 0
     """The commands and consoles that are attached."""
+    session_ended_s: float = 0.0
+    """When the last of them ended."""
     retry_at_s: float = 0.0
     """The time on trio's clock before which a failed save is not repeated."""
     error: FormationError | None = None

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.model.workload.runs import has_completed
-from formation.core.spec import VmPhase, VmRecord
+from formation.core.spec import VmPhase, VmRecord, VmSpec
 from formation.net.dns.index import Presence, targets_of
 from formation.vmm.eviction import shall_run
 
@@ -40,6 +40,14 @@ class Unmet:
     wait_s_max: float
 
 
+def dependencies_of(spec: VmSpec) -> tuple[Dependency, ...]:
+    """Return what a boot waits for. In maintenance, that is only the servers of the VM's shared volumes."""
+    if not spec.is_in_maintenance:
+        return spec.depends_on
+    servers = {mount.server for mount in (spec.guest.shared if spec.guest is not None else ())}
+    return tuple(dependency for dependency in spec.depends_on if dependency.name in servers)
+
+
 def find_unmet(
     record: VmRecord,
     vms: Sequence[VmRecord],
@@ -59,11 +67,11 @@ def find_unmet(
             by_name.setdefault(name, []).append(vm)
     is_first_boot = not (record.status.job.runs or has_ever_run(record, vms, has_run))
     unmet = []
-    for dependency in record.spec.depends_on:
+    for dependency in dependencies_of(record.spec):
         found = by_name.get(dependency.name, [])
         if any(_is_met(dependency.condition, vm, presence_of) for vm in found):
             continue
-        is_expected = any(map(shall_run, found))
+        is_expected = any(map(_is_expected, found))
         if dependency.is_required and is_first_boot:
             wait_s_max = math.inf
         elif dependency.is_required and is_expected:
@@ -84,6 +92,10 @@ def has_ever_run(record: VmRecord, vms: Iterable[VmRecord], has_run: Callable[[s
     return any(has_run(vm.vm_id) for vm in replicas)
 
 
+def _is_expected(vm: VmRecord) -> bool:
+    return shall_run(vm) and not vm.spec.is_in_maintenance
+
+
 def _is_met(condition: Condition, vm: VmRecord, presence_of: Callable[[VmRecord], Presence | None]) -> bool:
     if condition is Condition.STARTED and vm.status.exit_status is not None:
         return True
@@ -97,7 +109,7 @@ def _is_met(condition: Condition, vm: VmRecord, presence_of: Callable[[VmRecord]
 
 def _obstacle(found: Sequence[VmRecord], presence_of: Callable[[VmRecord], Presence | None]) -> str:
     """Return why these VMs are not about to meet a condition; empty if one of them may."""
-    expected = [vm for vm in found if shall_run(vm)]
+    expected = [vm for vm in found if _is_expected(vm)]
     if not found:
         return "it does not exist"
     if not expected:

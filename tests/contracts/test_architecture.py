@@ -63,7 +63,7 @@ OTHER_PURE = """
     client/trees/databases client/trees/merge client/trees/wire
     vmm/copies/keeping vmm/copies/objects/wire
     backup/target/history backup/target/location backup/target/pack node/backups/targets/settings
-    vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/lifecycle/transitions vmm/plan
+    vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/machine/verbs vmm/plan
     vmm/machine/restart vmm/machine/states vmm/machine/status vmm/machine/steps vmm/machine/transition
 """
 # The real clock imports `time` in one method. The others name `Random` only as the type of an argument.

@@ -153,11 +153,12 @@ def _service(name: str, vms: Sequence[Vm]) -> dict[str, Any]:
 def _vm(vm: Vm) -> dict[str, Any]:
     spec, phase, exit_status = vm["spec"], str(vm["phase"]), vm["status"].get("exit_status")
     state, health = shown_state(vm), ""
-    if spec.get("health") and phase in (*STARTING_PHASES, "running"):
+    has_service = spec.get("maintenance_generation", -1) != spec.get("generation")
+    if has_service and spec.get("health") and phase in (*STARTING_PHASES, "running"):
         is_unhealthy = state == "unhealthy" or (phase == "running" and vm["reason"] and not vm.get("serving"))
         health = "unhealthy" if is_unhealthy else "healthy" if phase == "running" else "starting"
         state = "unhealthy" if health == "unhealthy" else state
-    elif phase == "stopped" and spec.get("desired") == "running":
+    elif has_service and phase == "stopped" and spec.get("desired") == "running":
         state = "scheduled" if (spec.get("job") or {}).get("schedule") else "completed" if exit_status == 0 else phase
     return {
         "name": spec["name"],

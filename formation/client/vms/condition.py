@@ -19,7 +19,7 @@ def is_failing(phase: str, reason: str) -> bool:
 
 
 def shown_state(vm: Mapping[str, Any]) -> str:
-    """Return the phase to show for a VM's API record, or `starting`, `unhealthy` or `restarting` if that says more."""
+    """Return the phase to show for a VM's API record, or a word that says more, such as `unhealthy` or `maintenance`."""
     phase, reason = shown_phase(vm), vm.get("reason")
     if not reason or phase not in (*STARTING_PHASES, "running"):
         return phase
@@ -28,6 +28,8 @@ def shown_state(vm: Mapping[str, Any]) -> str:
 
     if (kind := parse_reason(reason)) is Reason.UNHEALTHY:
         return "unhealthy"
+    if kind is Reason.MAINTENANCE:
+        return "maintenance"
     if phase == "running":
         return phase
     return "starting" if kind is Reason.STARTING else "restarting" if is_failing(phase, reason) else phase

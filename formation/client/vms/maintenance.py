@@ -1,7 +1,7 @@
 """Boots a VM without its service, so that commands can reach its files.
 
 A VM in maintenance has all its mounts and its network. Its phase stays `booting`, so it gets no traffic and meets nobody's
-dependency. Any start, stop, restart or update ends the maintenance, and an unused guest powers itself off.
+dependency. Any start, stop, restart or update ends the maintenance, and its node stops a guest that nobody uses.
 """
 
 from __future__ import annotations

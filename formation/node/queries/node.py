@@ -342,9 +342,9 @@ class NodeQueries:
         shown["disks_on"] = record.placement.node_id if record.placement else parked_at(self.state.view, record)
         shown["owner_handle"] = self.handle_of(record.owner)
         shown["only_on_names"] = [self.node_name(node_id) for node_id in record.spec.only_on]
-        if record.spec.job is not None and record.spec.desired is Desired.RUNNING:
+        if record.spec.active_job is not None and record.spec.desired is Desired.RUNNING:
             now_ms = self.clock.now_ns() // NS_PER_MS
-            shown["next_tick_ms"] = upcoming_tick(record.spec.job, record.status.job, now_ms=now_ms) or 0
+            shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=now_ms) or 0
         shown["service"] = self._service(record)
         shown["copies"] = msgspec.to_builtins(self.copies(record))
         shown["use"] = msgspec.to_builtins(self.vmm.uses.of(record))

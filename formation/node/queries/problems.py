@@ -47,6 +47,8 @@ def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:
         text = f"{name} {state}" + (f": {reason}" if reason else "")
         return Problem(kind="service", text=text, hint=f"formation vm show {name}; formation logs {name}")
 
+    if vm.spec.is_in_maintenance and phase is VmPhase.STOPPED:
+        return replace(problem("is down"), hint=f"formation vm start {name}")
     if phase in (VmPhase.STOPPED, VmPhase.FAILED) and vm.status.generation >= vm.spec.generation and kind not in _DOWN_REASONS:
         is_done = phase is VmPhase.STOPPED and (has_completed(vm) or (kind is Reason.POWERED_OFF and not vm.status.exit_status))
         is_between_runs = vm.spec.job is not None and (phase is VmPhase.STOPPED or _last_failure(vm))
@@ -59,7 +61,7 @@ def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:
         return replace(problem("is failing"), delay_s=MINOR_DELAY_S, is_expected=True)
     if kind.is_failing:
         return problem("is failing")
-    if phase is VmPhase.RUNNING:
+    if phase is VmPhase.RUNNING or kind is Reason.MAINTENANCE:
         return None
     return replace(problem(f"is still {phase.value}"), delay_s=START_DELAY_S, is_expected=True)
 

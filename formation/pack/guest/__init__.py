@@ -39,6 +39,7 @@ unpacks later:
 | `/formation/vm/hostname_address` | per VM | the hostname's address in /etc/hosts, if it is the one on the mesh |
 | `/formation/vm/copied`, `/formation/copied/NAME` | per VM | the copied paths, and their private archives |
 | `/formation/vm/root` | per VM | the revisions of the upper layer to use and of the one to keep; see `choose_root` in `init` |
+| `/formation/vm/maintenance` | per VM | in maintenance, the service's command; `image/entrypoint` is then empty |
 | `/formation/vm/stop_timeout_s` | per VM | seconds between the stop signal and SIGKILL, if not the default |
 | `/formation/vm/{cpu_max,trims_cache}` | per VM | the service's CPU quota, as for a cgroup; whether `agent cache` runs |
 | `/formation/vm/{job,service_restart}` | per VM | a job's timeout in seconds, or 0; `on-failure` or `never` |
@@ -73,6 +74,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 
+import msgspec
+
 from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
 from formation.core.model.process import ProcessSpec
@@ -96,6 +99,8 @@ OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
 LIFT_CPU_LIMIT_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", "echo max >/run/formation/formation/cgroup/service/cpu.max")
 """Stops throttling the service. It fails if the service never was."""
+NO_ONE_OFF_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", 'for p in /run/formation/formation/runs/*; do [ ! -e "$p" ] || exit 1; done')
+"""Fails while a command of `agent run` is running."""
 AGENT_PORT_NAME = "org.formation.agent.0"
 # `quiet` and `cryptomgr.notests`: under emulation, each console line costs milliseconds and the cipher self-tests half a
 # second.
@@ -192,6 +197,8 @@ class VmGuestConfig:
     """Thousandths of a vCPU to which the service is throttled; 0: it is not."""
     trims_cache: bool = False
     """Whether the guest gives unused page cache back to its host."""
+    is_in_maintenance: bool = False
+    """Whether the guest boots without its service."""
     job: JobSpec | None = None
     service_restart: ServiceRestart = ServiceRestart.ALWAYS
     process: ProcessSpec | None = field(default=None, repr=False)
@@ -203,7 +210,12 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
     options = config.options or GuestOptions()
     config, copied_entries = _separate_copied(config, options)
     effective = apply_options(apply_process(image.config, config.process), options)
-    values = _image_values(effective, layer_count=len(image.layers)) | _vm_values(config)
+    values = _vm_values(config)
+    if config.is_in_maintenance:
+        # To every version of the runtime, the image then has no service and no port to wait for.
+        values |= {"vm/maintenance": encode_list(effective.entrypoint), "vm/expose": b""}
+        effective = msgspec.structs.replace(effective, entrypoint=())
+    values = _image_values(effective, layer_count=len(image.layers)) | values
     values |= option_values(options, mounts=[path for _, path, _ in (*config.volumes, *config.shares)], files=config.files)
     entries = [regular_file(f"formation/{name}", data, 0o600) for name, data in values.items()]
     entries += file_entries(config.files) + copied_entries

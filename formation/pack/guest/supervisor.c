@@ -249,7 +249,7 @@ int supervise(void) {
         dprintf(output, "formation: the image has no command, and none was given\n");
         finish(NOT_FOUND_STATUS, "");
     } else {
-        report("note no entrypoint");
+        report(access(in_home("vm/maintenance"), F_OK) ? "note no entrypoint" : "note in maintenance: the service is not started");
         start_probe();
     }
     spawn(AGENT, (char *[]){"agent", (char *)home, NULL}, 0);

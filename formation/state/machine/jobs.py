@@ -71,6 +71,8 @@ def _void_run(spec: VmSpec, job: JobStatus, number: int) -> str:
         return "the vm is not a job"
     if spec.desired is not Desired.RUNNING:
         return "the job is stopped"
+    if spec.is_in_maintenance:
+        return "the job is in maintenance"
     if job.open_run is not None:
         return f"run {job.open_run.number} of the job has not ended"
     return "" if number == job.next_number else f"the job's next run is {job.next_number}, not {number}"

@@ -12,7 +12,7 @@ from formation.net.service import NicLease
 from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.dependencies import Image
 from formation.vmm.hypervisor.hardware import Size, Volume
-from formation.vmm.hypervisor.interface import BootRequest
+from formation.vmm.hypervisor.interface import MAINTENANCE_MARK, BootRequest
 
 # A VM that has reserved this much gains more from fewer TLB misses than its node does from the last free pages.
 HUGE_PAGES_MEMORY_MIB_MIN = 2048
@@ -23,7 +23,8 @@ def boot_digest(spec: VmSpec) -> str:
     # Without overrides the digest is that of version 0.1.0, so an upgraded node restarts no guest.
     # Fields that version 0.1.0 left out, such as the secrets, change only together with the boot revision.
     overrides = (part for part in (spec.process, spec.guest, spec.job, spec.local_ports, spec.boot_revision) if part)
-    return sha256(encode((spec.image, sorted(spec.env.items()), spec.publish, *overrides))).hex()
+    digest = sha256(encode((spec.image, sorted(spec.env.items()), spec.publish, *overrides))).hex()
+    return MAINTENANCE_MARK + digest[len(MAINTENANCE_MARK) :] if spec.is_in_maintenance else digest
 
 
 def boot_request(
@@ -102,8 +103,9 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         shares=shares,
         cpu_limit_millis=spec.effective_sizing.cpu_limit_millis,
         trims_cache=spec.may_borrow_memory,
-        job=spec.job,
-        discards_root=spec.job is not None,
+        is_in_maintenance=spec.is_in_maintenance,
+        job=spec.active_job,
+        discards_root=spec.active_job is not None,
         service_restart=spec.guest.service_restart if spec.guest is not None else ServiceRestart.ALWAYS,
         process=private_process(spec.process, private),
     )

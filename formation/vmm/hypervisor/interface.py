@@ -45,6 +45,9 @@ KILL_DEADLINE_S = 15.0
 
 DISK_FULL_REASON = "its node's disk is full"
 
+MAINTENANCE_MARK = "m-"
+"""Starts the recipe of a guest that was booted without its service, so that adoption and migration keep that fact."""
+
 
 class PortLostError(HostError):
     """Another process took a published port between its reservation and the boot; reserve the ports again."""
@@ -609,3 +612,8 @@ class MissingHypervisor:
     async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
         """Raise `NotFoundError`."""
         raise NotFoundError(f"{vm_id} has no files on this node", hint="find its node with: formation vm list --all")
+
+
+def lacks_service(vm: BootedVm) -> bool:
+    """Whether a guest was booted in maintenance. Its VM's spec may already ask for something else."""
+    return vm.recipe.startswith(MAINTENANCE_MARK)

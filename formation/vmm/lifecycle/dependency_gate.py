@@ -20,7 +20,7 @@ from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.machine.status import Notice
 from formation.vmm.machine.steps import Step
 from formation.vmm.plan import Goal, next_step
-from formation.vmm.start_order import Unmet, find_unmet
+from formation.vmm.start_order import Unmet, dependencies_of, find_unmet
 
 log = structlog.get_logger(__name__)
 
@@ -34,7 +34,7 @@ NAMED_COUNT_MAX = 3
 
 def is_gated(record: VmRecord, step: Step) -> bool:
     """Whether a step must wait for a VM's dependencies. A job waits before it opens its run, which spends a tick."""
-    return bool(record.spec.depends_on) and step is (Step.BOOT if record.spec.job is None else Step.BEGIN_RUN)
+    return bool(dependencies_of(record.spec)) and step is (Step.BOOT if record.spec.active_job is None else Step.BEGIN_RUN)
 
 
 class DependencyGate:

@@ -41,6 +41,7 @@ from formation.vmm.start_order import has_ever_run
 # A state that has been in sync with a quorum for this long has caught up: a VM that it lacks does not exist.
 CAUGHT_UP_AFTER_S = 20.0
 GOAL_BY_DESIRED = {Desired.RUNNING: Goal.RUNNING, Desired.PAUSED: Goal.PAUSED, Desired.STOPPED: Goal.STOPPED}
+_ABOUT_GUEST = (Reason.STARTING, Reason.UNHEALTHY, Reason.STALLED, Reason.MAINTENANCE)
 _STATUS_BY_PHASE = {
     VmPhase.RUNNING: ReportedStatus.READY,
     VmPhase.PAUSED: ReportedStatus.PAUSED,
@@ -180,13 +181,13 @@ class VmObserver:
 
     def due_tick(self, record: VmRecord) -> int | None:
         """Return the tick for which a job should run now, 0 for a requested run, or None."""
-        if record.spec.job is None or record.spec.desired is not Desired.RUNNING:
+        if record.spec.active_job is None or record.spec.desired is not Desired.RUNNING:
             return None
         now_ms = self._clock.now_ns() // NS_PER_MS
-        return due_tick(record.spec.job, record.status.job, generation=record.spec.generation, now_ms=now_ms)
+        return due_tick(record.spec.active_job, record.status.job, generation=record.spec.generation, now_ms=now_ms)
 
     def _has_nothing_to_run(self, record: VmRecord) -> bool:
-        if record.spec.job is None or record.status.job.open_run is not None:
+        if record.spec.active_job is None or record.status.job.open_run is not None:
             return False
         return self.runtime(record.vm_id).live_vm is None and self.due_tick(record) is None
 
@@ -267,7 +268,7 @@ class VmObserver:
         is_down = reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED)
         is_serving = vm is not None and reported is ReportedStatus.READY and not runtime.is_asleep
         is_address_stale = is_serving and self._is_address_stale(vm_id, generation)
-        is_job = record is not None and record.spec.job is not None
+        is_job = record is not None and record.spec.active_job is not None
         is_run_open = record is not None and record.status.job.open_run is not None
         may_boot_run = record is not None and self._may_boot_run(record)
         if record is not None and is_job and is_down:
@@ -361,7 +362,7 @@ class VmObserver:
             return reported.reason
         shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         kind = parse_reason(shown.reason)
-        is_about_guest = kind.is_guest_report or kind in (Reason.STARTING, Reason.UNHEALTHY, Reason.STALLED)
+        is_about_guest = kind.is_guest_report or kind in _ABOUT_GUEST
         return shown.reason if is_about_guest and shown.generation == record.spec.generation else ""
 
     def _is_reason_stale(self, record: VmRecord) -> bool:
@@ -371,7 +372,7 @@ class VmObserver:
 
     def is_established(self, record: VmRecord) -> bool:
         """Whether a VM's restart policy applies: it is a service of an app, or it has run before, on any node."""
-        if record.spec.job is not None:
+        if record.spec.job is not None or record.spec.is_in_maintenance:
             return False
         # A new placement starts without a status, so its cause is the evidence.
         has_failed_over = record.placement is not None and bool(failover_source(record.placement))

@@ -27,7 +27,7 @@ from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.dependencies import Image
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import InUseError, SleepingVm, UnusableMemoryError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import status_fields
@@ -105,7 +105,7 @@ class Sleeper:
             if isinstance(vm, SleepingVm):
                 sleep.followed, sleep.reserved_percent = vm, self._reserved_percent
                 self._workers.spawn(self._await_traffic, vm)
-            elif record is not None and record.spec.sleep_after_s and vm.boot_ms is not None:
+            elif record is not None and record.spec.sleep_after_s and vm.boot_ms is not None and not lacks_service(vm):
                 sleep.followed = vm
                 self._workers.spawn(self._await_idle, vm)
         if record is not None and (vm is not None or record.status.is_asleep):
@@ -125,6 +125,7 @@ class Sleeper:
             yield
         finally:
             sleep.session_count -= 1
+            sleep.session_ended_s = trio.current_time()
             if sleep.meter is not None:
                 sleep.meter.touch()
 
@@ -135,7 +136,7 @@ class Sleeper:
             raise ConflictError(f"{name} cannot sleep: {why}", hint="formation vm stop")
         if isinstance(runtime.guest, Asleep) and not runtime.guest.must_wake:
             return
-        if record.spec.trial is None and self._is_settled(record.vm_id):
+        if record.spec.trial is None and not record.spec.is_in_maintenance and self._is_settled(record.vm_id):
             runtime.post(Signal.IDLE)
         if not _is_falling_asleep(runtime.guest):
             raise ConflictError(f"{name} can sleep only while it is running and ready", hint=f"formation vm wait {name}")

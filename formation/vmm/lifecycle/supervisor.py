@@ -19,12 +19,13 @@ from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.health_monitor import watch_health
 from formation.vmm.lifecycle.ipv4_monitor import watch_ipv4
 from formation.vmm.lifecycle.jobs import JobRunner
+from formation.vmm.lifecycle.maintenance import watch_use
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.problem_monitor import watch_problems
 from formation.vmm.machine.restart import Cause
@@ -129,7 +130,7 @@ class ProcessSupervisor:
     async def remember(self, record: VmRecord) -> None:
         """Store what a health check and a trial must know about a guest after a node restart. Raises `HostError`."""
         guest, catalog = self._observer.runtime(record.vm_id).guest, self._observer.retention.catalog
-        if not isinstance(guest, Running):
+        if not isinstance(guest, Running) or lacks_service(guest.vm):
             return
         entry = catalog.get(record.vm_id)
         if guest.service.has_passed:
@@ -140,7 +141,7 @@ class ProcessSupervisor:
 
     def _find_missed_end(self, record: VmRecord) -> End | None:
         """Return how a guest ended while the node was down, if the restart policy applies to that."""
-        if record.spec.desired is Desired.STOPPED or record.spec.job is not None:
+        if record.spec.desired is Desired.STOPPED or record.spec.active_job is not None:
             return None
         if record.placement is None or record.placement.node_id != self._node_id:
             return None
@@ -187,7 +188,9 @@ class ProcessSupervisor:
             self._context.post(vm, ProblemChanged(vm.agent.problem or ""))
             self._context.post(vm, Signal.READY)
         nursery.start_soon(partial(watch_ipv4, vm, self._state, is_on_mesh=partial(self._is_on_mesh, vm.vm_id)))
-        if (record := self._state.view.vm(vm.vm_id)) is not None:
+        if lacks_service(vm):
+            await watch_use(self._context, vm)
+        elif (record := self._state.view.vm(vm.vm_id)) is not None:
             await watch_health(self._context, vm, record.spec, partial(self._find_secrets, record))
 
     def _is_on_mesh(self, vm_id: str) -> bool:

@@ -25,7 +25,7 @@ from formation.net.rotation.announcer import Announcer
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.health import Health
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.port_check import accepts_connections
 from formation.vmm.machine.states import Failing, Present
@@ -102,8 +102,9 @@ class TrafficGate:
         guest = self._guest(vm_id)
         # As in Compose, a service that keeps ending or has not opened its port has started all the same.
         has_started = guest is not None and (guest.vm.boot_ms is not None or bool(guest.vm.agent.problem))
-        self._announcer.set_started(vm_id, guest is not None and has_started and not guest.vm.is_paused)
-        self._announcer.set_serving(vm_id, guest is not None and self._is_serving(guest, self._runtimes[vm_id]))
+        may_serve = guest is not None and not (guest.vm.is_paused or lacks_service(guest.vm))
+        self._announcer.set_started(vm_id, has_started and may_serve)
+        self._announcer.set_serving(vm_id, guest is not None and may_serve and self._is_serving(guest, self._runtimes[vm_id]))
         if guest is not None and guest.vm.is_paused:
             if guest.record.spec.desired is Desired.PAUSED:
                 self._announcer.begin_drain(vm_id, has_successor=False)
@@ -196,13 +197,7 @@ class TrafficGate:
 
     def _is_serving(self, guest: _Guest, runtime: RuntimeState) -> bool:
         vm, state = guest.vm, runtime.guest
-        if (
-            not isinstance(state, Present)
-            or isinstance(state, Failing)
-            or vm.boot_ms is None
-            or vm.is_paused
-            or vm.stall_reason
-        ):
+        if not isinstance(state, Present) or isinstance(state, Failing) or vm.boot_ms is None or vm.stall_reason:
             return False
         if guest.record.spec.health is not None:
             return state.service.health is Health.HEALTHY and guest.record.spec.job is None

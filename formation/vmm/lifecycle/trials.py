@@ -68,7 +68,8 @@ class Trials:
         record = self._state.view.vm(vm_id)
         if record is None or record.spec.trial is None or record.spec.desired is not Desired.RUNNING:
             return None
-        return (record, record.spec.trial) if record.placement and record.placement.node_id == self._node_id else None
+        is_here = record.placement is not None and record.placement.node_id == self._node_id
+        return (record, record.spec.trial) if is_here and not record.spec.is_in_maintenance else None
 
     async def _follow(self, vm_id: str) -> None:
         if vm_id in self._following:

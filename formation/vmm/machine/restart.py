@@ -28,6 +28,8 @@ class Cause(Enum):
     """The guest has applied the owner's policy for the service, which the VM's policy must not undo."""
     INVALID_REQUEST = auto()
     """The owner has named disks that the VM cannot have, so only another request can help."""
+    UNUSED = auto()
+    """The guest was in maintenance, and nobody ran a command in it."""
 
 
 def decide_restart(policy: Restart, cause: Cause, *, has_worked: bool, attempts: int) -> float | None:

@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
-from formation.core.model.workload.reasons import STALLED, Reason, parse_reason
+from formation.core.model.workload.reasons import IN_MAINTENANCE, STALLED, Reason, parse_reason
 from formation.core.spec import VmPhase, VmSpec, VmStatus
 from formation.vmm.guest.health import Health
+from formation.vmm.hypervisor.interface import lacks_service
 from formation.vmm.machine.states import Booting, Present, Service
 
 
@@ -32,6 +33,8 @@ class Status(NamedTuple):
 def derive_status(guest: Present, notices: Mapping[Notice, str]) -> Status:
     """Return the status. The most serious part of its reason comes first, because `parse_reason` reads only that."""
     service, stall = guest.service, guest.vm.stall_reason
+    if lacks_service(guest.vm):
+        return Status(VmPhase.BOOTING, STALLED + stall if stall else "" if isinstance(guest, Booting) else IN_MAINTENANCE)
     # A crash explains a failing check, and a closed port does not.
     is_crashing = parse_reason(service.problem).is_failing
     troubles = (service.problem, service.check_error) if is_crashing else (service.check_error, service.problem)
@@ -49,7 +52,8 @@ def is_retrying(status: VmStatus) -> bool:
 
 def new_service(spec: VmSpec) -> Service:
     """Return the state of a service that has just been booted. A job's check is not run."""
-    return Service() if spec.health is None or spec.job is not None else Service(health=Health.STARTING)
+    is_checked = spec.health is not None and spec.job is None and not spec.is_in_maintenance
+    return Service(health=Health.STARTING) if is_checked else Service()
 
 
 def adopted_service(spec: VmSpec, reason: str, *, was_up: bool, has_passed: bool) -> Service:

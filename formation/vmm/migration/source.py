@@ -274,7 +274,7 @@ class Migration:
         """Return the status during a migration. It tells the target whether the service has been healthy in this boot."""
         shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         trace_id, generation = record.trace_id, record.spec.generation
-        if record.spec.health is not None and shown.phase is not VmPhase.RUNNING:
+        if (record.spec.health is not None or record.spec.is_in_maintenance) and shown.phase is not VmPhase.RUNNING:
             return VmBooted(trace_id=trace_id, generation=generation, reason=shown.reason)
         return VmMoving(trace_id=trace_id, generation=generation, reason=MOVING_TO + to.name, to_node=to.node_id)
 

@@ -67,11 +67,11 @@ class Restarts:
     async def _apply_policy(self, record: VmRecord, end: End) -> None:
         spec, runtime, has_worked = record.spec, self._observer.runtime(record.vm_id), self._observer.is_established(record)
         reason = end.reason if end.exit_status is None else describe_result(RunOutcome.EXITED, end.exit_status, end.reason)
-        if end.cause is not Cause.SERVICE_EXITED:
+        if end.cause not in (Cause.SERVICE_EXITED, Cause.UNUSED):
             log.warning("vm.ended_unasked", vm_id=record.vm_id, reason=reason)
         pause_s = decide_restart(spec.restart, end.cause, has_worked=has_worked, attempts=runtime.backoff.restart_count)
         if pause_s is None or spec.desired is not Desired.RUNNING:
-            is_clean = end.exit_status == 0 or (end.cause is Cause.POWERED_OFF and has_worked)
+            is_clean = end.exit_status == 0 or end.cause is Cause.UNUSED or (end.cause is Cause.POWERED_OFF and has_worked)
             runtime.fail(reason, generation=spec.generation, is_clean=is_clean)
             return
         runtime.backoff.restart_count += 1

@@ -143,7 +143,7 @@ class StepRunner:
                 await self.jobs.begin(record)
             case Step.END_RUN:
                 await self.jobs.end(record)
-            case Step.FAIL if record.spec.job is not None:
+            case Step.FAIL if record.spec.active_job is not None:
                 await self.jobs.fail(record)
             case Step.ADMIT:
                 await self._admit(record)
@@ -205,7 +205,7 @@ class StepRunner:
             self._context.reporter.report_granted(record)
             return
         reason = f"its node has no room to start it: {shortfall}"
-        if record.spec.job is not None:
+        if record.spec.active_job is not None:
             await self.jobs.reject(record, reason)
         elif record.status.has is None and self._context.observer.is_retried(record):
             # The VM is new on this node, as after a failover, so this is not the rejection of an owner's start.

@@ -85,7 +85,8 @@ class Stopper:
         # The guest keeps its exit status until that is recorded, unless it may no longer run here.
         if self._observer.goal(vm_id) not in (Goal.ELSEWHERE, Goal.UNPLACED, Goal.LAPSED):
             await self._jobs.report_exit(guest.vm, guest.end)
-        if not guest.vm.is_paused and (guest.end.cause is Cause.UNHEALTHY or guest.vm.agent.service_exit is not None):
+        is_responding = guest.end.cause in (Cause.UNHEALTHY, Cause.UNUSED) or guest.vm.agent.service_exit is not None
+        if is_responding and not guest.vm.is_paused:
             await self.shut_down(vm_id)
         else:
             await self.end(vm_id, ask_guest=False)

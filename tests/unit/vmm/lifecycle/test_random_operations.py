@@ -22,7 +22,7 @@ from formation.core.spec import Desired, Resources, VmPhase, VmRecord, VolumeSpe
 from formation.state.machine.vm_changes import changed_spec
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Size
-from formation.vmm.lifecycle.transitions import LEGAL, Verb
+from formation.vmm.machine.verbs import LEGAL, Verb
 from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import NODES, Cluster, Wire, open_cluster
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record

@@ -12,6 +12,7 @@ from formation.vmm.machine.transition import Exited, Failed, HealthChanged, Prob
 class Process(NamedTuple):
     boot_ms: int | None
     stall_reason: str = ""
+    recipe: str = ""
 
 
 EVENTS = (

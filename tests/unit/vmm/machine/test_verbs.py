@@ -6,7 +6,7 @@ import pytest
 
 from formation.core.errors import ConflictError
 from formation.core.spec import VmPhase
-from formation.vmm.lifecycle.transitions import LEGAL, Verb, check_verb
+from formation.vmm.machine.verbs import LEGAL, Verb, check_verb
 
 
 @pytest.mark.parametrize(("verb", "phase"), list(itertools.product(Verb, VmPhase)))
