@@ -107,6 +107,7 @@ class Apps:
     restart = _awaited(apps.Apps.restart)
     pull = _awaited(apps.Apps.pull)
     build = _awaited(apps.Apps.build)
+    outdated = _awaited(apps.Apps.outdated)
     backup = _awaited(apps.Apps.backup)
     list_backups = _awaited(apps.Apps.list_backups)
     plan_restore = _awaited(apps.Apps.plan_restore)

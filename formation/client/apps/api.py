@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from formation.client.apps.progress import OnProgress
     from formation.client.apps.proposal import AppPlan
     from formation.client.apps.removal import Removal
+    from formation.client.apps.services.outdated import TagStatus
     from formation.client.apps.session import Session
     from formation.client.apps.urls import Endpoint
     from formation.client.backups import files
@@ -318,6 +319,12 @@ class Apps:
 
         session, report = self._session(app.name), Reporter(on_progress)
         return build_images(session, self._images, app, services, report, args=args or {}, no_cache=no_cache, pull=pull)
+
+    def outdated(self, name: str = "") -> tuple[TagStatus, ...]:
+        """Ask the registries whether the tags of an app's images, or of all apps', have moved. Nothing is downloaded."""
+        from formation.client.apps.services.outdated import tag_statuses
+
+        return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
 
     def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[dict[str, Any], ...]:
         """Back up an app to all targets, and return a row for each. Without a target, the backup stays in the cluster.

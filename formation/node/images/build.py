@@ -14,7 +14,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.registry_login import LOGIN_SIZE_MAX_BYTES, RegistryLogin, parse_login
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event import ImageBuilt, ImageHeld
-from formation.core.ids import NodeId, check_label
+from formation.core.ids import NodeId, check_digest, check_label
 from formation.core.model.images.origin import is_own, origin_of, origin_text
 from formation.core.units import format_duration, format_size
 from formation.node.http.route import JSON_LINES, ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine
@@ -26,6 +26,7 @@ from formation.node.queries.node import NodeQueries
 from formation.node.submit import IntentSubmitter
 from formation.pack.builder.image import BuildProgress
 from formation.pack.manifest import ImageManifest
+from formation.pack.oci.origins import ImageOrigins
 from formation.pack.reference import BaseReference, parse_base
 from formation.pack.service import FORMFILE_NAME, PackService
 
@@ -45,6 +46,12 @@ class ImageBuildApi:
         self._images = ImageQueries(reads)
         self._contexts = ContextStore(reads.settings.data_dir, pack.caches)
         self._builds = trio.CapacityLimiter(1)
+        settings = reads.settings
+        self._origins = ImageOrigins(
+            settings.data_dir / "images" / "origins", cache_dir=settings.cache_dir, mirrors=settings.registry_mirrors
+        )
+        # Each comparison starts a process.
+        self._comparisons = trio.CapacityLimiter(2)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. A client calls `context`, then `files`, then `build`."""
@@ -73,6 +80,9 @@ class ImageBuildApi:
                 takes_stream=True,
                 query=("reference", "context", "name"),
                 answer=JSON_LINES,
+            ),
+            ApiRoute(
+                "POST", "/v1/images/compare", self.compare, takes_stream=True, query=("reference", "image"), answer=JSON_LINES
             ),
             ApiRoute("GET", "/v1/exports/{ref:path}", self.export_image, query=("account",), answer="application/x-tar"),
         )
@@ -155,9 +165,27 @@ class ImageBuildApi:
                         reference, context_dir=context, name=name, login=login, progress=on_progress
                     ),
                 )
+                if found.was_container:
+                    await self._origins.remember(reference, found.digest)
             image = await announce_image(self._reads, self._submitter, found.digest, found.manifest)
             metadata = [{"built_by": each.built_by, "signed_by": each.signed_by} for each in found.provenance]
             await send({"image": image, "provenance": metadata, "was_container": found.was_container})
+
+        return Job(job)
+
+    async def compare(self, request: RouteRequest) -> RouteResponse:
+        """Ask a registry, with any login in the body, whether a tag still means an image that this node has imported."""
+        reference, image = parse_base(request.query.get("reference", "")), check_digest(request.query.get("image", ""))
+        if reference.kind != "registry" or reference.digest:
+            raise UsageError(f"{reference} is not a registry's tag", hint="write oci:HOST/PATH:TAG")
+
+        async def job(send: SendLine) -> None:
+            async def work(_: object) -> bool:
+                async with self._comparisons:
+                    return await self._origins.has_moved(reference, image, login=login)
+
+            login = await read_login(request)
+            await send({"result": {"has_moved": await self._with_steps(send, work)}})
 
         return Job(job)
 

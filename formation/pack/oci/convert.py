@@ -171,6 +171,20 @@ async def is_converted(reference: BaseReference, *, cache_dir: Path, registry: R
     return False
 
 
+async def registry_digests(reference: BaseReference, *, cache_dir: Path) -> list[str]:
+    """Return the digests that lead to the image which a tag last named: its manifest's, and those of its indexes."""
+    directory = cache_dir / "oci"
+    if (last := await _find_last(reference, directory)) is None:
+        return []
+    target = _converted_directory(directory, last.digest)
+
+    def aliases() -> list[Path]:
+        links = (path for path in target.parent.iterdir() if path.is_symlink() and path.readlink().name == target.name)
+        return sorted(links, key=lambda path: -path.lstat().st_mtime)
+
+    return [last.digest, *(f"sha256:{path.name.partition('-')[0]}" for path in await trio.to_thread.run_sync(aliases))]
+
+
 async def _find_cached(reference: BaseReference, directory: Path, registry: RegistryWorker, report: Report) -> OciBase | None:
     """Find an image by its digest, or by the digest that its tag has now.
 

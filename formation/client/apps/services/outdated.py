@@ -1,0 +1,57 @@
+"""Asks the registries whether the tags of an app's images have moved since they were pulled."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from formation.client.images.login import login_body
+from formation.client.images.names import docker_reference
+from formation.client.images.session import ImageSession, ignore_line
+from formation.core.app import AppRecord, Outcome, release_in_use
+from formation.core.errors import FormationError, UsageError
+
+Status = Literal["current", "moved", "unknown"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TagStatus:
+    """Whether the tag of a service's image still means the image that it runs."""
+
+    app: str
+    service: str
+    image: str
+    """As in the Compose file."""
+    status: Status
+    reason: str = ""
+    """Why the status is unknown."""
+
+
+def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
+    """Return a row for each service whose image was pulled by tag. An app that is down has none."""
+    release = release_in_use(app.releases)
+    names = {image["digest"]: image["name"] for image in images.api.rows("/v1/images", "images")}
+    rows, answers = [], dict[tuple[str, str], tuple[Status, str]]()
+    for service in release.services if release.outcome is not Outcome.REMOVED else ():
+        written, digest = service.spec.image_name, service.base_image or service.spec.image
+        try:
+            reference = docker_reference(written)
+        except UsageError:
+            continue
+        # A pull gives the image a name that no build has.
+        if reference.digest or names.get(digest, reference.image_name) != reference.image_name:
+            continue
+        key = f"oci:{reference}", digest
+        status, reason = answers[key] = answers.get(key) or _ask(images, *key)
+        rows.append(TagStatus(app=app.name, service=service.name, image=written, status=status, reason=reason))
+    return tuple(rows)
+
+
+def _ask(images: ImageSession, reference: str, digest: str) -> tuple[Status, str]:
+    try:
+        for line in images.stream("compare", {"reference": reference, "image": digest}, login_body(reference, ignore_line)):
+            if "result" in line:
+                return "moved" if line["result"]["has_moved"] else "current", ""
+    except FormationError as exc:
+        return "unknown", f"{exc.message}; {exc.hint}".removesuffix("; ")
+    return "unknown", "the node gave no result"
