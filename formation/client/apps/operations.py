@@ -15,6 +15,7 @@ from formation.client.apps.orphans import orphan_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.reachability import unreachable_services
 from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Plan, Target
 from formation.client.apps.progress import OnProgress, Reporter
@@ -125,6 +126,8 @@ def apply_plan(
     dataclasses.replace(shown, plan=plan).check()
     if unseen := set(plan.losses) - set(shown.plan.losses):
         raise ConflictError(f"the plan would now also delete {min(unseen)}; nothing was changed", hint="run the command again")
+    for service, message in unreachable_services(shown.definition, target.services) if shown.definition else ():
+        report("warning", service, message)
     is_release = targets.needs_release(target, plan, observed)
     if shown.sources is not None and (is_release or plan.steps):
         for source in shown.sources.by_service.values():
