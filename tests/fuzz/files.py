@@ -19,6 +19,8 @@ from trio.testing import MemoryReceiveStream, MemorySendStream
 
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.client.backups.files import VerifiedFile
+from formation.compose.app import load_app
+from formation.compose.load.model import ComposeError
 from formation.core.codec import encode_plain
 from formation.core.errors import ConflictError, DeniedError, HostError, UnavailableError, UsageError
 from formation.core.files.ignore import parse_ignored
@@ -64,6 +66,36 @@ def _take_formfile(data: bytes) -> None:
     text = decode_formfile(data, path="Formfile")
     parse_formfile(text, path="Formfile")
     format_formfile(text, path="Formfile")
+
+
+_COMPOSE_FILES = {
+    "compose.yaml": b"""\
+x-a: &a {image: a, env_file: .env, expose: [1-3/udp], network_mode: host}
+services:
+  a: {<<: [*a], command: "a ${A:-$B} 'b'", extra_hosts: [a=::1], mem_limit: 1g, stop_grace_period: 1m2s}
+  b:
+    extends: a
+    ports: [80-82:80-82]
+    environment: {A: 2024-01-15, B: 1e7}
+    healthcheck:
+      test: |
+
+        a
+    user: a
+      \tb
+""",
+    ".env": b"# caf\xe9\nexport B=b # c\nA=\"a\\n${B:+$B}\"\nC='c'\nD\n",
+}
+
+
+def _take_compose(name: str) -> Take:
+    def take(data: bytes) -> None:
+        with TemporaryDirectory() as directory:
+            for each, content in (_COMPOSE_FILES | {name: data}).items():
+                Path(directory, each).write_bytes(content)
+            load_app(directory=Path(directory), name="a", environ={})
+
+    return take
 
 
 def _with_checksums(data: bytes) -> bytes:
@@ -220,6 +252,8 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         refusing(lambda data: parse_ignored(data, path="x").hides("a/b/c.log", is_folder=True), UsageError),
         (b"# a\n*.log\n!/a/**/[b-c]?\nbuild/\n",),
     ),
+    "Compose file": (refusing(_take_compose("compose.yaml"), ComposeError), (_COMPOSE_FILES["compose.yaml"],)),
+    "Compose env file": (refusing(_take_compose(".env"), ComposeError), (_COMPOSE_FILES[".env"],)),
     "base's name": (
         refusing(lambda data: parse_base(data.decode(errors="replace")), UsageError),
         (b"debian:bookworm", f"oci:a.example:5000/b/c@{_DIGEST}".encode(), b"image:web"),

@@ -57,8 +57,11 @@ class Assembler:
                 entries = dict(document.entries)
                 included = self._include(entries.pop("include", None), variables, (*chain, path))
                 own = self._extend_all(document.with_value(entries), included, path, variables)
-                model = settle(merge(model, merge(included, own)))
+                model = settle(self._merge(model, merge(included, own)))
         return add_build_defaults(resolve_variables(model, variables), directory)
+
+    def _merge(self, base: Node, override: Node) -> Node:
+        return self.report.spend_on(merge(base, override), has_text=False)
 
     def _convert(self, path: Path, directory: Path, variables: Mapping[str, str], named_at: Location | None) -> list[Node]:
         self._load_count += 1
@@ -68,7 +71,7 @@ class Assembler:
         converted = []
         for document in self.documents(path, named_at):
             known_count = len(self.report.errors)
-            interpolated = interpolate(document, variables, self.report)
+            interpolated = interpolate(self.report.spend_on(document), variables, self.report)
             # A value that could not be interpolated would cause a second, misleading error.
             if len(self.report.errors) == known_count:
                 converted.append(scope.convert(DOCUMENT, interpolated))
@@ -88,6 +91,7 @@ class Assembler:
             env_files = [Path(path) for path in item.value_at("env_file", default=())] or default_env_files(
                 directory, variables
             )
+            self.report.spend(item.location, count=len(variables))
             inner = read_variables(env_files, variables, self.report, named_at=item.location)
             loaded = self.load(paths, directory, inner, chain, item.location)
             self._warn_of_conflicts(model, loaded)
@@ -95,15 +99,16 @@ class Assembler:
                 if key not in (*SECTIONS, "name", "version") and (key == "x-formation" or not key.startswith("x-")):
                     self.report.warn(each.location, f"{key} has no effect in an included file")
             # Of two included definitions, Compose lets the earlier one override the later.
-            model = settle(
-                merge(loaded.with_value({key: each for key, each in loaded.entries.items() if key in SECTIONS}), model)
-            )
-        return model
+            model = merge(loaded.with_value({key: each for key, each in loaded.entries.items() if key in SECTIONS}), model)
+            self.report.spend(item.location, count=sum(len(section.entries) for section in model.entries.values()))
+        return settle(model)
 
     def _warn_of_conflicts(self, model: Node, loaded: Node) -> None:
         for section in SECTIONS:
             for name, each in loaded.entries.get(section, model.with_value({})).entries.items():
-                if (other := model.get(section, name)) is not None and other.plain() != each.plain():
+                if (other := model.get(section, name)) is None:
+                    continue
+                if settle(self.report.spend_on(other), (section, name)).plain() != each.plain():
                     self.report.warn(each.location, f"{section}.{name} is also defined at {other.location}; the two are merged")
 
     def _extend_all(self, document: Node, included: Node, path: Path, variables: Mapping[str, str]) -> Node:
@@ -132,12 +137,13 @@ class Assembler:
         if other not in files:
             model = Node({}, extends.location)
             for document in self._convert(other, other.parent, variables, extends.location):
-                model = merge(model, document)
+                model = self._merge(model, document)
             files[other] = model.entries.get("services", model.with_value({})).entries
         if base not in files[other] or files[other][base].tag == "!reset":
             raise self.report.fatal(
                 extends.location, f"services.{name} extends {base[:80]!r}, which {other.name} does not define"
             )
         inherited = self._extend(files, variables, (*chain, (other, base)))
+        self.report.spend_on(inherited, has_text=False)
         merged = merge(settle(inherited, ("services", name)), replace(own, tag=""), ("services", name))
         return replace(merged, location=service.location, tag=service.tag)

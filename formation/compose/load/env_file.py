@@ -5,11 +5,10 @@ from __future__ import annotations
 import re
 from collections import ChainMap
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 
 from formation.compose.definition import Location
-from formation.compose.load.interpolation import RESULT_SIZE_MAX_BYTES, substitute
+from formation.compose.load.interpolation import expand
 from formation.compose.load.model import InvalidValueError, Node, Report
 from formation.core.errors import UsageError
 from formation.core.files.user_file import read_user_text
@@ -17,6 +16,8 @@ from formation.core.units import MIB
 
 FILE_SIZE_MAX_BYTES = 1 * MIB
 
+_NOT_UTF8, _NOT_UTF8_HINT = "the line is not UTF-8 text", "save the file as UTF-8"
+_UNDECODED = re.compile("[\udc80-\udcff]")
 _BLANK = re.compile(r"(?:\s++|#[^\n]*+)*+")
 _KEY = re.compile(r"(?:export[ \t]++)?(?P<name>[\w.\[\]-]*+)[^\S\n]*+(?:(?P<assigns>[=:])[^\S\n]*+|(?=\n)|\Z)")
 _QUOTED = {quote: re.compile(rf"{quote}((?:[^\\{quote}]|\\.)*+){quote}", re.DOTALL) for quote in "'\""}
@@ -36,10 +37,12 @@ def read_env_file(
     """Return a file's variables. In its values, `variables` take precedence over earlier lines, and those over `earlier`."""
     try:
         hint = "create the file, even an empty one, or correct its path"
-        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint)
+        # A comment may be in any encoding.
+        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint, errors="surrogateescape")
     except UsageError as exc:
         report.error(named_at, exc.message, exc.hint)
         return {}
+    report.spend(named_at, count=1 + len(earlier) + text.count("\n") + text.count("\\"), size_bytes=len(text))
     return _parse_raw(text, path, variables, report) if is_raw else _parse(text, path, variables, earlier, report)
 
 
@@ -47,28 +50,32 @@ def _parse(text: str, path: Path, variables: Mapping[str, str], earlier: Mapping
     """Parse `NAME=value` lines, with quotes, comments and interpolation. A name alone takes its value from `variables`."""
     nodes: dict[str, Node] = {}
     own = dict(earlier)
-    known = ChainMap(dict(variables), own)
-    position, counted, line, size = 0, 0, 1, 0
+    known = ChainMap(variables, own)  # type: ignore[arg-type]
+    position, counted, line = 0, 0, 1
     while (blank := _BLANK.match(text, position)) and (position := blank.end()) < len(text):
         line, counted = line + text.count("\n", counted, position), position
         location = Location(path, line)
         key = _KEY.match(text, position)
         try:
             if key is None:
+                _check_encoding(text[position:].partition("\n")[0])
                 raise InvalidValueError("the line is not NAME=value", hint="a name has only letters, digits and _.-")
             value, position = known.get(key["name"]), key.end()
             if key["assigns"]:
                 template, position = _template(text, position)
-                value = substitute(template, known, partial(report.unset, location, template=template))
-            size += len(value or "")
-            if size > FILE_SIZE_MAX_BYTES + RESULT_SIZE_MAX_BYTES:
-                raise InvalidValueError("the file is too large after interpolation")
+                _check_encoding(template)
+                value = expand(template, known, report, location)
         except InvalidValueError as exc:
             report.error(location, exc.message, exc.hint)
             break
         if value is not None and key["name"]:
             own[key["name"]], nodes[key["name"]] = value, Node(value, location)
     return nodes
+
+
+def _check_encoding(text: str) -> None:
+    if _UNDECODED.search(text):
+        raise InvalidValueError(_NOT_UTF8, hint=_NOT_UTF8_HINT)
 
 
 def _template(text: str, start: int) -> tuple[str, int]:
@@ -100,7 +107,9 @@ def _parse_raw(text: str, path: Path, variables: Mapping[str, str], report: Repo
         name, assigns, value = line.lstrip().partition("=")
         if name.startswith("#") or not (name or assigns):
             continue
-        if not name or re.search(r"\s", name):
+        if _UNDECODED.search(line):
+            report.error(Location(path, number), _NOT_UTF8, _NOT_UTF8_HINT)
+        elif not name or re.search(r"\s", name):
             report.error(Location(path, number), "the line is not NAME=value")
         elif assigns or name in variables:
             nodes[name] = Node(value if assigns else variables[name], Location(path, number))

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from formation.compose.definition import Location
 from formation.compose.load.model import InvalidValueError, Node, Report
 from formation.core.units import MIB
 
@@ -23,6 +24,14 @@ _ESCAPE_HINT = "write ${NAME} or ${NAME:-default}, or $$ for a literal $"
 def names_variable(text: str) -> bool:
     """Whether interpolation would look a variable up."""
     return any(not found["escaped"] for found in _START.finditer(text))
+
+
+def expand(text: str, variables: Mapping[str, str], report: Report, location: Location) -> str:
+    """Substitute as `substitute` does, within the report's budget and with its warnings."""
+    report.spend(location, count=text.count("$") + text.count("{"))
+    value = substitute(text, variables, lambda name: report.unset(location, name, text))
+    report.spend(location, size_bytes=len(value))
+    return value
 
 
 def substitute(text: str, variables: Mapping[str, str], on_unset: Callable[[str], None], depth: int = 0) -> str:
@@ -88,7 +97,7 @@ def interpolate(node: Node, variables: Mapping[str, str], report: Report) -> Nod
     if not isinstance(node.value, str) or "$" not in node.value:
         return node
     try:
-        value = substitute(node.value, variables, lambda name: report.unset(node.location, name, node.value))
+        value = expand(node.value, variables, report, node.location)
     except InvalidValueError as exc:
         report.error(node.location, exc.message, exc.hint)
         return node

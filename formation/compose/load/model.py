@@ -37,9 +37,16 @@ from typing import Any
 
 from formation.compose.definition import Finding, Location
 from formation.core.errors import UsageError
+from formation.core.units import MIB
 
 # More errors than fit on a screen do not help anyone.
 SHOWN_ERROR_COUNT_MAX = 20
+# The search for the key that was meant takes a millisecond for each error.
+ERROR_COUNT_MAX = 500
+# The budget of a whole project. Each step that multiplies its input spends from it: aliases, variables, ranges, merges and
+# each use of a file. The largest public projects have 100 KB and 10,000 values, which they spend about five times.
+VALUE_COUNT_MAX = 400_000
+TEXT_SIZE_MAX_BYTES = 16 * MIB
 
 RESOURCE_SECTIONS = ("networks", "volumes", "secrets", "configs")
 SECTIONS = ("services", *RESOURCE_SECTIONS)
@@ -56,7 +63,7 @@ class Node:
     template: str | None = field(default=None, repr=False)
     """The text before interpolation, if it named a variable. Of a bind mount's source, only that part of the text."""
     written: str = field(default="", repr=False)
-    """Of a path: the text before it was made absolute. Of a number or boolean: its spelling."""
+    """Of a path: the text before it was made absolute. Of an unquoted number, boolean or date: its spelling."""
     tag: str = ""
     """`!reset` or `!override`, until the files are merged."""
     is_default: bool = False
@@ -159,21 +166,45 @@ class InvalidValueError(ValueError):
 
 @dataclass(slots=True)
 class Report:
-    """Collects findings, so that one run shows all of them."""
+    """Collects findings, so that one run shows all of them, and ends a run that exceeds its budget."""
 
     errors: list[Finding] = field(default_factory=list)
     warnings: list[Finding] = field(default_factory=list)
+    _value_count: int = 0
+    _text_size_bytes: int = 0
+
+    def spend(self, location: Location, *, count: int = 1, size_bytes: int = 0) -> None:
+        """Account for values and text that are made or read. Raises `ComposeError` once the budget is used up."""
+        self._value_count += count
+        self._text_size_bytes += size_bytes
+        if self._value_count > VALUE_COUNT_MAX or self._text_size_bytes > TEXT_SIZE_MAX_BYTES:
+            limit = f"{VALUE_COUNT_MAX} values" if self._value_count > VALUE_COUNT_MAX else f"{TEXT_SIZE_MAX_BYTES // MIB} MiB"
+            hint = "look for aliases, variables, port ranges, includes or extends that repeat each other"
+            raise self.fatal(location, f"the project is too large: expanding it takes more than {limit}", hint)
+
+    def spend_on(self, node: Node, *, has_text: bool = True) -> Node:
+        """Account for a value and all below it, and return it. A step that shares its input's text passes `has_text=False`."""
+        self.spend(node.location, size_bytes=len(node.value) if has_text and isinstance(node.value, str) else 0)
+        if isinstance(node.value, dict):
+            self.spend(node.location, count=0, size_bytes=sum(map(len, node.value)))
+        for each in node.value.values() if isinstance(node.value, dict) else node.elements:
+            self.spend_on(each, has_text=has_text)
+        return node
 
     def error(self, location: Location, message: str, hint: str = "") -> None:
-        """Record an error."""
+        """Record an error. Raises `ComposeError` if there are too many to go on."""
         self.errors.append(Finding(location, message, hint))
+        if len(self.errors) >= ERROR_COUNT_MAX:
+            self.raise_errors()
 
     def warn(self, location: Location, message: str, hint: str = "") -> None:
         """Record a warning."""
+        self.spend(location, size_bytes=len(message))
         self.warnings.append(Finding(location, message, hint))
 
     def unset(self, location: Location, name: str, template: str) -> None:
         """Warn that a variable has no value. In `pa$word` the name is probably part of a password, and is not shown."""
+        self.spend(location, size_bytes=len(template))
         is_word = name.isupper() and re.search(rf"""(^|[\s/:=@,"'])\${name}""", template)
         if is_word or f"${{{name}}}" in template or template == f"${name}":
             self.warn(location, f"the variable {name} is not set, and is replaced by empty text", f"set {name} in .env")

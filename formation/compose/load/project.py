@@ -19,6 +19,10 @@ from formation.compose.load.resolution import (
     update,
 )
 
+# The mapping compares these with each other. The limits are for all services together, also the inactive ones.
+DEFINED_SERVICE_COUNT_MAX = 512
+ITEM_COUNTS_MAX = {"volumes": 1024, "tmpfs": 1024, "networks": 1024, "links": 256, "secrets": 2048, "configs": 2048}
+
 _NAME_HINT = "give a name of lower-case letters, digits, - and _ with -p"
 
 
@@ -53,9 +57,10 @@ def load_project(
     chosen = _chosen_name(name, sources, assembler)
     name = chosen or _default_name(sources, report)
     variables = {**sources.variables, "COMPOSE_PROJECT_NAME": name}
-    model = assembler.load(sources.files, sources.directory, variables)
+    model = report.spend_on(assembler.load(sources.files, sources.directory, variables))
     report.raise_errors()
     model = _with_sections(model, report)
+    _check_counts(model.entries["services"], report)
     model = update(model, ("services", "*"), add_defaults)
     section = model.entries["services"]
     # Without profiles, the one with the empty name is active, as in `profiles: [${PROFILE:-}]`.
@@ -116,7 +121,8 @@ def _chosen_name(given: str, sources: Sources, assembler: Assembler) -> str:
     if given := given or sources.variables.get("COMPOSE_PROJECT_NAME", ""):
         return _checked_name(given, location, assembler.report)
     names = [document.get("name") for path in sources.files for document in assembler.documents(path)]
-    written = [interpolate(each, sources.variables, assembler.report) for each in names if each and each.tag != "!reset"]
+    given_names = (assembler.report.spend_on(each) for each in names if each and each.tag != "!reset")
+    written = [interpolate(each, sources.variables, assembler.report) for each in given_names]
     assembler.report.raise_errors()
     texts = [each.value if isinstance(each.value, str) else each.written for each in written if each.value]
     return normalise_name(texts[-1] if texts else "")
@@ -137,6 +143,15 @@ def _with_sections(model: Node, report: Report) -> Node:
         hint = "this is the format of Compose 1: indent the services below a line 'services:'" if is_old else ""
         raise report.fatal(model.entries.get("services", model).location, "the file defines no services", hint)
     return model.derive({section: {} for section in SECTIONS} | entries)
+
+
+def _check_counts(services: Node, report: Report) -> None:
+    if len(services.entries) > DEFINED_SERVICE_COUNT_MAX:
+        message = f"the project defines more than {DEFINED_SERVICE_COUNT_MAX} services"
+        raise report.fatal(services.location, message, "split the app")
+    for key, count_max in ITEM_COUNTS_MAX.items():
+        if sum(len(items.value) for each in services.entries.values() if (items := each.get(key))) > count_max:
+            raise report.fatal(services.location, f"the services have more than {count_max} items of {key}", "split the app")
 
 
 def _distinct(warnings: Sequence[Finding]) -> tuple[Finding, ...]:

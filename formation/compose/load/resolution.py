@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -82,8 +83,9 @@ def read_files(service: Node, variables: Mapping[str, str], report: Report) -> N
             if item.value_at("required", default=True) or os.path.exists(path):
                 earlier = {name: each.value for name, each in found.items()}
                 is_raw = item.value_at("format") == "raw"
-                known = given | dict(variables)
+                known = ChainMap(variables, given)  # type: ignore[arg-type]
                 found |= read_env_file(path, known, report, named_at=item.location, earlier=earlier, is_raw=is_raw)
+        report.spend_on(own.with_value(found))
         entries.pop(key, None)
         if found or target in entries:
             entries[target] = _without_nulls(own.with_value(found | own.entries))
@@ -99,7 +101,7 @@ def select_services(section: Node, profiles: Sequence[str], names: Sequence[str]
                 section.location, f"no service is named {name[:80]!r}", f"the services are {', '.join(services)}"
             )
     active = {*profiles, *(profile for name in names for profile in services[name].value_at("profiles", default=()))}
-    enabled = [name for name, each in services.items() if _is_enabled(each, active)]
+    enabled = {name: each for name, each in services.items() if _is_enabled(each, active)}
     pending = list(names or enabled)
     selected: dict[str, Node] = {}
     while pending:
@@ -113,7 +115,7 @@ def select_services(section: Node, profiles: Sequence[str], names: Sequence[str]
                 add = report.error if dependency.value_at("required") else report.warn
                 add(dependency.location, f"services.{name} depends on {other[:80]!r}, which is not defined")
             elif dependency.value_at("required"):
-                hint = f"add --profile {services[other].value_at('profiles')[0]}"
+                hint = f"add --profile {_elements(services[other], 'profiles')[0].value}"
                 report.error(dependency.location, f"services.{name} depends on {other}, whose profile is not active", hint)
         selected[name] = update(services[name], ("depends_on",), lambda node, kept=kept: node.with_value(kept))  # type: ignore[misc]
         pending += kept

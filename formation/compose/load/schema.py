@@ -38,12 +38,14 @@ class Scope:
         if node.tag == "!reset":
             return node
         try:
-            return replace(rule(node, scope), tag=node.tag)
+            converted = rule(node, scope)
         except InvalidValueError as exc:
             names = dict.fromkeys(re.findall(r"\$\{([A-Za-z_]\w*)|\$([A-Z_][A-Z0-9_]*)", node.template or ""))
             hint = f"check the value of {', '.join(map(''.join, names))}" if names else exc.hint
             self.report.error(node.location, f"{scope.key or 'the file'} {exc.message}", hint)
             return None
+        is_expanded = isinstance(converted.value, dict | list) and not isinstance(node.value, dict | list)
+        return replace(self.report.spend_on(converted, has_text=False) if is_expanded else converted, tag=node.tag)
 
 
 Rule = Callable[[Node, Scope], Node]
@@ -175,7 +177,17 @@ def _variables(node: Node, scope: Scope) -> Node:
         return node.with_value(
             {name: each.with_value(value if assigns else None) for each, name, assigns, value in pairs if name}
         )
-    return _mapping(lambda each, inner: each if each.value is None else _text(each, inner), is_list_allowed=True)(node, scope)
+    return _mapping(_variable, is_list_allowed=True)(node, scope)
+
+
+def _variable(node: Node, scope: Scope) -> Node:
+    is_date = isinstance(node.value, str) and node.written
+    is_long = isinstance(node.value, int | float) and abs(node.value) >= (1e6 if isinstance(node.value, float) else 2**64)
+    if is_date or is_long:
+        change = "adds a time and a zone to it" if is_date else "writes it with an exponent"
+        message = f"{scope.key} is an unquoted {'date' if is_date else 'number'}; unlike Formation, Docker Compose {change}"
+        scope.report.warn(node.location, message, "put the value that the service needs in quotes")
+    return node if node.value is None else _text(node, scope)
 
 
 def _labels(node: Node, scope: Scope) -> Node:
@@ -186,7 +198,9 @@ def _labels(node: Node, scope: Scope) -> Node:
 def _command(node: Node, scope: Scope) -> Node:
     if isinstance(node.value, list):
         return _texts(node, scope)
-    words, is_cut = values.split_command(_text(node, scope).value)
+    text = _text(node, scope).value
+    scope.report.spend(node.location, count=sum(map(text.count, " \t\n'\"\\`$")))
+    words, is_cut = values.split_command(text)
     if is_cut:
         message = f"{scope.key} ends at the first of ; & | < >, as in Compose, because no shell runs it"
         scope.report.warn(node.location, message, "write it as sh -c '...'")
@@ -209,7 +223,8 @@ def _extra_hosts(node: Node, scope: Scope) -> Node:
             name, separator, addresses = each.value.partition("=" if "=" in each.value else ":")
             if not name or not separator:
                 raise InvalidValueError("must have items of the form NAME=ADDRESS")
-            hosts[name] = each.derive([*(hosts[name].elements if name in hosts else ()), *addresses.split(",")])
+            scope.report.spend(each.location, count=addresses.count(","))
+            hosts.setdefault(name, each.derive([])).elements.extend(map(each.derive, addresses.split(",")))
     else:
         hosts = _mapping(_text_or_texts, is_list_allowed=True)(node, scope).entries
     bare = {name: [each.with_value(str(each.value).strip("[]")) for each in host.elements] for name, host in hosts.items()}
@@ -259,7 +274,9 @@ def _mount(node: Node, scope: Scope) -> Node:
     if isinstance(node.value, dict):
         entries = _LONG_MOUNT(node, scope).entries
     else:
-        mount = values.parse_mount(_text(node, scope).value)
+        text = _text(node, scope).value
+        scope.report.spend(node.location, count=text.count(","))
+        mount = values.parse_mount(text)
         if mount.pop("options", None):
             scope.report.warn(node.location, f"{scope.key} has an unknown option, which has no effect")
         entries = node.derive(mount).entries

@@ -25,11 +25,12 @@ _SECONDS = {
     "d": 86_400,
     "w": 604_800,
 }
+_DURATION_LENGTH_MAX = 200
 _DURATION_PART = re.compile(rf"({_NUMBER})({'|'.join(_SECONDS)})", re.ASCII)
 _SIZE = re.compile(rf"({_NUMBER}) ?(?:([kmgtp])(?:i?b)?|b)?", re.ASCII | re.IGNORECASE)
 _PORT_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 _WORD_PART = re.compile(
-    r"""(\s+)|'([^']*)'|"((?:[^"\\]|\\.)*+)"|(\\.)|(\$\([^)]*+\)|`[^`]*+`)|([^\s'"\\`$]+|\$)|(.)""", re.DOTALL | re.ASCII
+    r"""(\s+)|'([^']*)'|"((?:[^"\\]|\\.)*+)"|(\\.)|(\$\([^)]*+\)|`[^`]*+`)|([^\s'"\\`$]+|\$(?!\())|(.)""", re.DOTALL | re.ASCII
 )
 _WINDOWS_PATH = re.compile(r"[A-Za-z]:[\\/]|\\\\")
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
@@ -65,7 +66,7 @@ def parse_mode(text: str) -> int:
 
 def parse_duration(text: str) -> float:
     """Return the seconds of a duration such as `1m30s`."""
-    parts = list(_DURATION_PART.finditer(text))
+    parts = list(_DURATION_PART.finditer(text[:_DURATION_LENGTH_MAX]))
     if text != "0" and (not parts or "".join(part[0] for part in parts) != text):
         raise InvalidValueError("must be a duration with a unit, such as 30s or 1m30s")
     return float(sum(float(part[1]) * _SECONDS[part[2]] for part in parts))
@@ -83,24 +84,24 @@ def parse_size(text: str) -> int:
 def split_command(text: str) -> tuple[list[str], bool]:
     """Split a command into words as Compose does, and say whether it was cut short at a shell operator such as `&&`."""
     words: list[str] = []
-    word: str | None = None
+    word: list[str] = []
     is_cut = False
     for found in _WORD_PART.finditer(text):
         space, single, double, escaped, substitution, plain, stray = found.groups()
         if stray is not None:
-            raise InvalidValueError("has a quote that is not closed, or ends with a backslash")
+            raise InvalidValueError("has a quote or $( that is not closed, or ends with a backslash")
         if space is not None:
-            words += [] if word is None else [word]
-            word = None
+            words += ["".join(word)] if word else []
+            word = []
         elif plain is not None and (operator := re.search(r"[;&|<>]", plain)):
-            word = (word or "") + plain[: operator.start()] if operator.start() else word
+            word += [plain[: operator.start()]] if operator.start() else []
             # In `2>file`, the number belongs to the operator.
-            word, is_cut = None if operator[0] == ">" and (word or "")[:1].isdigit() else word, True
+            word, is_cut = [] if operator[0] == ">" and "".join(word)[:1].isdigit() else word, True
             break
         else:
             unquoted = re.sub(r"(?s)\\(.)", lambda each: {"n": "\n", "t": "\t"}.get(each[1], each[1]), double or escaped or "")
-            word = (word or "") + (single or unquoted or substitution or plain or "")
-    return words if word is None else [*words, word], is_cut
+            word.append(single or unquoted or substitution or plain or "")
+    return [*words, "".join(word)] if word else words, is_cut
 
 
 def parse_port_range(text: str) -> range:

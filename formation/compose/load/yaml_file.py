@@ -15,6 +15,7 @@ from typing import Any
 from ruamel.yaml import YAML, events
 from ruamel.yaml.error import YAMLError
 from ruamel.yaml.reader import Reader
+from ruamel.yaml.scanner import Scanner
 
 from formation.compose.definition import Location
 from formation.compose.load.model import Node, Report
@@ -22,10 +23,8 @@ from formation.core.errors import UsageError
 from formation.core.files.user_file import read_user_text
 from formation.core.units import MIB
 
-# The largest public Compose files have about 100 KB, and 10,000 values once their aliases are expanded.
+# The largest public Compose files have about 100 KB.
 FILE_SIZE_MAX_BYTES = 2 * MIB
-NODE_COUNT_MAX = 200_000
-TEXT_SIZE_MAX_BYTES = 16 * MIB
 # The specification's deepest key is at level 9.
 DEPTH_MAX = 64
 
@@ -41,7 +40,11 @@ _CONSTANTS: dict[str, bool | None] = {
 _INTEGER = re.compile(r"[-+]?(?:0[xX][0-9a-fA-F]{1,16}|0[oO][0-7]{1,22}|0[bB][01]{1,64}|0|[1-9][0-9]{0,19})")
 _OLD_OCTAL = re.compile(r"[-+]?0[0-7]{1,22}")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,2})?")
+_TIMESTAMP = re.compile(r"\d{4}-(0?[1-9]|1[0-2])-(0?[1-9]|[12]\d|3[01])([Tt ]\d\d?:\d\d?:\d\d?(\.\d+)?(Z|[-+]\d\d:\d\d)?)?")
 _NUMBER_LENGTH_MAX = 100
+# In the budget's unit, the time that a value takes later: the library reads 16 bytes, or a quarter of a value.
+_BYTES_PER_VALUE = 16
+_PARSING_COST = 4
 _CAUSES = {
     "found character '\\t'": ("a tab is used for indentation", "indent with spaces"),
     "cannot start any token": ("a value begins with a reserved character", "put the value in quotes"),
@@ -68,6 +71,7 @@ def read_documents(path: Path, report: Report, *, named_at: Location | None = No
 
 def parse_documents(text: str, path: Path, report: Report) -> list[Node]:
     """Return the documents of a text that are not empty. Raises ComposeError if it is not YAML."""
+    report.spend(Location(path, 0), count=len(text) // _BYTES_PER_VALUE)
     stream = _events(text, path, report)
     builder = _Builder(stream, path, report)
     documents = [builder.build(next(stream), 0) for event in stream if isinstance(event, events.DocumentStartEvent)]
@@ -77,7 +81,7 @@ def parse_documents(text: str, path: Path, report: Report) -> list[Node]:
 def _events(text: str, path: Path, report: Report) -> Iterator[Any]:
     try:
         library = YAML(typ="safe", pure=True)
-        library.Reader = _TabReader
+        library.Reader, library.Scanner = _TabReader, _Scanner
         yield from library.parse(text)
     # The library lets the others escape for an invalid `%YAML` directive or Unicode escape.
     except (YAMLError, AssertionError, ValueError, OverflowError) as exc:
@@ -107,13 +111,36 @@ class _TabReader(Reader):
         return self._view[self.pointer + index]
 
 
+class _Scanner(Scanner):
+    """Accepts two more things that YAML allows and the library rejects."""
+
+    def scan_block_scalar_indentation(self) -> tuple[list[str], int, Any]:
+        """Skip the blank lines that begin a block, which may have fewer spaces than its text."""
+        breaks, indent, end = [], 0, self.reader.get_mark()
+        while (character := self.reader.peek()) in " \r\n\x85\u2028\u2029":
+            if character == " ":
+                self.reader.forward()
+                indent = max(indent, self.reader.column)
+            else:
+                breaks.append(self.scan_line_break())
+                end = self.reader.get_mark()
+        return breaks, indent, end
+
+    def scan_plain_spaces(self, indent: int, start_mark: Any) -> Any:
+        """Also skip the tabs that follow the indentation of a value's next line."""
+        spaces = super().scan_plain_spaces(indent, start_mark)
+        while spaces and self.reader.peek() in " \t" and (self.flow_level or self.reader.column >= indent):
+            self.reader.forward()
+        return spaces
+
+
 class _Builder:
-    """Builds nodes from events. An alias shares its anchor's node, but counts in full against the limits."""
+    """Builds nodes from events. An alias shares its anchor's node, and is paid for when the document is used."""
 
     def __init__(self, stream: Iterator[Any], path: Path, report: Report) -> None:
         self._stream, self._path, self._report = stream, path, report
-        self._anchors: dict[str, tuple[Node, int, int, int]] = {}
-        self._count = self._size = self._deepest = 0
+        self._anchors: dict[str, tuple[Node, int]] = {}
+        self._deepest = 0
 
     def build(self, event: Any, depth: int) -> Node:
         location = Location(self._path, event.start_mark.line + 1)
@@ -121,11 +148,11 @@ class _Builder:
             if event.anchor not in self._anchors:
                 hint = "define the anchor before its use, or put a value that begins with * in quotes"
                 raise self._report.fatal(location, "invalid YAML: an alias names no earlier anchor", hint)
-            node, count, size, height = self._anchors[event.anchor]
-            self._account(location, count, size, depth + height)
+            node, height = self._anchors[event.anchor]
+            self._account(location, depth + height)
             return node
-        count, size, deepest, self._deepest = self._count, self._size, self._deepest, depth
-        self._account(location, 1, len(getattr(event, "value", "")), depth)
+        deepest, self._deepest = self._deepest, depth
+        self._account(location, depth)
         tag = str(event.tag or "")
         if isinstance(event, events.ScalarEvent):
             node = self._scalar(event, tag, location)
@@ -140,16 +167,15 @@ class _Builder:
                 location, "a YAML tag other than !reset and !override has no effect", "quote a value that begins with !"
             )
         if event.anchor:
-            self._anchors[event.anchor] = (node, self._count - count, self._size - size, self._deepest - depth)
+            self._anchors[event.anchor] = (node, self._deepest - depth)
         self._deepest = max(self._deepest, deepest)
         return node
 
-    def _account(self, location: Location, count: int, size: int, depth: int) -> None:
-        self._count, self._size, self._deepest = self._count + count, self._size + size, max(self._deepest, depth)
+    def _account(self, location: Location, depth: int) -> None:
+        self._report.spend(location, count=_PARSING_COST)
+        self._deepest = max(self._deepest, depth)
         if depth > DEPTH_MAX:
             raise self._report.fatal(location, f"the file is nested more than {DEPTH_MAX} levels deep")
-        if self._count > NODE_COUNT_MAX or self._size > TEXT_SIZE_MAX_BYTES:
-            raise self._report.fatal(location, "the file is too large once its aliases are expanded")
 
     def _until(self, end: type) -> Iterator[Any]:
         while not isinstance(event := next(self._stream), end):
@@ -160,8 +186,10 @@ class _Builder:
         if re.search("[\0\ud800-\udfff]", text):
             raise self._report.fatal(location, "invalid YAML: an escape sequence gives NUL or an invalid character")
         is_typed = tag in {f"{_CORE_TAG}{name}" for name in ("int", "float", "bool", "null")}
-        value = _resolve(text) if is_typed or (not event.style and tag in ("", *MERGE_TAGS)) else text
-        return Node(value, location, written="" if isinstance(value, str) else text)
+        if not is_typed and (event.style or tag not in ("", *MERGE_TAGS)):
+            return Node(text, location)
+        value = _resolve(text)
+        return Node(value, location, written="" if isinstance(value, str) and not _TIMESTAMP.fullmatch(text) else text)
 
     def _mapping(self, depth: int) -> dict[str, Node]:
         own: dict[str, Node] = {}
@@ -176,6 +204,7 @@ class _Builder:
                 for source in value.elements if isinstance(value.value, list) else [value]:
                     if not isinstance(source.value, dict):
                         self._report.error(location, "<< needs a mapping, or a list of mappings")
+                    self._report.spend(location, count=1 + len(source.entries))
                     merged |= {name: each for name, each in source.entries.items() if name not in merged}
             elif name in own:
                 self._report.error(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 
 from formation.compose.definition import Location
 from formation.compose.load.model import Node, Report
@@ -71,6 +72,11 @@ def check_keys(model: Node, inactive_services: Mapping[str, Node], findings: Fin
             pass
 
 
+@lru_cache(maxsize=256)
+def _resembles_extension(name: str) -> bool:
+    return bool(difflib.get_close_matches(name, [EXTENSION], cutoff=0.85))
+
+
 def removal_hint(key: str) -> str:
     """Say how to drop a key without editing the file that has it."""
     return f"if the service works without it, write `{key}: !reset null` in compose.override.yaml"
@@ -98,7 +104,7 @@ def _walk(node: Node, path: str, names: tuple[str, ...], report: Findings) -> It
         elif name == EXTENSION:
             if path not in _EXTENSION_PARENTS:
                 report.error(child.location, f"{EXTENSION} is not allowed in {where}", "move it to a service or a volume")
-        elif difflib.get_close_matches(name[:64].lower(), [EXTENSION], cutoff=0.85):
+        elif _resembles_extension(name[:64].lower()):
             report.error(child.location, f"unknown key {name!r} in {where}", f"did you mean {EXTENSION}?")
         elif not name.startswith("x-"):
             report.error(child.location, f"unknown key {name[:64]!r} in {where}", suggestion(name, known))

@@ -66,7 +66,7 @@ ROWS = (
         ("restart", PARTIAL, "`unless-stopped` is `always`, the default is `on-failure`, and retries are not counted"),
         ("tmpfs", PARTIAL, "of the options, only `size` applies"),
         ("extra_hosts", PARTIAL, "not `host-gateway`, because a guest cannot reach its host"),
-        ("network_mode", PARTIAL, "`host` publishes the image's exposed ports; `service:` and `container:` are refused"),
+        ("network_mode", PARTIAL, "`host` publishes the exposed ports; `service:` and `container:` are refused"),
         ("pid ipc", PARTIAL, "another service's namespace, and `pid: host`, are refused"),
         ("devices", PARTIAL, "refused, except `/dev/urandom` and the like; `/dev/dri` is left out, with a warning"),
         ("gpus runtime", PARTIAL, "a GPU needs its model in `x-formation.gpus`; other runtimes have no effect"),

@@ -23,7 +23,7 @@ def map_networks(draft: Draft) -> dict[str, bool]:
     if mode == "host":
         draft.warn(
             at,
-            "network_mode: host publishes the ports that the image exposes. The service does not see the host's network: "
+            "network_mode: host publishes the ports that it or its image exposes. The service does not see the host's network: "
             "it receives no broadcasts, and localhost is its own VM",
             "list its ports under ports, and reach other services by name",
         )
@@ -70,6 +70,7 @@ def _aliases(draft: Draft, attachment: Node, before: Sequence[str]) -> tuple[str
             target, _, alias = link.value.partition(":")
             if target == draft.name:
                 given.append((alias, link))
+    draft.findings.spend(attachment.location, count=len(given))
     aliases = list(before)
     for name, node in given:
         try:
@@ -99,6 +100,7 @@ def _check_address(draft: Draft, key: str, node: Node, drafts: Sequence[Draft]) 
     pattern = re.compile(rf"(?<![\w.]){re.escape(node.value)}(?![\w.])")
     for other in drafts:
         for text in (text for name in _REFERRING_KEYS for text in _texts(other.node.get(name))):
+            draft.findings.spend(node.location, size_bytes=len(text.value))
             if pattern.search(text.value):
                 message = f"it refers to the {key} of {draft.name}, but a VM's address cannot be chosen"
                 other.error(text, message, f"use the name {draft.name} in place of the address")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address
 
-from formation.compose.load.model import Node
+from formation.compose.load.model import InvalidValueError, Node
+from formation.compose.load.values import parse_ports
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.known_images import DATABASE_PORTS
@@ -26,7 +27,9 @@ def map_ports(draft: Draft) -> None:
             draft.at("ports"), "its ports are not published, as in Docker, because it has no network with outside access"
         )
         nodes = []
-    if (count := len({(node.value_at("target"), node.value_at("protocol")) for node in nodes})) > PUBLISH_COUNT_MAX:
+    if draft.node.value_at("network_mode") == "host":
+        nodes = [*nodes, *_exposed_ports(draft, nodes)]
+    if (count := len({tuple(map(node.value_at, ("target", "protocol", "published"))) for node in nodes})) > PUBLISH_COUNT_MAX:
         message = f"it publishes {count} ports, and a VM can publish {PUBLISH_COUNT_MAX}"
         draft.error(
             draft.at("ports"), message, "narrow the ranges, for example with `ports: !override` in compose.override.yaml"
@@ -49,6 +52,21 @@ def map_ports(draft: Draft) -> None:
             ports[PortMap(number, "tcp", 0)] = True
     draft.fields["publish"] = tuple(port for port, is_public in ports.items() if is_public)
     draft.fields["local_ports"] = tuple(port for port, is_public in ports.items() if not is_public)
+
+
+def _exposed_ports(draft: Draft, published: Sequence[Node]) -> Iterator[Node]:
+    """Yield an item of `ports` for each port in `expose` that has none, with the same number on the host."""
+    taken = {(node.value_at("target"), node.value_at("protocol")) for node in published}
+    for node in draft.at("expose").elements:
+        try:
+            ports = parse_ports(node.value)
+        except InvalidValueError as exc:
+            draft.error(node, f"an item of expose {exc.message}", "write PORT or PORT/udp")
+            continue
+        for port in ports:
+            if (port["target"], port["protocol"]) not in taken:
+                yield draft.findings.spend_on(node.derive(port | {"published": str(port["target"])}))
+        draft.findings.spend(node.location, count=len(ports))
 
 
 def _is_free(draft: Draft, node: Node, port: PortMap, taken: Iterable[PortMap]) -> bool:

@@ -116,6 +116,9 @@ def map_health(draft: Draft) -> None:
         if not any(words[1:]):
             draft.error(test, "healthcheck.test has no command", "add one, or write `disable: true`")
             return
+        if words[0] == "CMD-SHELL" and words[2:]:
+            message = "all words after CMD-SHELL are run as one command, whereas Docker runs only the first"
+            draft.warn(test, message, "write the command as one text, or begin the list with CMD")
         check = health.HealthCheck(command=command, timeout_s=health.DOCKER_TIMEOUT_S_DEFAULT)
         is_private = _is_private(draft, test)
     else:
@@ -160,6 +163,12 @@ def _is_large(path: Path) -> bool:
 
 def read_resource(draft: Draft, section: str, key: str) -> bytes | None:
     """Return the content of a secret or config, or report why there is none."""
+    content = _read_resource(draft, section, key)
+    draft.findings.spend(draft.node.location, size_bytes=len(content or b""))
+    return content
+
+
+def _read_resource(draft: Draft, section: str, key: str) -> bytes | None:
     definition, what = draft.project.section(section)[key], f"{section.removesuffix('s')} {key}"
     for name in ("external", "driver", "template_driver"):
         if definition.value_at(name):

@@ -72,11 +72,11 @@ def read_user_bytes(path: Path | None, *, size_max_bytes: int, hint: str, prefix
     return content.getvalue()
 
 
-def read_user_text(path: Path | None, *, size_max_bytes: int, hint: str, prefix: str = "") -> str:
+def read_user_text(path: Path | None, *, size_max_bytes: int, hint: str, prefix: str = "", errors: str = "strict") -> str:
     """Return a file's text as `decode_text` does, or raise UsageError if it is unreadable, too large or not text."""
     data = read_user_bytes(path, size_max_bytes=size_max_bytes, hint=hint, prefix=prefix)
     try:
-        text = decode_text(data)
+        text = decode_text(data, errors=errors)
     except UnicodeDecodeError as exc:
         line, column = error_position(exc)
         raise UsageError(

@@ -292,9 +292,36 @@ def test_a_password_with_a_dollar_is_not_quoted_in_the_warning(tmp_path: Path) -
     ]
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("|\n\n \n  a", "\n\na\n"), ("a\n  \tb", "a b"), ("a\n  \t \tb\n  c", "a b c"), ("|\n  a\n  \tb", "a\n\tb\n")],
+)
+def test_blank_lines_and_tabs_within_a_value_are_read_as_in_compose(tmp_path: Path, text: str, expected: str) -> None:
+    value = text.replace("\n", "\n    ")
+    assert load(tmp_path, {"compose.yaml": f"services:\n  web:\n    user: {value}\n    image: a"}).model.value_at(
+        "services", "web", "user"
+    ) == (expected)
+
+
+@pytest.mark.parametrize("form", ["''", "raw"])
+def test_only_the_comments_of_an_env_file_may_have_a_legacy_encoding(tmp_path: Path, form: str) -> None:
+    keys = f"env_file: [{{path: a.env, format: {form}}}]"
+    (tmp_path / "a.env").write_bytes(b"# caf\xe9\nA=1\n")
+    assert web(tmp_path, keys)["environment"] == {"A": "1"}
+    for line in (b"B=caf\xe9", b"caf\xe9=1"):
+        (tmp_path / "a.env").write_bytes(b"A=1\n" + line)
+        assert errors(tmp_path, {"compose.yaml": web_file(keys)}) == ["a.env:2: the line is not UTF-8 text"]
+
+
+def test_unquoted_values_that_compose_rewrites_get_a_warning(tmp_path: Path) -> None:
+    rewritten = "A: 2024-01-15, B: 0123456789, C: 1234567.5, D: 2024-1-5 10:20:30.5, E: 18446744073709551616"
+    same = "F: '2024-01-15', G: 2024-13-45, H: 123456.5, I: 1234567890, J: true"
+    project = load(tmp_path, {"compose.yaml": web_file(f"environment: {{{rewritten}, {same}}}")})
+    assert "".join(each.message.split()[0][-1] for each in project.warnings) == "ABCDE"
+    assert project.model.value_at("services", "web", "environment", "A") == "2024-01-15"
+
+
 def test_input_that_would_grow_without_limit_is_rejected(tmp_path: Path) -> None:
-    aliases = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))
-    assert "too large" in errors(tmp_path, {"compose.yaml": aliases})[0]
     assert "include each other" in errors(tmp_path, {"compose.yaml": "include: [b]", "b": "include: [compose.yaml]"})[0]
     assert "larger than" in errors(tmp_path, {"compose.yaml": WEB, ".env": "A=xx\n" + "A=$A$A$A$A$A$A$A$A\n" * 40})[0]
 

@@ -131,7 +131,7 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
     ("keys", "rest", "expected"),
     [
         ('ports: ["5432:5432"]', "", "PostgreSQL"),
-        ("network_mode: host", "", "publishes the ports that the image exposes"),
+        ("network_mode: host", "", "publishes the ports that it or its image exposes"),
         ("network_mode: none", "", "not from the Internet"),
         ("networks: [n]", "networks: {n: {internal: true}}", "web can reach the Internet"),
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
@@ -291,3 +291,14 @@ def test_sleep_after_is_a_duration_or_off(tmp_path: Path, text: str, seconds: in
 )
 def test_sleep_after_is_refused_where_it_cannot_work(tmp_path: Path, keys: str, message: str) -> None:
     assert message in text_of(errors(tmp_path, one(f"x-formation: {{{keys}}}")))
+
+
+def test_host_networking_publishes_the_ports_in_expose(tmp_path: Path) -> None:
+    service = web(tmp_path, "network_mode: host, expose: [8123, 53-54/udp, 80], ports: ['8080:80']")
+    assert [(port.host_port, port.guest_port, port.transport) for port in service.fields["publish"]] == [
+        *((8080, 80, "tcp"), (8123, 8123, "tcp"), (53, 53, "udp"), (54, 54, "udp"))
+    ]
+
+
+def test_a_shell_check_of_several_words_gets_a_warning(tmp_path: Path) -> None:
+    assert "only the first" in text_of(load(tmp_path, one("healthcheck: {test: [CMD-SHELL, ls, /missing]}")).warnings)
