@@ -1,13 +1,15 @@
 """Shares: host directories that a VM mounts.
 
-A node advertises a share with the label `share-NAME=ro` or `share-NAME=rw`, which placement uses. The host path stays private.
+A node advertises a share with the label `share-NAME=ro` or `share-NAME=rw`, which placement uses. A host folder is a share
+that is offered to one account, and its name and label are digests. The host path stays private.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePath
 
 import msgspec
@@ -21,6 +23,11 @@ SHARE_COUNT_MAX = 8
 # The length limit of a virtio-fs tag.
 SHARE_NAME_LENGTH_MAX = 36
 SHARE_LABEL_PREFIX = "share-"
+NESTING_SINCE = "0.3.0"
+"""The first release that accepts a volume inside a host folder."""
+NODE_ID_LABEL = "node-id"
+"""A label that every node has. A service with a host folder requires it."""
+_FOLDER_NAME = re.compile(r"folder-[0-9a-f]{24}")
 
 
 class ShareSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -38,6 +45,23 @@ def folder_share_name(path: PurePath) -> str:
     return f"folder-{hashlib.sha256(os.fsencode(path)).hexdigest()[:24]}"
 
 
+def is_folder(share: ShareSpec) -> bool:
+    """Whether a share is a host folder, and not one of `node.shares`."""
+    return _FOLDER_NAME.fullmatch(share.name) is not None
+
+
+def share_label(name: str, owner: str) -> str:
+    """Return the label of the nodes on which this account's VMs can mount a share."""
+    if _FOLDER_NAME.fullmatch(name):
+        name = f"folder-{hashlib.sha256(f'{owner} {name}'.encode()).hexdigest()[:24]}"
+    return SHARE_LABEL_PREFIX + name
+
+
+def has_volume_inside(shares: Sequence[ShareSpec], volume_paths: Iterable[str]) -> bool:
+    """Whether a volume lies within a share's mount point, which needs `NESTING_SINCE`."""
+    return any(path.startswith(f"{share.path}/") for path in volume_paths for share in shares)
+
+
 def check_share_name(name: str, *, what: str) -> str:
     """Return `name`, or raise UsageError if it is not a valid share name."""
     check_label(name, what=what)
@@ -47,7 +71,7 @@ def check_share_name(name: str, *, what: str) -> str:
 
 
 def check_shares(shares: tuple[ShareSpec, ...], *, volume_paths: Iterable[str]) -> None:
-    """Raise UsageError if a share is invalid or would hide a volume. Volumes are mounted first."""
+    """Raise UsageError if a share is invalid or would hide a volume. Only a host folder can have volumes inside it."""
     if len(shares) > SHARE_COUNT_MAX:
         raise UsageError(f"shares: too many ({len(shares)})", hint=f"a VM can have at most {SHARE_COUNT_MAX}")
     for share in shares:
@@ -57,7 +81,7 @@ def check_shares(shares: tuple[ShareSpec, ...], *, volume_paths: Iterable[str]) 
         if len(set(values)) != len(values):
             raise UsageError(f"shares: duplicate {what}", hint=f"give each share a unique {what}")
     for path in volume_paths:
-        if any(f"{path}/".startswith(f"{share.path}/") for share in shares):
+        if any(path == share.path or (has_volume_inside((share,), (path,)) and not is_folder(share)) for share in shares):
             raise UsageError(
                 f"a share would hide the volume at {path}", hint="mount the share at a path that does not contain the volume"
             )
@@ -68,12 +92,13 @@ def access_label(*, is_read_only: bool) -> str:
     return "ro" if is_read_only else "rw"
 
 
-def lacking_share(shares: Iterable[ShareSpec], labels: dict[str, str]) -> str:
-    """Describe the first share that a node with these labels does not offer, or return an empty string."""
+def lacking_share(shares: Iterable[ShareSpec], labels: Mapping[str, str], *, owner: str = "") -> str:
+    """Describe the first share that a node with these labels does not offer to `owner`, or return an empty string."""
     for share in shares:
-        access = labels.get(SHARE_LABEL_PREFIX + share.name)
+        access = labels.get(share_label(share.name, owner))
+        what = f"host folder for {share.path}" if is_folder(share) else f"share {share.name}"
         if access is None:
-            return f"share {share.name}"
+            return what
         if not share.is_read_only and access != access_label(is_read_only=False):
-            return f"writable share {share.name}"
+            return f"writable {what}"
     return ""

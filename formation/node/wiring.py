@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import msgspec
 
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock, SystemClock
+from formation.core.config import config_path
 from formation.core.crypto.keys import KeyPair
 from formation.core.files.reserve import Reserve
 from formation.core.ids import NodeId
@@ -169,7 +172,11 @@ async def build_node(settings: NodeSettings) -> Node:
         quota=Quota(line_mbit=settings.vm_mbit, disk_mib=settings.vm_disk_mib, reach=settings.vm_reach),
     )
     host_devices = await find_host_devices(
-        settings.gpus, can=hypervisor.capabilities, folder=settings.data_dir / "vms", shares=settings.shares
+        settings.gpus,
+        can=hypervisor.capabilities,
+        folder=settings.data_dir / "vms",
+        shares=settings.shares,
+        private=_private_paths(settings),
     )
     capacity = msgspec.structs.replace(offered_capacity(settings), gpus=host_devices.models, pinned_cpus=host_devices.cpu_count)
     return assemble(
@@ -194,6 +201,12 @@ async def build_node(settings: NodeSettings) -> Node:
         host_devices=host_devices,
         make_fabric=choose_fabric(settings, hypervisor.capabilities, network_id=manifest.mesh_id, node_id=key.node_id),
     )
+
+
+def _private_paths(settings: NodeSettings) -> tuple[Path, ...]:
+    config = config_path(os.environ, is_root=os.geteuid() == 0)
+    files = (config, config.with_name("account.key"), settings.manifest, settings.network_key, settings.api_certificate)
+    return (settings.data_dir, settings.cache_dir, settings.api_socket, *filter(None, files))
 
 
 def assemble(

@@ -51,6 +51,7 @@ TAP_FD = 3
 NICE = 5
 # The same as in the systemd unit.
 OPEN_FILE_COUNT = 65536
+EXIT_GRACE_S = 1.0
 _PR_SET_PDEATHSIG, _PR_SET_THP_DISABLE = 1, 41
 _FAILED_STATUS = 127
 
@@ -184,7 +185,10 @@ def main() -> None:
     os.dup2(null, 2)
     ended = select.poll()
     ended.register(pidfd, select.POLLIN)
-    # Kill the VM if a network helper exits, so that it does not appear healthy.
+    # Kill the VM if a helper exits, so that it does not appear healthy.
+    servers = sandbox.servers if sandbox is not None else []
+    for pid in servers:
+        ended.register(pidfd_open(pid), select.POLLIN)
     if sandbox is not None and sandbox.supervisor is not None:
         ended.register(pidfd_open(sandbox.supervisor.pid), select.POLLIN)
     if sandbox is not None and sandbox.uplink:
@@ -195,6 +199,9 @@ def main() -> None:
         shutdown.advance(left_ns)
         if port is not None:
             port.trim()
+    if servers and ended.poll(0):
+        # Servers also exit when the hypervisor begins to.
+        select.select([pidfd], [], [], EXIT_GRACE_S)
     # The child has not been reaped, so its pid is not reused. The signal does not change the status of an exited child.
     os.kill(child, signal.SIGKILL)
     _, status = os.waitpid(child, 0)
@@ -212,7 +219,7 @@ def _sandbox(options: list[str]) -> "Sandbox":
     from formation.vmm.sandbox.confine import Sandbox
 
     sandbox = Sandbox.parse(options)
-    sandbox.prepare()
+    sandbox.prepare(_apply_limits)
     return sandbox
 
 

@@ -65,6 +65,7 @@ SECTIONS = {
             "storage.backup storage.backup_restore storage.backup_files storage.backup_target storage.backup_browse",
         ),
         "volume": _entry("Manage volumes that outlive VMs.", "storage.volume"),
+        "folder": _entry("Offer this machine's directories to apps.", "storage.folder"),
         "disk": _entry("Manage retained disks.", "vm.disk"),
         "net": _entry(
             "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"

@@ -17,6 +17,7 @@ from formation.core.event import Event, event_body
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
 from formation.core.model.workload.sizing import SIZING_SINCE
+from formation.core.share import NODE_ID_LABEL
 from formation.core.spec import VmPhase, VmRecord
 
 if TYPE_CHECKING:
@@ -71,7 +72,13 @@ class Session:
                 row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
             },
             node_labels={
-                row["node_id"]: {**row["labels"], "node": row["name"], "hypervisor": row["hypervisor"]} for row in nodes
+                row["node_id"]: {
+                    **row["labels"],
+                    NODE_ID_LABEL: row["node_id"],
+                    "node": row["name"],
+                    "hypervisor": row["hypervisor"],
+                }
+                for row in nodes
             },
             nodes_without_sizing=tuple(nodes_older_than(SIZING_SINCE, nodes)),
         )

@@ -120,7 +120,7 @@ from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.sizing import Sizing
 from formation.core.scaling import Scaling
-from formation.core.share import ShareSpec
+from formation.core.share import ShareSpec, has_volume_inside
 from formation.core.spec import (
     DISK_GIB_MAX,
     FAILOVER_S_DEFAULT,
@@ -235,7 +235,8 @@ class VmRequested(Event, frozen=True, kw_only=True):
     @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (self.is_root_growing, *(volume.is_growing for volume in self.volumes))
+        is_nested = has_volume_inside(self.shares, (volume.path for volume in self.volumes)) or msgspec.UNSET
+        return (self.is_root_growing, is_nested, *(volume.is_growing for volume in self.volumes))
 
     @property
     def spec(self) -> VmSpec:

@@ -29,7 +29,10 @@ PR_SET_PDEATHSIG, PR_SET_DUMPABLE, PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_N
 # These numbers are the same on all supported architectures.
 _SYS_LANDLOCK_CREATE, _SYS_LANDLOCK_ADD, _SYS_LANDLOCK_RESTRICT = 444, 445, 446
 _SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN, _SYS_PIDFD_GETFD = 424, 434, 438
-_SYS_IO_URING_SETUP = 425
+_SYS_IO_URING_SETUP, _SYS_OPENAT2 = 425, 437
+_SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159}
+_AT_FDCWD = -100
+_RESOLVE_NO_SYMLINKS, _RESOLVE_BENEATH = 4, 8
 _PR_SET_SECCOMP, _SECCOMP_FILTER = 22, 2
 _ENOSYS = 38
 _LANDLOCK_VERSION = 1
@@ -108,6 +111,45 @@ def memfd_create(name: str) -> int:
     if fd < 0:
         raise OSError(ctypes.get_errno(), f"memfd_create: {os.strerror(ctypes.get_errno())}")
     return fd
+
+
+def open_directory(path: str) -> int:
+    """Return an `O_PATH` descriptor of a directory. Symbolic links are errors, because others may control its parents."""
+    return _open_path(_AT_FDCWD, os.fsencode(path), os.O_DIRECTORY, _RESOLVE_NO_SYMLINKS)
+
+
+def open_beneath(directory_fd: int, path: bytes) -> int:
+    """Return an `O_PATH` descriptor of what is below a directory, without following symbolic links or leaving it."""
+    return _open_path(directory_fd, path, 0, _RESOLVE_NO_SYMLINKS | _RESOLVE_BENEATH)
+
+
+def _open_path(directory_fd: int, path: bytes, flags: int, resolve: int) -> int:
+    how = (ctypes.c_uint64 * 3)(os.O_PATH | os.O_CLOEXEC | flags, 0, resolve)
+    return syscall(_SYS_OPENAT2, directory_fd, path, ctypes.byref(how), ctypes.sizeof(how), "open")
+
+
+class reaching_as:  # noqa: N801 - a context manager; importing `contextlib` is too slow
+    """Gives this thread of a root process only a user's rights to files. Does nothing for other processes."""
+
+    def __init__(self, user: int, groups: "tuple[int, ...]") -> None:
+        self._wanted = (user, groups[0], groups) if user and not os.geteuid() else None
+        self._own = (0, os.getegid(), tuple(os.getgroups()))
+
+    def __enter__(self) -> None:
+        if self._wanted:
+            self._become(*self._wanted)
+
+    def __exit__(self, *_: object) -> None:
+        if self._wanted:
+            self._become(*self._own)
+
+    def _become(self, user: int, group: int, groups: "tuple[int, ...]") -> None:
+        # The C library would change the groups of all threads.
+        syscall(_SYS_SETGROUPS[os.uname().machine], len(groups), (ctypes.c_uint32 * len(groups))(*groups), "setgroups")
+        libc.setfsgid(group)
+        libc.setfsuid(user)
+        if libc.setfsuid(-1) & 0xFFFF_FFFF != user:
+            raise OSError(1, "setfsuid: Operation not permitted")
 
 
 def die_with_parent() -> None:

@@ -37,6 +37,7 @@ from formation.node.api.disks import DiskApi
 from formation.node.api.dns import DnsApi
 from formation.node.api.doctor import DoctorApi
 from formation.node.api.events import EventApi
+from formation.node.api.folders import FolderApi
 from formation.node.api.guests import GuestApi
 from formation.node.api.ingress import IngressApi
 from formation.node.api.logs import log_routes
@@ -159,6 +160,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *RecoveryApi(reads, parts.key).routes(),
         *PlacementApi(reads).routes(),
         *SharingApi(reads).routes(),
+        *FolderApi(reads).routes(),
         *MigrateApi(reads).routes(),
         *SleepApi(reads).routes(),
         *DiskApi(reads).routes(),
@@ -242,6 +244,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
             query=request.query_params,
             body=await _body(request, route.body_size_max_bytes) if has_body else b"",
             is_local=caller.is_local,
+            uid=caller.uid,
             is_admin=caller.is_admin,
             account_id=caller.account_id,
             chunks=stream.pieces,

@@ -9,6 +9,7 @@ import trio
 
 from formation.core.errors import FormationError, QuorumError
 from formation.core.event import Ipv4RangeProposed, NodeAdvertised
+from formation.core.share import SHARE_LABEL_PREFIX
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import Level
@@ -67,7 +68,7 @@ async def propose_ipv4_range(reads: NodeQueries) -> None:
 
 
 async def publish_change(reads: NodeQueries, *, what: str, **changed: Any) -> None:
-    """Publish new values for some fields of `NodeAdvertised`, and wait until they are certified.
+    """Publish new values for some fields of `NodeAdvertised` and the present shares, and wait until they are certified.
 
     Args:
       what: describes the change in the error message, such as "this node is cordoned".
@@ -80,6 +81,8 @@ async def publish_change(reads: NodeQueries, *, what: str, **changed: Any) -> No
         # The node's first advertisement is still to come, and will include the change.
         return
     fields = {name: getattr(known, name) for name in NodeAdvertised.__struct_fields__}
+    others = {name: value for name, value in known.labels.items() if not name.startswith(SHARE_LABEL_PREFIX)}
+    changed.setdefault("labels", others | reads.vmm.labels)
     if fields | changed == fields:
         return
     with trio.move_on_after(PUBLISH_TIMEOUT_S):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import trio
 
 _KEY = "formation.caller"
+UID_KEY = "formation.uid"
+"""Where a connection's state has the uid of a unix socket's peer."""
 # struct ucred (unix(7)): pid, uid, gid.
 _CREDENTIALS = struct.Struct("3i")
 
@@ -27,6 +29,8 @@ class Caller:
 
     is_local: bool = False
     """The request came over the unix socket, so from this machine's operator."""
+    uid: int | None = None
+    """The operator's user on this machine."""
     account_id: str = ""
     """The account that signed the request; empty if it was authenticated another way."""
     is_operator: bool = False
@@ -65,4 +69,4 @@ class LocalAuth:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on with the local operator's rights."""
-        await self._app(with_caller(scope, LOCAL), receive, send)
+        await self._app(with_caller(scope, replace(LOCAL, uid=scope.get("state", {}).get(UID_KEY))), receive, send)

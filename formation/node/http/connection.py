@@ -24,7 +24,7 @@ from hypercorn.events import Closed, Event, RawData, Updated
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 
-from formation.node.http.caller import peer_uid
+from formation.node.http.caller import UID_KEY, peer_uid
 from formation.node.http.sse import STALL_TIMEOUT_S
 from formation.p2p.limits.connections import group_of
 
@@ -55,6 +55,8 @@ class Connection(TCPServer):  # type: ignore[misc]
         if not may_enter(raw.socket):
             await raw.aclose()
             return
+        if raw.socket.family == socket.AF_UNIX:
+            self.state: dict[str, object] = {**self.state, UID_KEY: peer_uid(raw.socket)}
         source = _source(raw.socket)
         if source and (_sources[source] >= PER_SOURCE_MAX or _sources.total() >= CONNECTION_COUNT_MAX):
             log.info("api.full", source=source)

@@ -38,6 +38,8 @@ class RouteRequest:
     body: bytes
     is_local: bool
     """The request came over the unix socket, so from this node's operator."""
+    uid: int | None = None
+    """That operator's user on this machine."""
     is_admin: bool = False
     """The request is local, or signed by an account in `node.admins`."""
     account_id: str = ""

@@ -90,7 +90,7 @@ class SharingApi:
           HostError: the policy cannot be stored.
         """
         check_admin(request, "manage its sharing policy")
-        body = _parse(request, AccessChange, example='{"account": "others", "access": "allow", "vcpus": 2}')
+        body = parse_body(request, AccessChange, example='{"account": "others", "access": "allow", "vcpus": 2}')
         if body.account not in (OTHERS, OTHERS_TOTAL):
             public_key_of_account(body.account)
         changes = {name: value for name in Limits.__struct_fields__ if (value := getattr(body, name)) is not UNSET}
@@ -111,7 +111,7 @@ class SharingApi:
           HostError: the policy cannot be stored.
         """
         check_admin(request, "evict or permit VMs")
-        reads, body = self._reads, _parse(request, EvictionRequest, example='{"vm": "web", "action": "move"}')
+        reads, body = self._reads, parse_body(request, EvictionRequest, example='{"vm": "web", "action": "move"}')
         if body.action == "permit" and body.vm in reads.vmm.sharing.current.policy.evicted and not reads.state.view.vm(body.vm):
             result = await permit(reads, body.vm, "")
         elif body.action == "permit":
@@ -139,7 +139,8 @@ class SharingApi:
         return msgspec.to_builtins(shown)
 
 
-def _parse(request: RouteRequest, type_: type[T], *, example: str) -> T:
+def parse_body(request: RouteRequest, type_: type[T], *, example: str) -> T:
+    """Decode a JSON body, or raise `UsageError`."""
     try:
         return msgspec.json.decode(request.body, type=type_)
     except (msgspec.MsgspecError, UnicodeDecodeError) as exc:

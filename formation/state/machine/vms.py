@@ -27,6 +27,7 @@ from formation.core.failover import HANDED_OVER, lease_ttl_ms
 from formation.core.model.copies import PointRef
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.workload.trial import Revert
+from formation.core.share import has_volume_inside
 from formation.core.spec import PLACEMENT_TTL_MS
 from formation.state.crdt import Fields
 from formation.state.log.block import ValidatedOp
@@ -67,8 +68,9 @@ class VmRules:
         copies: CopyRules,
         time_ms: Callable[[], int],
         is_upgraded: Callable[[], bool],
+        may_nest_volumes: Callable[[], bool],
     ) -> None:
-        self._is_upgraded = is_upgraded
+        self._is_upgraded, self._may_nest_volumes = is_upgraded, may_nest_volumes
         self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
         self._addresses, self._copies, self._time_ms = addresses, copies, time_ms
         self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
@@ -198,6 +200,8 @@ class VmRules:
             after = with_default_policy(before, changed_spec(before, event), is_upgraded=self._is_upgraded)
         except FormationError as exc:
             return exc.message
+        if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self._may_nest_volumes():
+            return "a volume inside a host folder needs version 0.3.0 on all nodes"
         if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after)):
             return void
         is_restricted = isinstance(event, VmRestricted)

@@ -414,6 +414,7 @@ class Placer:
             spread_counts=spread,
             taken_ports=taken_ports,
             shares=spec.shares,
+            owner=owner,
             copy_ranks=copy_ranks(start_points_of(self._state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self._state.view, owner, spec, nodes)

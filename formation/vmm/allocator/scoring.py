@@ -22,7 +22,7 @@ import msgspec
 from formation.core.model.gpu import gpus_text
 from formation.core.model.sharing import is_growth_rejected
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_cpus
-from formation.core.share import ShareSpec, lacking_share
+from formation.core.share import NODE_ID_LABEL, ShareSpec, lacking_share
 from formation.core.spec import Cordon, NodeRecord, PortMap, Resources, VmPhase, VmRecord, cpu_millis_of, with_cpu_millis
 from formation.core.units import MIB, format_size
 from formation.vmm.allocator.restriction import NOT_NAMED, NamedNode, no_named_node, restricted_to
@@ -61,6 +61,8 @@ class Constraints:
     """Node id -> a fixed port that another VM uses there, such as `8080/tcp`."""
     shares: tuple[ShareSpec, ...] = ()
     """Shared directories that the node must offer."""
+    owner: str = ""
+    """The account that it must offer them to."""
     rejections: Mapping[str, str] = field(default_factory=dict)
     """Node id -> why its sharing policy rejects the VM."""
     copy_ranks: Mapping[str, int] = field(default_factory=dict)
@@ -81,8 +83,8 @@ class Verdict:
 
 
 def labels_of(node: NodeRecord) -> dict[str, str]:
-    """Return the operator's labels of a node, plus the built-in `node` and `hypervisor`."""
-    return {**node.labels, "node": node.name, "hypervisor": node.hypervisor}
+    """Return the operator's labels of a node, plus the built-in `node`, `node-id` and `hypervisor`."""
+    return {**node.labels, NODE_ID_LABEL: node.node_id, "node": node.name, "hypervisor": node.hypervisor}
 
 
 def place(
@@ -139,7 +141,7 @@ def _place_among_willing(
     *,
     host_count: int,
 ) -> Decision:
-    giving = [node for node in nodes if not lacking_share(wants.shares, node.labels)]
+    giving = [node for node in nodes if not lacking_share(wants.shares, node.labels, owner=wants.owner)]
     if not giving:
         return Decision(node_id=None, why=_no_share(nodes, wants))
     giving = [node for node in giving if node.node_id not in wants.taken_ports]
@@ -184,7 +186,7 @@ def verdicts(
             why = lacking
         elif node.node_id in wants.rejections:
             why = wants.rejections[node.node_id]
-        elif missing := lacking_share(wants.shares, node.labels):
+        elif missing := lacking_share(wants.shares, node.labels, owner=wants.owner):
             why = f"offers no {missing}"
         elif node.node_id in wants.taken_ports:
             why = f"has another VM on port {wants.taken_ports[node.node_id]}"
@@ -205,6 +207,8 @@ def _lacks_label(node: NodeRecord, wants: Constraints) -> str:
     has = labels_of(node)
     for key, value in sorted(wants.require.items()):
         if has.get(key) != value:
+            if key == NODE_ID_LABEL:
+                return "is not the node that the VM is tied to"
             return f"label {key} is {has[key]}, not {value}" if key in has else f"has no label {key} ({value} is required)"
     return ""
 
@@ -214,6 +218,8 @@ def _no_label(hosts: Iterable[NodeRecord], wants: Constraints) -> str:
     for key, value in sorted(wants.require.items()):
         there = sorted({labels_of(node)[key] for node in hosts if key in labels_of(node)})
         if value not in there:
+            if key == NODE_ID_LABEL:
+                return "the node that the VM is tied to is down or cordoned"
             return f"no live node has {key}={value}; available: {', '.join(there[:8]) or 'none'}"
     return f"no live node has all of {asked}"
 
@@ -227,7 +233,7 @@ def _all_reject(hosts: list[NodeRecord], wants: Constraints) -> str:
 def _no_share(hosts: Iterable[NodeRecord], wants: Constraints) -> str:
     """Name the shared directory that no node offers, or report that no single node offers all of them."""
     for share in wants.shares:
-        if all(lacking := [lacking_share((share,), node.labels) for node in hosts]):
+        if all(lacking := [lacking_share((share,), node.labels, owner=wants.owner) for node in hosts]):
             return f"no eligible node offers a {max(lacking, key=len)}"
     return "no eligible node offers all of the VM's shared directories"
 

@@ -28,7 +28,8 @@ from formation.core.files.atomic_write import holds
 from formation.core.files.formats import encode_file, read_file
 from formation.core.model.gpu import gpus_text
 from formation.core.spec import VmSpec
-from formation.vmm.devices.shares import pick_shares, why_not_shared
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.devices.shares import pick_shares, why_no_folders, why_not_shared
 from formation.vmm.host.cpus import bind_threads, read_cpus
 from formation.vmm.host.gpu import Gpu, GpuSelector, choose_gpus, count_models, find_gpus
 from formation.vmm.host.numa import Cpu, CpuShare, choose_cpus, memory_node_of
@@ -89,6 +90,7 @@ class HostDevices:
       folder: an existing directory for the assignment file.
       cpus: the host's CPUs; empty disables pinning.
       shares: the directories that any VM may request.
+      folders: the directories that single accounts may request.
       boot: returns the host's boot id.
       bind_node: moves this node's own threads to the shared CPUs.
     """
@@ -101,6 +103,7 @@ class HostDevices:
         gpus: Iterable[Gpu],
         cpus: Iterable[Cpu],
         shares: Iterable[Share] = (),
+        folders: FolderOffers | None = None,
         boot: Callable[[], str] = boot_id,
         bind_node: Callable[[CpuShare], None] | None = None,
     ) -> None:
@@ -109,6 +112,7 @@ class HostDevices:
         self._cpus = tuple(cpus)
         self.gpus = tuple(gpus)
         self.shares = {share.name: share for share in shares}
+        self.folders = folders or FolderOffers(folder)
         self._boot_id = boot()
         self._bind_node = bind_node or _bind_node
         self._taken = _read(self._path, self._boot_id)
@@ -166,9 +170,9 @@ class HostDevices:
         """Assign a VM's devices, move the other VMs off its CPUs, and add the result to the request.
 
         Raises:
-          HostError: as `take` and `pick_shares`.
+          HostError: as `take`, `pick_shares` and `FolderOffers.resolve`.
         """
-        shares = pick_shares(self.shares, spec.shares)
+        shares = pick_shares(self.shares | await self.folders.resolve(request.owner, spec.shares), spec.shares)
         taken = await self.take(request.vm_id, spec)
         await self.spread(others)
         share = self._bound[request.vm_id] = self.share(request.vm_id)
@@ -317,6 +321,7 @@ async def find_host_devices(
     can: Capabilities,
     folder: Path,
     shares: Sequence[Share] = (),
+    private: Sequence[Path] = (),
     bus: PciBus | None = None,
 ) -> HostDevices:
     """Find the host devices that the hypervisor can give to VMs.
@@ -325,9 +330,10 @@ async def find_host_devices(
       named: the entries of `node.gpus`; None if it is not set.
       folder: the VM manager's data directory.
       shares: the entries of `node.shares`.
+      private: the node's own files and directories, which no host folder may overlap.
       bus: defaults to this host's PCI bus.
     """
-    return await trio.to_thread.run_sync(partial(_find, named, can, folder, shares, bus or PciBus()))
+    return await trio.to_thread.run_sync(partial(_find, named, can, folder, shares, private, bus or PciBus()))
 
 
 def examine_gpus(
@@ -346,7 +352,12 @@ def examine_gpus(
 
 
 def _find(
-    named: Sequence[GpuSelector] | None, can: Capabilities, folder: Path, shares: Sequence[Share], bus: PciBus
+    named: Sequence[GpuSelector] | None,
+    can: Capabilities,
+    folder: Path,
+    shares: Sequence[Share],
+    private: Sequence[Path],
+    bus: PciBus,
 ) -> HostDevices:
     gpus, missing = examine_gpus(named, can=can, bus=bus)
     for gpu in gpus:
@@ -358,7 +369,8 @@ def _find(
         shares = ()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     cpus = read_cpus() if Feature.PIN_CPUS in can.features else ()
-    return HostDevices(folder=folder, bus=bus, gpus=gpus, cpus=cpus, shares=shares)
+    folders = FolderOffers(folder, private=private, why_not=partial(why_no_folders, can))
+    return HostDevices(folder=folder, bus=bus, gpus=gpus, cpus=cpus, shares=shares, folders=folders)
 
 
 def _bind_node(share: CpuShare) -> None:

@@ -5,7 +5,7 @@ start: it must be a directory, involve no symbolic link, not overlap the node's 
 because each VM runs as its own user.
 
 Sharing uses virtio-fs because Debian's cloud kernel, which the guests run, lacks 9p. Each share needs a virtiofsd process,
-which runs in the VM's sandbox and exits with it.
+which runs in a sandbox of its own and ends with the VM. `folders` has the directories that are offered to one account.
 
 In a writable share, a guest can create, change and remove files and directories as the VM's user. Landlock forbids links,
 sockets and device nodes. A setuid file grants only the rights of that unprivileged user. Existing symbolic links resolve inside
@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from formation.core.errors import HostError, UsageError
@@ -80,13 +81,20 @@ def check_folder(share: Share, *, private: Iterable[Path]) -> None:
         )
 
 
-def why_not_shared(can: Capabilities) -> str:
-    """Explain why this host cannot share directories; empty if it can."""
+def why_no_folders(can: Capabilities) -> str:
+    """Explain why this host cannot serve host folders; empty if it can."""
     if Feature.SHARE_FOLDER not in can.features:
         return f"{can.name or 'this node'} does not support shared directories"
     if not os.access(PROGRAM, os.X_OK):
         return f"virtiofsd is not installed ({install_hint('virtiofsd')})"
-    if os.geteuid() or find_jail().kind is not Kind.OWN_USER:
+    return "shared directories need a node that can sandbox VMs" if find_jail().kind is Kind.NONE else ""
+
+
+def why_not_shared(can: Capabilities) -> str:
+    """Explain why this host cannot serve `node.shares`; empty if it can."""
+    if why_not := why_no_folders(can):
+        return why_not
+    if os.geteuid():
         return "shared directories need a node that runs as root and can sandbox VMs"
     return "" if landlock_version() > 0 else "this kernel lacks Landlock, which prevents VMs from creating links"
 
@@ -105,5 +113,5 @@ def pick_shares(offered: Mapping[str, Share], wanted: Iterable[ShareSpec]) -> tu
             raise HostError(
                 f"the VM's node no longer offers the shared directory {spec.name}", hint="add it to node.shares on that node"
             )
-        picked.append(Share(name=share.name, path=share.path, is_read_only=spec.is_read_only))
+        picked.append(replace(share, is_read_only=spec.is_read_only))
     return tuple(picked)

@@ -60,6 +60,22 @@ class Volume:
     is_read_only: bool = False
 
 
+IdMap = tuple[tuple[int, int, int], ...]
+"""Ranges of ids: the first in the guest, the first on the host, and their number."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Owners:
+    """The host user whose rights a share is served with, and the host ids of the guest's users."""
+
+    user: int
+    groups: tuple[int, ...]
+    """The primary one comes first."""
+    uid_map: IdMap = ()
+    """Empty: all ids are the same on both sides."""
+    gid_map: IdMap = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Share:
     """A host directory that is shared with a guest."""
@@ -69,6 +85,8 @@ class Share:
     path: Path
     """Absolute, without symbolic links."""
     is_read_only: bool = True
+    owners: Owners | None = None
+    """None: it is served as the VM's own host user."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Delays each boot of a VM until its dependencies allow it (`start_order`), and reports what it waits for.
+"""Delays each boot of a VM until its dependencies allow it (`start_order`) and its host folders are there, and reports why.
 
 The wait comes right before the process starts, so no deadline runs meanwhile. A running or migrating guest is never affected.
 """
@@ -13,8 +13,10 @@ import trio
 
 from formation.core.event import NetLeased
 from formation.core.model.workload.reasons import WAITING_PREFIX
+from formation.core.share import is_folder
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
+from formation.vmm.devices.folders.offers import FolderMissingError, FolderOffers
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.machine.status import Notice
@@ -26,6 +28,8 @@ log = structlog.get_logger(__name__)
 
 # Each level of an app's dependencies adds up to this much to its start.
 POLL_S = 0.25
+# Each check of a folder reads the host's mounts.
+FOLDER_POLL_S = 2.0
 # A dependency that keeps changing must not fill the log with status events.
 REPORT_INTERVAL_S_MIN = 5.0
 # Dependencies named in one status reason.
@@ -34,13 +38,15 @@ NAMED_COUNT_MAX = 3
 
 def is_gated(record: VmRecord, step: Step) -> bool:
     """Whether a step must wait for a VM's dependencies. A job waits before it opens its run, which spends a tick."""
-    return bool(dependencies_of(record.spec)) and step is (Step.BOOT if record.spec.active_job is None else Step.BEGIN_RUN)
+    has_needs = bool(dependencies_of(record.spec)) or any(map(is_folder, record.spec.shares))
+    return has_needs and step is (Step.BOOT if record.spec.active_job is None else Step.BEGIN_RUN)
 
 
 class DependencyGate:
     """Holds VMs back before their boot."""
 
-    def __init__(self, context: LifecycleContext) -> None:
+    def __init__(self, context: LifecycleContext, folders: FolderOffers | None = None) -> None:
+        self._folders = folders
         self._state, self._net, self._observer = context.state, context.net, context.observer
         self._reporter, self._traffic = context.reporter, context.traffic
 
@@ -57,16 +63,17 @@ class DependencyGate:
                     return None
                 unmet = find_unmet(current, view.vms(), has_run=view.has_run, presence_of=self._traffic.presence)
                 awaited = [each for each in unmet if now_s - began_s < each.wait_s_max]
-                if not awaited:
+                missing = "" if awaited else await self._missing_folder(current)
+                if not (awaited or missing):
                     break
-                reason = runtime.dependency_wait = WAITING_PREFIX + _describe(awaited)
+                reason = runtime.dependency_wait = WAITING_PREFIX + (missing or _describe(awaited))
                 if reason != reported and now_s >= report_at_s:
                     log.info("vm.waits_for_dependencies", vm_id=vm_id, reason=reason)
                     report_at_s = now_s + REPORT_INTERVAL_S_MIN
                     with suppress(ReportError):
                         self._report(current, reason)
                         reported = reason
-                await trio.sleep(POLL_S)
+                await trio.sleep(FOLDER_POLL_S if missing else POLL_S)
         finally:
             runtime.dependency_wait = ""
         if unmet:
@@ -74,6 +81,14 @@ class DependencyGate:
             log.warning("vm.dependencies_unmet", vm_id=vm_id, reason=remark)
             runtime.notices[Notice.DEPENDENCIES] = remark
         return current
+
+    async def _missing_folder(self, record: VmRecord) -> str:
+        try:
+            if self._folders is not None:
+                await self._folders.resolve(record.owner, record.spec.shares)
+        except FolderMissingError as exc:
+            return exc.message
+        return ""
 
     def _is_next(self, vm_id: str, step: Step) -> bool:
         goal = self._observer.goal(vm_id)

@@ -14,9 +14,11 @@ from formation.core.errors import FormationError, HostError
 from formation.core.model.secret import Secrets
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import TIMEOUT_EXIT_STATUS
+from formation.core.share import is_folder
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
+from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
@@ -53,6 +55,8 @@ _STARVED_S_MIN = 1.0
 OVERDUE_DEADLINE_S = 20.0
 # For changes that raise no event: a stall, and the readiness of a guest that has reported a failure before.
 POLL_S = 0.5
+# A transfer to another account also ends a VM's right to its host folders.
+OWNER_POLL_S = 5.0
 # Console lines shown with the reason when a guest never became ready.
 CONSOLE_TAIL_LINES = 3
 
@@ -79,7 +83,9 @@ class ProcessSupervisor:
         jobs: JobRunner,
         find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
         on_started: Callable[[BootedVm], None],
+        folders: FolderOffers | None = None,
     ) -> None:
+        self._folders = folders
         self._context, self._node_id, self._state = context, context.node_id, context.state
         self._net, self._hypervisor, self._observer = context.net, context.hypervisor, context.observer
         self._clock = context.clock
@@ -167,8 +173,27 @@ class ProcessSupervisor:
             nursery.start_soon(self._watch_service_exit, vm)
             nursery.start_soon(watch_problems, self._context, vm)
             nursery.start_soon(self._watch_guest, vm, nursery)
+            nursery.start_soon(self._watch_folders, vm)
             self._context.post(vm, Exited(await wait_end(vm)))
             nursery.cancel_scope.cancel()
+
+    async def _watch_folders(self, vm: BootedVm) -> None:
+        """Forward the changes in a guest's host folders, and end the guest once one of them is withdrawn."""
+        record, folders = self._state.view.vm(vm.vm_id), self._folders
+        if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
+            return
+        async with trio.open_nursery() as nursery:
+            while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):
+                with trio.move_on_after(OWNER_POLL_S):
+                    await folders.changed.wait()
+            nursery.cancel_scope.cancel()
+        while True:
+            # Like an unhealthy guest, it may shut down in order. A save ignores the event.
+            self._context.post(vm, Failed(End(Cause.UNHEALTHY, f"the host folder at {gone[0].path} is no longer offered")))
+            await trio.sleep(POLL_S)
+
+    def _owner(self, record: VmRecord) -> str:
+        return (self._state.view.vm(record.vm_id) or record).owner
 
     async def _watch_service_exit(self, vm: BootedVm) -> None:
         with trio.move_on_after(self._jobs.time_left_s(vm)):

@@ -23,16 +23,12 @@ from formation.core.linux.syscalls import (
     CLONE_NEWPID,
     CLONE_NEWUTS,
     LANDLOCK_ABSTRACT_SOCKETS,
-    MS_NODEV,
-    MS_NOEXEC,
-    MS_NOSUID,
     MS_PRIVATE,
     MS_REC,
     PR_SET_KEEPCAPS,
     PR_SET_NO_NEW_PRIVS,
     call,
     drop_bounding_set,
-    enter_root,
     enter_user_namespace,
     landlock_version,
     restrict_files,
@@ -40,33 +36,26 @@ from formation.core.linux.syscalls import (
     syscall,
 )
 from formation.vmm.sandbox import cgroup, egress
+from formation.vmm.sandbox.mounts import NO_DEVICES, NO_PROGRAMS, NO_SUID, READ_ONLY, begin_root, clone, finish_root
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # Importing `typing` is too slow.
+    from collections.abc import Callable
+
     from formation.vmm.sandbox.egress_supervisor import Supervisor
 
-# These numbers are the same on all supported architectures. glibc has wrappers only since 2.36.
-_SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_OPENAT2, _SYS_MOUNT_SETATTR = 428, 429, 437, 442
 # LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM: all rights that create or remove directory entries.
 _LANDLOCK_NAMES, _LANDLOCK_LINKS = 0x1FF0, 1 << 12
-# REMOVE_DIR, REMOVE_FILE, MAKE_DIR and MAKE_REG: what a guest may do in a shared directory.
-_LANDLOCK_FILES = 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8
 _LANDLOCK_MOVES = 1 << 13
 """Renames between directories. They are denied by default, and cannot be allowed before Landlock version 2."""
-_AT_FDCWD, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x1000, 0x8000
-_OPEN_TREE_CLONE = 1
-_RESOLVE_NO_SYMLINKS = 4
-_MOVE_MOUNT_F_EMPTY_PATH = 4
-_READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_PROGRAMS = 1, 2, 4, 8
 _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE = 47, 2
 _CAP_NET_BIND_SERVICE, _CAP_SYS_ADMIN = 10, 21
+_SIGKILL = 9
 _RLIMIT_MEMLOCK, _UNLIMITED = 8, 2**64 - 1
-# S_IFMT, S_IFDIR and S_IFSOCK, to avoid importing `stat`.
-_FORMAT, _FOLDER, _SOCKET = 0o170000, 0o040000, 0o140000
+# S_IFMT and S_IFSOCK, to avoid importing `stat`.
+_FORMAT, _SOCKET = 0o170000, 0o140000
 # set_mempolicy(2) and MPOL_BIND.
 _SYS_SET_MEMPOLICY, _BIND = {"x86_64": 238, "aarch64": 237}, 2
-# The root holds only directories and mount points.
-_ROOT_OPTIONS = b"mode=755,size=64k,nr_inodes=256"
 
 
 class Sandbox:
@@ -86,7 +75,9 @@ class Sandbox:
         """Files and directories that are mounted read-only at the same paths."""
         self.device: list[str] = []
         self.share: list[str] = []
-        """Directories shared with the guest, as `NAME:READ_ONLY:PATH`."""
+        """Directories shared with the guest, in the format of `virtiofsd.serve`."""
+        self.servers: list[int] = []
+        """The pids that end with their servers, after `prepare`."""
         self.locks_memory = False
         """Whether it may lock all of its memory, which passed-through devices need for DMA."""
         self.has_huge_pages = False
@@ -163,8 +154,8 @@ class Sandbox:
                 setattr(sandbox, name, value if name in ("folder", "run", "tap", "uplink", "likeness", "place") else int(value))
         return sandbox
 
-    def prepare(self) -> None:
-        """Create the cgroup, and a pid namespace for the next child. Raises `OSError` if the host does not allow it."""
+    def prepare(self, apply_limits: "Callable[[], None]" = lambda: None) -> None:
+        """Create the cgroup, the servers of shares, and a pid namespace for the next child. Raises `OSError`."""
         if self.place:
             cgroup.create_cgroup(self.place, self.limit, is_scope=self.is_scope)
             if self.reach and self.has_bpf:
@@ -177,6 +168,14 @@ class Sandbox:
             from formation.vmm.sandbox import egress_supervisor
 
             self.supervisor = egress_supervisor.Supervisor(self.reach, place=self.place)
+        for share in self.share:
+            from formation.vmm.sandbox.virtiofsd import serve
+
+            # Use a relative path, because socket paths are limited in length.
+            run = os.path.basename(self.run)
+            self.servers.append(
+                serve(share, run=run, vm_user=self.user, place=self.place, read=self.read, apply_limits=apply_limits)
+            )
         if self.uplink:
             self.ended_fd, self.alive_fd = os.pipe()
         if self.user >= 0:
@@ -186,12 +185,9 @@ class Sandbox:
 
     def enter(self) -> None:
         """Confine this process and change to the VM's directory. Raises an `OSError` that names the failed step."""
-        if self.share:
-            # Import while the file is still visible, and only if it is needed.
-            from formation.vmm.sandbox import virtiofsd
         if self.uplink:
+            # Import while the file is still visible, and only if it is needed.
             from formation.vmm.sandbox import slirp
-        shares = [_Share(text) for text in self.share]
         if self.place:
             cgroup.join(self.place)
         if self.tap:
@@ -202,7 +198,7 @@ class Sandbox:
             _bind_memory(self.memory_node)
         call("unshare", CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | (0 if self.network else CLONE_NEWNET))
         call("mount", None, b"/", None, MS_REC | MS_PRIVATE, None)
-        _build_root(self, shares)
+        _build_root(self)
         call("sethostname", b"vm", 2)
         if self.user >= 0:
             _take_user(self)
@@ -211,10 +207,7 @@ class Sandbox:
         call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         if self.supervisor is not None:
             self.supervisor.submit()
-        _hold_names(self.run, [share.place for share in shares if not share.is_read_only])
-        for share in shares:
-            # Use a relative path, because socket paths are limited in length.
-            virtiofsd.serve(share.name, os.path.basename(self.run))
+        _hold_names(self.run)
         if self.uplink:
             run = os.path.basename(self.run)
             slirp.connect(self.uplink, run, forwards=self.forward, likeness=self.likeness, alive_fd=self.alive_fd)
@@ -223,25 +216,11 @@ class Sandbox:
         """Undo `prepare` after the process has exited. systemd removes its own scopes."""
         if self.supervisor is not None:
             self.supervisor.end()
+        for pid in self.servers:
+            os.kill(pid, _SIGKILL)
+            os.waitpid(pid, 0)
         if self.place and not self.is_scope:
             cgroup.remove_cgroup(self.place)
-
-
-class _Share:
-    """A directory shared with the guest."""
-
-    def __init__(self, text: str) -> None:
-        self.name, is_read_only, self.path = text.split(":", 2)
-        self.is_read_only = is_read_only == "1"
-        self.place = f"/shares/{self.name}"
-        """Its mount point in the sandbox."""
-
-    def clone(self) -> int:
-        """Like `_clone`, but rejects symbolic links, because other users may control a parent directory."""
-        how = (ctypes.c_uint64 * 3)(os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)
-        fd = syscall(_SYS_OPENAT2, _AT_FDCWD, os.fsencode(self.path), ctypes.byref(how), ctypes.sizeof(how), self.path)
-        attributes = _NO_SUID | _NO_DEVICES | _NO_PROGRAMS | (_READ_ONLY if self.is_read_only else 0)
-        return _clone(f"/proc/self/fd/{fd}", attributes)
 
 
 def _bind_memory(node: int) -> None:
@@ -269,55 +248,19 @@ def _open_tap(tap: str) -> int:
     return tap_fd
 
 
-def _build_root(sandbox: Sandbox, shares: list[_Share]) -> None:
-    seen = [(path, _clone(path, _READ_ONLY | _NO_SUID | _NO_DEVICES)) for path in sandbox.read]
-    seen.append((sandbox.folder, _clone(sandbox.folder, _NO_SUID | _NO_DEVICES | _NO_PROGRAMS)))
+def _build_root(sandbox: Sandbox) -> None:
+    seen = [(path, clone(path, READ_ONLY | NO_SUID | NO_DEVICES)) for path in sandbox.read]
+    seen.append((sandbox.folder, clone(sandbox.folder, NO_SUID | NO_DEVICES | NO_PROGRAMS)))
     if sandbox.user < 0:
-        seen += [(path, _clone(path, _NO_SUID | _NO_PROGRAMS)) for path in sandbox.device]
-    seen += [(share.place, share.clone()) for share in shares]
-    os.umask(0o022)
-    # The clones keep the old tree reachable, and the mount namespace is private, so the new root can cover this path.
-    call("mount", b"tmpfs", os.fsencode(sandbox.folder), b"tmpfs", MS_NOSUID | MS_NOEXEC, _ROOT_OPTIONS)
-    os.chdir(sandbox.folder)
-    for link in ("lib", "lib64"):
-        # Programs find their loader through these links into /usr.
-        if os.path.islink(f"/{link}"):
-            os.symlink(os.readlink(f"/{link}"), link)
-    if shares or sandbox.uplink:
-        # A /proc of the new pid namespace, in which helpers find their descriptors and the hypervisor.
-        os.mkdir("proc")
-        call("mount", b"proc", b"proc", b"proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, None)
-    for path, fd in sorted(seen):
-        _make_mount_point(path[1:], is_folder=os.fstat(fd).st_mode & _FORMAT == _FOLDER)
-        syscall(_SYS_MOVE_MOUNT, fd, b"", _AT_FDCWD, os.fsencode(path[1:]), _MOVE_MOUNT_F_EMPTY_PATH, path)
-        os.close(fd)
+        seen += [(path, clone(path, NO_SUID | NO_PROGRAMS)) for path in sandbox.device]
+    # The uplink's helper finds the hypervisor in /proc.
+    begin_root(sandbox.folder, seen, proc_flags=0 if sandbox.uplink else None)
     if sandbox.user >= 0:
         for path in sandbox.device:
             _make_device(path, sandbox.user)
-    enter_root()
-    _restrict(_AT_FDCWD, b"/", 0, _READ_ONLY, "/")
+    finish_root()
     os.chdir(sandbox.folder)
     os.umask(0o077)
-
-
-def _clone(path: str, attributes: int) -> int:
-    """Return the descriptor of a detached bind mount of a file or directory."""
-    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_RECURSIVE
-    fd = syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags, 0, 0, path)
-    _restrict(fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, attributes, path)
-    return fd
-
-
-def _restrict(fd: int, name: bytes, flags: int, attributes: int, path: str) -> None:
-    # struct mount_attr: attr_set, attr_clr, propagation, userns_fd.
-    wanted = (ctypes.c_uint64 * 4)(attributes, 0, 0, 0)
-    syscall(_SYS_MOUNT_SETATTR, fd, name, flags, ctypes.byref(wanted), ctypes.sizeof(wanted), path)
-
-
-def _make_mount_point(name: str, *, is_folder: bool) -> None:
-    os.makedirs(name if is_folder else os.path.dirname(name), mode=0o755, exist_ok=True)
-    if not is_folder:
-        os.close(os.open(name, os.O_CREAT | os.O_RDONLY, 0o644))
 
 
 def _make_device(path: str, user: int) -> None:
@@ -331,9 +274,9 @@ def _make_device(path: str, user: int) -> None:
 def _take_user(sandbox: Sandbox) -> None:
     kept = frozenset({_CAP_NET_BIND_SERVICE} if sandbox.low_ports else ())
     drop_bounding_set(kept=kept)
-    # Shares and the uplink still need user namespaces, which Ubuntu grants only with this capability. It is not ambient, so
+    # The uplink still needs a user namespace, which Ubuntu grants only with this capability. It is not ambient, so
     # exec drops it.
-    until_exec = frozenset({_CAP_SYS_ADMIN} if sandbox.share or sandbox.uplink else ())
+    until_exec = frozenset({_CAP_SYS_ADMIN} if sandbox.uplink else ())
     call("prctl", PR_SET_KEEPCAPS, 1 if kept or until_exec else 0, 0, 0, 0)
     os.setgroups([])
     os.setresgid(sandbox.user, sandbox.user, sandbox.user)
@@ -344,15 +287,13 @@ def _take_user(sandbox: Sandbox) -> None:
         call("prctl", _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_NET_BIND_SERVICE, 0, 0)
 
 
-def _hold_names(run: str, shares: list[str]) -> None:
-    """Allow creating and removing entries only in these directories, and block other processes' abstract unix sockets.
+def _hold_names(run: str) -> None:
+    """Allow creating and removing entries only in this directory, and block other processes' abstract unix sockets.
 
-    Shares may get only regular files and directories. The first rule matters when the VM runs as the node's own user. Does
-    nothing on a kernel without Landlock.
+    The first rule matters when the VM runs as the node's own user. Does nothing on a kernel without Landlock.
     """
     version = landlock_version()
     if version < 1:
         return
     moves = _LANDLOCK_MOVES if version > 1 else 0
-    allowed = [(run, _LANDLOCK_NAMES & ~_LANDLOCK_LINKS), *((share, _LANDLOCK_FILES | moves) for share in shares)]
-    restrict_files(_LANDLOCK_NAMES | moves, allowed, scoped=LANDLOCK_ABSTRACT_SOCKETS)
+    restrict_files(_LANDLOCK_NAMES | moves, [(run, _LANDLOCK_NAMES & ~_LANDLOCK_LINKS)], scoped=LANDLOCK_ABSTRACT_SOCKETS)

@@ -1,32 +1,51 @@
 """Starts the `virtiofsd` that shares a host directory with one guest.
 
-`Sandbox.enter` calls `serve` after confinement, and the same import rules apply. The server is a child of the future
-hypervisor, which is pid 1 of the namespace, so it dies with it and has the VM's user, limits and sandbox. virtiofsd must be
-root to chroot, so it runs in a user namespace that maps root to the VM's user. Files of the guest's root therefore belong to
-that user on the host. The socket is created before the hypervisor starts.
+`Sandbox.prepare` calls `serve` in the guard, and the same import rules apply. Each server has a sandbox of its own in the VM's
+cgroup, with only that directory and no network, so the hypervisor never sees the directory. Its parent is pid 1 there: it stays
+the node's user, so that the guard can kill it, and it exits with the server.
+
+virtiofsd must be root to chroot and to change its ids. Unless root has offered the directory, that is root of a user namespace,
+whose maps decide which files it can reach and who owns new ones.
 
 Two programs have that name, with different options: the one in C that QEMU included up to 7.2, and its successor in Rust.
 
-Sources: QEMU 7.2, tools/virtiofsd; `virtiofsd --help` of 1.13; user_namespaces(7).
+Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; user_namespaces(7), capabilities(7).
 """
 
+import _signal as signal  # type: ignore[import-not-found] # no stubs, as it is CPython's own
 import os
+import resource
+import select
 import socket
 
-from formation.core.linux.syscalls import enter_user_namespace
+from formation.core.linux import syscalls
+from formation.core.linux.syscalls import call
+from formation.vmm.sandbox import cgroup, file_modes, mounts
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # Importing `typing` is too slow.
+    from collections.abc import Callable
 
 _RUST_PROGRAM = "/usr/libexec/virtiofsd"
 """The location on Debian 13 and Ubuntu 24.04."""
 _C_PROGRAM = "/usr/lib/qemu/virtiofsd"
 """The location on Debian 12. Later releases have a link to the Rust program here."""
 PROGRAM = _C_PROGRAM if os.path.exists(_C_PROGRAM) and not os.path.exists(_RUST_PROGRAM) else _RUST_PROGRAM
-SHARES_FOLDER = "/shares"
-"""The parent of the shares' mount points in the sandbox."""
 
+# The server keeps a descriptor for each file in the guest's cache. This is the kernel's default maximum.
+OPEN_FILE_COUNT = 1 << 20
+_PLACE = "/share"
+_LIBRARIES = ("/usr/lib", "/etc/ld.so")
 _SOCKET_FD = 3
-# Above any descriptor that is open while a VM starts.
-_FD_MAX = 256
 _FAILED_STATUS = 127
+_SYS_CLONE = {"x86_64": 56, "aarch64": 220}
+_NAMESPACES = syscalls.CLONE_NEWPID | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET | syscalls.CLONE_NEWIPC
+# CHOWN, DAC_OVERRIDE, FOWNER, SETGID and SETUID; SETPCAP and SYS_CHROOT, which virtiofsd drops once it has started.
+_CAPABILITIES = frozenset({0, 1, 3, 6, 7, 8, 18})
+_DROPPED = "modcaps=-FSETID:-MKNOD:-SETFCAP"
+_PR_SET_SECUREBITS, _SECBIT_NO_SETUID_FIXUP = 28, 4
+# LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM; of those, REMOVE_DIR, REMOVE_FILE, MAKE_DIR and MAKE_REG; REFER, since version 2.
+_LANDLOCK_NAMES, _LANDLOCK_FILES, _LANDLOCK_MOVES = 0x1FF0, 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8, 1 << 13
 
 
 def share_socket(run: str, name: str) -> str:
@@ -34,35 +53,149 @@ def share_socket(run: str, name: str) -> str:
     return f"{run}/share-{name}.sock"
 
 
-def serve(name: str, run: str) -> None:
-    """Start the server of a share. Raises `OSError` if its socket cannot be created."""
-    path = share_socket(run, name)
-    if os.path.lexists(path):
-        os.unlink(path)
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path)
-        listener.listen(1)
-        if os.fork() == 0:
-            _become_server(name, listener.fileno())
-
-
 def server_arguments(program: str, directory: str) -> list[str]:
     """Return the command that serves a directory on the inherited socket."""
     # Keep the inherited open file limit; virtiofsd would otherwise try to raise it, which is not permitted.
     common = [program, f"--fd={_SOCKET_FD}", "--rlimit-nofile=0"]
     if program == _C_PROGRAM:
-        return [*common, "-o", f"source={directory},sandbox=chroot,cache=auto,log_level=err"]
-    return [*common, f"--shared-dir={directory}", "--sandbox=chroot", "--cache=auto", "--log-level=error"]
+        return [*common, "-o", f"source={directory},sandbox=chroot,cache=auto,log_level=err,{_DROPPED}"]
+    return [*common, f"--shared-dir={directory}", "--sandbox=chroot", "--cache=auto", "--log-level=error", f"--{_DROPPED}"]
 
 
-def _become_server(name: str, fd: int) -> None:
-    try:
-        enter_user_namespace(is_root=True)
-        os.dup2(fd, _SOCKET_FD)
+def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str], apply_limits: "Callable[[], None]") -> int:
+    """Start the server of a share, and return the pid that ends with it. Raises `OSError`, which does not name the path.
+
+    Args:
+      argument: `NAME:READ_ONLY:USER:GROUPS:UID_MAP:GID_MAP:PATH`. Only a host folder has a user. Commas separate a map's lines.
+      run: the directory for its socket.
+      vm_user: who connects to the socket; -1 for the caller.
+      place: the VM's cgroup; empty for none.
+      read: what the hypervisor may read, including the server's libraries.
+    """
+    server = _Server(argument)
+    path = share_socket(run, server.name)
+    if os.path.lexists(path):
+        os.unlink(path)
+    failure_fd, failed_fd = os.pipe()
+    with socket.socket(socket.AF_UNIX) as listener, open(failure_fd, "rb") as failures:
+        listener.bind(path)
+        listener.listen(1)
+        os.chown(path, vm_user, vm_user, follow_symlinks=False)
+        pid = server.fork(_NAMESPACES, has_own_users=not server.is_root)
+        if pid == 0:
+            try:
+                apply_limits()
+                if place:
+                    cgroup.join(place)
+                _keep_only(listener.fileno(), failed_fd)
+                server.enter_sandbox([PROGRAM, *(path for path in read if path.startswith(_LIBRARIES))])
+                server.run(listener.fileno(), failed_fd)
+            except OSError as exc:
+                os.write(failed_fd, str(exc.strerror).encode())
+            finally:
+                os._exit(_FAILED_STATUS)
+        os.close(failed_fd)
+        if failure := failures.read():
+            raise OSError(0, f"cannot share {server.name}: {failure.decode()}")
+    return pid
+
+
+class _Server:
+    def __init__(self, argument: str) -> None:
+        self.name, is_read_only, user, groups, self._uid_map, self._gid_map, self._path = argument.split(":", 6)
+        self._is_read_only, self._is_folder = is_read_only == "1", bool(user)
+        self._user, self._groups = int(user or 0), tuple(map(int, groups.split()))
+        self.is_root = os.geteuid() == 0
+
+    def fork(self, namespaces: int, *, has_own_users: bool) -> int:
+        """Like `os.fork`, with the child in new namespaces. Only a parent can map several ids."""
+        held_fd, go_fd = os.pipe()
+        flags = namespaces | signal.SIGCHLD | (syscalls.CLONE_NEWUSER if has_own_users else 0)
+        pid = syscalls.syscall(_SYS_CLONE[os.uname().machine], flags, None, None, None, None, "clone")
+        if pid and has_own_users:
+            self._write_map(pid, "uid", self._uid_map)
+            self._write_map(pid, "gid", self._gid_map)
+        if pid:
+            os.write(go_fd, b"+")
+        os.close(go_fd)
+        if pid == 0 and os.read(held_fd, 1) != b"+":
+            os._exit(_FAILED_STATUS)
+        os.close(held_fd)
+        return pid
+
+    def enter_sandbox(self, read: list[str]) -> None:
+        """Build a root with only the directory and these files."""
+        # Like the guard, leave these signals to the hypervisor.
+        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILE_COUNT, OPEN_FILE_COUNT))
+        except ValueError:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        call("mount", None, b"/", None, syscalls.MS_REC | syscalls.MS_PRIVATE, None)
+        with syscalls.reaching_as(self._user, self._groups or (0,)):
+            fd = syscalls.open_directory(self._path)
+        # A change of ids clears this.
+        syscalls.die_with_parent()
+        inert = mounts.NO_SUID | mounts.NO_DEVICES
+        attributes = inert | mounts.NO_PROGRAMS | (mounts.READ_ONLY if self._is_read_only else 0)
+        clones = [(path, mounts.clone(path, inert | mounts.READ_ONLY)) for path in read]
+        clones.append((_PLACE, mounts.clone(f"/proc/self/fd/{fd}", attributes)))
+        os.close(fd)
+        # The host's root could otherwise change the kernel's settings.
+        mounts.begin_root("/usr", clones, proc_flags=0 if self._uid_map else syscalls.MS_READ_ONLY)
+        mounts.finish_root()
+        if self.is_root:
+            os.setgroups(self._groups)
+        call("prctl", syscalls.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+
+    def run(self, socket_fd: int, failed_fd: int) -> None:
+        """Start virtiofsd, and return when it has exited."""
+        modes_fd = file_modes.restrict() if self._is_folder else -1
+        pid = self.fork(0, has_own_users=self.is_root and bool(self._uid_map))
+        if pid == 0:
+            self._become_server(socket_fd)
+        ended_fd, events = syscalls.pidfd_open(pid), select.poll()
+        os.close(socket_fd)
+        os.close(failed_fd)
+        for fd in {ended_fd, modes_fd} - {-1}:
+            events.register(fd, select.POLLIN)
+        while ended_fd not in dict(events.poll()):
+            file_modes.answer(modes_fd)
+
+    def _become_server(self, socket_fd: int) -> None:
+        os.setresgid(0, 0, 0)
+        os.setresuid(0, 0, 0)
+        if not os.access(_PLACE, os.R_OK | os.X_OK):
+            raise OSError(0, "its server may not read it")
+        if self._is_folder:
+            # The guest checks permissions. It does not send a process's supplementary groups, so the host must not check again.
+            call("prctl", _PR_SET_SECUREBITS, _SECBIT_NO_SETUID_FIXUP, 0, 0, 0)
+        else:
+            moves = _LANDLOCK_MOVES if syscalls.landlock_version() > 1 else 0
+            syscalls.restrict_files(_LANDLOCK_NAMES | moves, [(_PLACE, _LANDLOCK_FILES | moves)], scoped=0)
+        syscalls.drop_bounding_set(kept=_CAPABILITIES)
+        os.dup2(socket_fd, _SOCKET_FD)
         os.set_inheritable(_SOCKET_FD, True)
-        os.closerange(_SOCKET_FD + 1, _FD_MAX)
-        os.execv(PROGRAM, server_arguments(PROGRAM, f"{SHARES_FOLDER}/{name}"))
-    except OSError as exc:
-        os.write(2, f"cannot share {name}: {exc}\n".encode())
-    finally:
-        os._exit(_FAILED_STATUS)
+        os.execve(PROGRAM, server_arguments(PROGRAM, _PLACE), {})
+
+    def _write_map(self, pid: int, kind: str, lines: str) -> None:
+        if not self.is_root and "," in lines:
+            helper = f"new{kind}map"
+            if os.waitpid(os.posix_spawnp(helper, [helper, str(pid), *lines.replace(",", " ").split()], os.environ), 0)[1]:
+                raise OSError(0, f"cannot share {self.name}: {helper} failed; check /etc/sub{kind}")
+            return
+        if not self.is_root and kind == "gid":
+            with open(f"/proc/{pid}/setgroups", "w") as file:
+                file.write("deny")
+        with open(f"/proc/{pid}/{kind}_map", "w") as file:
+            file.write(lines.replace(",", "\n"))
+
+
+def _keep_only(*fds: int) -> None:
+    """Close the guard's pipes, so that their readers do not wait for the server. Only stderr stays."""
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, 0)
+    os.dup2(null, 1)
+    for fd in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2, *fds}:
+        os.closerange(fd, fd + 1)

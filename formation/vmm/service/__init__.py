@@ -147,6 +147,8 @@ class VmmService:
             rest=lambda vm_id: self._reconciler.rest(vm_id),
         )
         self._host_devices = host_devices
+        self.folders = host_devices.folders if host_devices else None
+        """The host folders that this node offers; the caller publishes changes."""
         self._turn = 0
         """The position among the unplaced VMs at which the next sweep continues."""
         self._scaler = Scaler(is_lost=self._may_move, state=state, clock=clock, runtimes=self._runtimes)
@@ -437,6 +439,7 @@ class VmmService:
     def labels(self) -> dict[str, str]:
         """The node labels that advertise its shared directories and its second hypervisor."""
         labels = labels_of_shares(self._host_devices.shares.values()) if self._host_devices is not None else {}
+        labels |= self.folders.labels if self.folders else {}
         other = self._hypervisor.capabilities.other
         return labels | {OTHER_HYPERVISOR_LABEL: other} if other else labels
 

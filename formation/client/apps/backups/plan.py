@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from formation.client.apps.backups.choice import Finder, Found, Source, source_text
 from formation.client.apps.backups.resumption import Attempt, resumed_ms
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Problem, Target
@@ -30,7 +31,7 @@ from formation.core.event.volumes import VolumesRestored
 from formation.core.ids import digest_of
 from formation.core.model.restriction import permits
 from formation.core.model.secret import encode_secrets, parse_secrets
-from formation.core.share import lacking_share
+from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
 from formation.core.spec import Cordon
 
 
@@ -115,6 +116,9 @@ def _fitted(service: ServiceRelease, observed: Observed, here: str, questions: l
         only_on = (here,)
         questions.append(f"service {service.name} was restricted to other nodes, and would be restricted to this one")
     require = {key: value for key, value in spec.require.items() if any(each.get(key) == value for each in labels.values())}
+    if NODE_ID_LABEL in spec.require.keys() - require.keys():
+        require[NODE_ID_LABEL] = here
+        questions.append(f"service {service.name} would use the host folders of this node, which are not in the backup")
     questions += [
         f"service {service.name} would no longer require the label {key}" for key in spec.require if key not in require
     ]
@@ -168,8 +172,13 @@ def _choose_nodes(session: Session, target: Target, observed: Observed, here: st
             for one in free
             if permits(spec.only_on, one)
             and spec.require.items() <= observed.node_labels.get(one, {}).items()
-            and not lacking_share(spec.shares, dict(observed.node_labels.get(one, {})))
+            and not lacking_share(spec.shares, observed.node_labels.get(one, {}), owner=session.owner)
         ]
+        if not usable and (paths := ", ".join(share.path for share in spec.shares if is_folder(share))):
+            raise ConflictError(
+                f"cannot restore {session.name}: the node of {service.name} is closed, or offers no host folder for {paths}",
+                hint=f"run this there, with --write if it writes: {offer_command('PATH', session.owner, is_read_only=True)}",
+            )
         if not usable:
             raise ConflictError(
                 f"cannot restore {session.name}: no open node can run {service.name}", hint="formation node list"

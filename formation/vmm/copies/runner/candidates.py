@@ -13,7 +13,7 @@ from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.restriction import permits
-from formation.core.share import lacking_share
+from formation.core.share import NODE_ID_LABEL, lacking_share
 from formation.core.spec import Cordon, NodeRecord, VmRecord, cpu_millis_of
 from formation.core.units import GIB
 from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
@@ -174,7 +174,7 @@ class Candidates:
             problem = "has no space"
         else:
             problem = self.trouble(node.node_id, patience_s=patience_s)
-        labels = {**node.labels, "node": node.name, "hypervisor": node.hypervisor}
+        labels = {**node.labels, NODE_ID_LABEL: node.node_id, "node": node.name, "hypervisor": node.hypervisor}
         is_named = permits(spec.only_on, node.node_id)
         return Candidate(
             node_id=node.node_id,
@@ -185,7 +185,7 @@ class Candidates:
             can_run=bool(node.hypervisor)
             and is_named
             and spec.require.items() <= labels.items()
-            and not lacking_share(spec.shares, node.labels)
+            and not lacking_share(spec.shares, node.labels, owner=record.owner)
             and record.vm_id not in policy.evicted,
             has_capacity=node.cordon is Cordon.OPEN
             and cpu_millis_of(needs := spec.reserved(grown_size(record))) <= cpu_millis_of(free)

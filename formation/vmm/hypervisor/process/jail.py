@@ -43,7 +43,6 @@ from formation.vmm.hypervisor.process.handle import guard_arguments
 from formation.vmm.hypervisor.process.layout import RUN_FOLDER
 from formation.vmm.sandbox.confine import Sandbox
 from formation.vmm.sandbox.limits import cgroup_of, find_groups
-from formation.vmm.sandbox.virtiofsd import PROGRAM as SHARE_PROGRAM
 
 log = structlog.get_logger(__name__)
 
@@ -187,7 +186,7 @@ def make_sandbox(
       readable: files outside the directory that it opens, such as the kernel.
       devices: additional device nodes, such as `/dev/kvm`.
       pci: addresses of the devices to pass through.
-      shares: directories to share with the guest; needs `Kind.OWN_USER`.
+      shares: directories to share with the guest; those without owners need `Kind.OWN_USER`.
       ports: the published host ports; those below 1024 need a capability.
       tap: an interface in another network namespace, as `NAMESPACE:NAME`.
       mbit: bandwidth limit in Mbit/s, 0 for none; needs `has_bpf`.
@@ -206,15 +205,22 @@ def make_sandbox(
     sandbox.read += map(str, readable)
     sandbox.device += devices
     _add_pci(sandbox, pci)
-    sandbox.share = [f"{share.name}:{share.is_read_only:d}:{share.path}" for share in shares]
-    if sandbox.share:
-        sandbox.read.append(SHARE_PROGRAM)
+    sandbox.share = [_share_argument(share, vm_user=sandbox.user) for share in shares]
     sandbox.network = has_network
     sandbox.low_ports = any(port < _LOW_PORT_COUNT for port in ports)
     sandbox.tap = tap
     sandbox.mbit = mbit
     sandbox.limit = [f"{name}={value}" for name, value in limits.items()]
     return sandbox
+
+
+def _share_argument(share: Share, *, vm_user: int) -> str:
+    """Encode a share. One without owners is served as the VM's user, who needs no access to its parents."""
+    owners, own = share.owners, ((0, vm_user, 1),)
+    rights = (str(owners.user), " ".join(map(str, owners.groups))) if owners else ("", "")
+    maps = (owners.uid_map, owners.gid_map) if owners else (own, own)
+    texts = (",".join(" ".join(map(str, line)) for line in lines) for lines in maps)
+    return ":".join((share.name, f"{share.is_read_only:d}", *rights, *texts, str(share.path)))
 
 
 def show_prefix(sandbox: Sandbox | None, program: Path) -> Sandbox | None:

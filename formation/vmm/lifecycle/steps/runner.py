@@ -69,8 +69,11 @@ class StepRunner:
         on_retained: Callable[[], Awaitable[None]],
     ) -> None:
         self._context, self._volumes, self._arrivals, self._on_retained = context, volumes, arrivals, on_retained
+        folders = host_devices.folders if host_devices else None
         self.jobs = jobs = JobRunner(context)
-        self.supervisor = supervisor = ProcessSupervisor(context, jobs=jobs, find_secrets=secrets.find, on_started=on_started)
+        self.supervisor = supervisor = ProcessSupervisor(
+            context, jobs=jobs, find_secrets=secrets.find, on_started=on_started, folders=folders
+        )
         self.provisioner = Provisioner(
             context,
             pack=pack,
@@ -91,7 +94,7 @@ class StepRunner:
             context, placer=placer, migration=migration, arrivals=arrivals, host_devices=host_devices, supervisor=supervisor
         )
         self.stopper, self.restarts = Stopper(context, migration=migration, jobs=jobs), Restarts(context, jobs)
-        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context)
+        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context, folders)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:

@@ -34,6 +34,13 @@ def processes_of(namespace: str) -> list[int]:
     return [pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if namespace_of(pid) == namespace]
 
 
+def siblings_of(qemu: int) -> list[int]:
+    """Return the guard's other children that have a PID namespace of their own: those that end with the servers."""
+    guard = Path(f"/proc/{qemu}/stat").read_text().rpartition(")")[2].split()[1]
+    children = map(int, Path(f"/proc/{guard}/task/{guard}/children").read_text().split())
+    return [pid for pid in children if pid != qemu and namespace_of(pid) != namespace_of(os.getpid())]
+
+
 def namespace_of(pid: int) -> str:
     try:
         return os.readlink(f"/proc/{pid}/ns/pid")
@@ -99,6 +106,7 @@ async def test_guest_can_access_its_shares_and_nothing_else(tmp_path: Path) -> N
         (scratch / "b" / "answer").write_text("from the host")
         assert await ask(vm, "cat /srv/scratch/b/answer") == "from the host"
         (qemu,) = hypervisors_in(tmp_path)
-        namespace = namespace_of(qemu)
-        assert len(processes_of(namespace)) == 1 + len(shares)
-    assert processes_of(namespace) == []
+        assert processes_of(namespace_of(qemu)) == [qemu]
+        namespaces = [namespace_of(pid) for pid in siblings_of(qemu)]
+        assert len(namespaces) == len(shares)
+    assert not any(map(processes_of, namespaces))

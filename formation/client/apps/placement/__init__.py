@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.capacity import Amounts, Candidate, Estimate, amounts_of, estimate, shortage, total_of
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, ObservedVm
@@ -17,6 +18,7 @@ from formation.client.apps.planning.steps import AdoptVolumes, CreateVm, DeleteV
 from formation.client.apps.session import Session
 from formation.core.model.restriction import permits
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
+from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
 from formation.core.spec import LOCAL_MESH_LABELS, Cordon, VmSpec
 
 Placement = Mapping[str, tuple[str, ...]]
@@ -24,13 +26,15 @@ Placement = Mapping[str, tuple[str, ...]]
 
 
 def plan_with_placement(
-    session: Session, target: Target, observed: Observed, *, is_revert: bool = False
+    session: Session, target: Target, observed: Observed, *, is_revert: bool = False, pending: Collection[str] = ()
 ) -> tuple[Plan, Placement]:
-    """Plan a release that suits the cluster's capacity. Nothing is changed."""
+    """Plan a release that suits the cluster's capacity, as if the `pending` host folders were offered. Nothing is changed."""
     placement = {vm.spec.name: (vm.node,) for vm in observed.members() if vm.node}
     plan = plan_release(target, observed, is_revert=is_revert)
     if plan.problems or not plan.steps:
         return plan, placement
+    if not is_revert and (withdrawn := tuple(_withdrawn_folders(session.owner, plan, observed, pending))):
+        return dataclasses.replace(plan, problems=withdrawn), placement
     nodes = {row["node_id"]: row for row in session.nodes()}
     free = {node_id: _free_of(row) for node_id, row in nodes.items()}
     candidates = [_candidate(session, spec, observed, nodes) for spec in _new_vms(plan)]
@@ -58,6 +62,17 @@ def plan_with_placement(
     notes += ["VMs are deleted before others start, to make room"] if removes_first and not found.problems else []
     plan = dataclasses.replace(plan, problems=tuple(found.problems), notes=tuple(notes), is_serial=found.is_serial)
     return plan, placement | {name: tuple(nodes[one]["name"] for one in ids) for name, ids in found.nodes.items()}
+
+
+def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Collection[str]) -> Iterator[Problem]:
+    """Check the folders of an earlier release, which knows their mount points but not their paths."""
+    for spec in (step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)):
+        labels = observed.node_labels.get(spec.require.get(NODE_ID_LABEL, ""), {})
+        for share in filter(is_folder, spec.shares):
+            if share.name not in pending and (lacking := lacking_share((share,), labels, owner=owner)):
+                command = offer_command("PATH", owner, is_read_only=share.is_read_only)
+                message = f"{labels.get('node', 'its node')} offers {spec.name} no {lacking}"
+                yield Problem(message, f"have its operator run this there: {command}")
 
 
 def _mesh_notes(target: Target, hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -93,7 +108,9 @@ def _free_of(node: Mapping[str, Any]) -> Amounts:
 
 def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collection[str]) -> Candidate:
     existing = tuple(name for name in spec.named_volumes if name in observed.volumes)
-    answer = session.api.ask_placement(session.sign(request_for(replace(spec, named_volumes=existing))))
+    # The spec names the node of its host folders, which may be yet to offer them.
+    shares = tuple(share for share in spec.shares if not is_folder(share))
+    answer = session.api.ask_placement(session.sign(request_for(replace(spec, named_volumes=existing, shares=shares))))
     homes = {observed.volumes[name].node_id for name in existing} - {""}
     verdicts = [each for each in answer["nodes"] if not homes or each["node_id"] in homes]
     nodes = tuple(each["node_id"] for each in verdicts if each["fits"] and each["node_id"] in known)

@@ -1,0 +1,94 @@
+"""`formation folder`: the directories of this machine that an account's services may mount."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from formation.cli.actions.lookup import find_account, own_id
+from formation.cli.framework.command import command, root_group
+from formation.cli.framework.confirm import is_confirmed
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.core.errors import UsageError
+
+group = root_group("folder")
+
+# The node waits for a slow disk, and then for a quorum.
+_TIMEOUT_S = 60.0
+
+Directory = Annotated[Path, typer.Argument(metavar="PATH", help="A directory on the node's machine.")]
+
+COLUMNS = (
+    Column("PATH", lambda row: str(row["path"]), whole=True),
+    Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "writable"),
+    Column("ACCOUNT", lambda row: str(row["account"])),
+    Column("UID", lambda row: str(row["user"])),
+    Column("USED BY", lambda row: ", ".join(row["vms"])),
+    Column("STATE", lambda row: str(row["missing"] or "present")),
+)
+
+
+@command(
+    group,
+    "offer",
+    examples=(
+        "formation folder offer /mnt/photos                        read-only, to your own account",
+        "formation folder offer /mnt/inbox --write --account alice",
+    ),
+)
+def offer_folder(
+    cli: Cli,
+    path: Directory,
+    account: Annotated[str, typer.Option("--account", metavar="ACCOUNT", help="Account id or handle. Default: yours.")] = "",
+    write: Annotated[bool, typer.Option("--write", help="Also let it change and delete files.")] = False,
+) -> None:
+    """Let an account's services mount a directory.
+
+    Run this on the node's machine. The services get at most your own rights to the files, or with sudo those of root.
+    """
+    real, account = os.path.realpath(path), find_account(cli, account) if account else own_id(cli)
+    if not real.isprintable():
+        raise UsageError(f"cannot offer {real!r}: its name is not printable text", hint="rename the directory")
+    body = {"path": real, "account": account, "is_read_only": not write}
+    result = cli.client.post_json("/v1/folders", body, timeout_s=_TIMEOUT_S)
+    if not cli.out.is_for_people:
+        cli.out.record(body | result, (), name="share")
+        return
+    cli.out.line(f"{real} is offered {'for writing' if write else 'read-only'} to {account}")
+    if result["owners"]:
+        cli.out.remark(f"Note: {result['owners']}")
+
+
+@command(group, "list", examples=("formation folder list",))
+def list_folders(cli: Cli) -> None:
+    """List the directories that this node offers."""
+    cli.out.rows(cli.client.get("/v1/folders")["folders"], COLUMNS, name="path")
+
+
+@command(group, "withdraw", examples=("formation folder withdraw /mnt/photos",))
+def withdraw_folder(
+    cli: Cli,
+    path: Directory,
+    account: Annotated[str, typer.Option("--account", metavar="ACCOUNT", help="Account id or handle. Default: all.")] = "",
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before services are shut down.")] = False,
+) -> None:
+    """Stop offering a directory.
+
+    The services that use it shut down, and wait until it is offered again. No file is deleted.
+    """
+    rows, account = cli.client.get("/v1/folders")["folders"], account and find_account(cli, account)
+    # The offered path may have become a link since.
+    offered = os.path.abspath(path) if any(row["path"] == os.path.abspath(path) for row in rows) else os.path.realpath(path)
+    users = [name for row in rows if row["path"] == offered and account in ("", row["account"]) for name in row["vms"]]
+    refusal = UsageError(f"this would shut down {', '.join(users)}", hint="confirm it with --yes")
+    if users and not yes and not is_confirmed(cli, f"Shut down {', '.join(users)}?", refusal=refusal):
+        return
+    gone = cli.client.post_json("/v1/folders/withdrawals", {"path": offered, "account": account}, timeout_s=_TIMEOUT_S)
+    if cli.out.is_for_people:
+        cli.out.line(f"{offered} is no longer offered")
+    else:
+        cli.out.rows(gone, COLUMNS, name="path")

@@ -1,0 +1,170 @@
+"""Plans an app's host folders: the node that each service is tied to, and the offers that this node has yet to make.
+
+A service requires its node's id, because another machine may have other files under the same path.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.steps import Problem
+from formation.client.apps.session import Session
+from formation.client.vms.restriction import resolve_only_on
+from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
+from formation.core.model.restriction import permits
+from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share
+
+if TYPE_CHECKING:
+    from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
+
+# The node waits for a slow disk, and then for a quorum.
+OFFER_TIMEOUT_S = 60.0
+_ALTERNATIVE = "or keep the files in a volume with `data` in x-formation.mounts"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FolderPlan:
+    """What an app's host folders need."""
+
+    app: AppDefinition
+    """The app, with each service that has a folder tied to its node."""
+    offers: tuple[HostFolder, ...] = ()
+    """What the connected node would offer."""
+    questions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
+
+    @property
+    def pending(self) -> frozenset[str]:
+        """The names of the shares that a placement preview should take as offered."""
+        return frozenset(folder_share_name(each.source) for service in self.app.services for each in service.folders)
+
+
+def plan_folders(session: Session, app: AppDefinition) -> FolderPlan:
+    """Choose the nodes of an app's host folders, and check the offers that are needed. Nothing is changed."""
+    if not any(service.folders for service in app.services):
+        return FolderPlan(app=app)
+    try:
+        shown = session.api.get("/v1/folders")
+    except NotFoundError:
+        problem = Problem("host folders need version 0.3.0 on the connected node", f"upgrade it, {_ALTERNATIVE}")
+        return FolderPlan(app=app, problems=(problem,))
+    planner = _Planner(session, shown)
+    services = tuple(planner.tie(service) if service.folders else service for service in app.services)
+    offers = tuple(planner.check_offers())
+    return FolderPlan(
+        app=dataclasses.replace(app, services=services),
+        offers=offers,
+        questions=tuple(planner.questions),
+        notes=tuple(dict.fromkeys(planner.notes)),
+        problems=tuple(planner.problems),
+    )
+
+
+def offer_folders(session: Session, plan: FolderPlan) -> None:
+    """Make a confirmed plan's offers, and return once placement can see them."""
+    for folder in plan.offers:
+        _offer(session, folder, is_preview=False)
+
+
+class _Planner:
+    def __init__(self, session: Session, shown: Mapping[str, Any]) -> None:
+        self._session, self._observed = session, session.observe()
+        self._here: str = shown["node_id"]
+        self._may_offer: bool = shown["may_offer"]
+        self._missing = {row["share"]: row["missing"] for row in shown["folders"] if row["account"] == session.owner}
+        self._needed: dict[tuple[str, Path], HostFolder] = {}
+        self.questions: list[str] = []
+        self.notes: list[str] = []
+        self.problems: list[Problem] = []
+
+    def tie(self, service: ServiceDefinition) -> ServiceDefinition:
+        """Return the service with its node, and note what that node does not offer."""
+        before = _tied_node(self._observed, service.name)
+        if not (node_id := self._choose(service, before)):
+            return service
+        name, paths = self._name(node_id), ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
+        if before not in ("", node_id):
+            self.questions.append(f"{service.name} would use {paths} on {name}, no longer those on {self._name(before)}")
+        self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place, without copies or backups")
+        for folder in service.folders:
+            known = self._needed.get((node_id, folder.source))
+            if not self._offers(node_id, (folder,)) and (known is None or known.is_read_only):
+                self._needed[node_id, folder.source] = folder
+            elif node_id == self._here and (why := self._missing.get(folder_share_name(folder.source))):
+                self.notes.append(f"{service.name} will wait for {folder.source}: {why}")
+        require = {**service.fields.get("require", {}), NODE_ID_LABEL: node_id}
+        return dataclasses.replace(service, fields={**service.fields, "require": require})
+
+    def check_offers(self) -> Iterator[HostFolder]:
+        """Yield the offers that the user can make."""
+        for (node_id, path), folder in self._needed.items():
+            name, access = self._name(node_id), "read" if folder.is_read_only else "write"
+            command = offer_command(str(path), self._session.owner, is_read_only=folder.is_read_only)
+            if node_id != self._here or not self._may_offer:
+                message = f"{name} does not give your account {access} access to {path}"
+                self.problems.append(Problem(message, f"have its operator run this there: {command}; {_ALTERNATIVE}"))
+                continue
+            try:
+                owners = _offer(self._session, folder, is_preview=True)["owners"]
+            except (ConflictError, DeniedError, HostError, NotFoundError, UsageError) as exc:
+                hint = f"run: sudo {command}" if exc.hint.endswith("sudo") else exc.hint
+                self.problems.append(Problem(exc.message, f"{hint}; {_ALTERNATIVE}"))
+                continue
+            self.questions.append(f"this gives the app {access} access to {path} on {name}")
+            self.notes += [f"{path}: {owners}"] if owners else []
+            yield folder
+
+    def _choose(self, service: ServiceDefinition, before: str) -> str:
+        """Prefer the service's previous node, then this machine if it has the folders, then a node that offers them."""
+        only_on = resolve_only_on(self._session.api, service.fields.get("only_on", ()))
+        required = service.fields.get("require", {}).items()
+        usable = [
+            node_id
+            for node_id, labels in self._observed.node_labels.items()
+            if labels["hypervisor"] and permits(only_on, node_id) and required <= labels.items()
+        ]
+        if before in usable:
+            return before
+        offering = [node_id for node_id in usable if self._offers(node_id, service.folders)]
+        is_local = self._may_offer and all(each.source.is_dir() for each in service.folders)
+        if self._here in usable and (is_local or self._here in offering or not offering):
+            return self._here
+        if len(choices := offering or usable) == 1:
+            return choices[0]
+        count = "several nodes" if choices else "no node"
+        hint = "name one in its x-formation: `require: {node: NAME}`"
+        self.problems.append(Problem(f"{count} could run {service.name} with its host folders", hint))
+        return ""
+
+    def _offers(self, node_id: str, folders: Sequence[HostFolder]) -> bool:
+        shares = (
+            ShareSpec(name=folder_share_name(one.source), path=one.path, is_read_only=one.is_read_only) for one in folders
+        )
+        return not lacking_share(shares, self._observed.node_labels[node_id], owner=self._session.owner)
+
+    def _name(self, node_id: str) -> str:
+        return self._observed.node_labels.get(node_id, {}).get("node", "a node that has left")
+
+
+def offer_command(path: str, account: str, *, is_read_only: bool) -> str:
+    """Return the command with which an operator offers a folder."""
+    return f"formation folder offer {shlex.quote(path)} --account {account}{'' if is_read_only else ' --write'}"
+
+
+def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> Any:
+    body = {"path": str(folder.source), "account": session.owner, "is_read_only": folder.is_read_only, "is_preview": is_preview}
+    return session.api.post_json("/v1/folders", body, timeout_s=OFFER_TIMEOUT_S)
+
+
+def _tied_node(observed: Observed, service: str) -> str:
+    """Return the node whose folders a service uses, or used before the app was taken down."""
+    earlier = (each.spec for release in reversed(observed.releases) for each in release.services if each.name == service)
+    specs = [vm.spec for vm in observed.members(service)] or earlier
+    return next((spec.require.get(NODE_ID_LABEL, "") for spec in specs), "")

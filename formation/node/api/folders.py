@@ -1,0 +1,151 @@
+"""API routes that offer, list and withdraw this node's host folders."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+
+from formation.core.errors import DeniedError, HostError
+from formation.core.ids import public_key_of_account
+from formation.node.cluster.advertise import publish_change
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.queries.node import NodeQueries
+from formation.node.sharing.api import parse_body
+from formation.vmm.devices.folders.offers import FolderOffers, Offer
+from formation.vmm.devices.folders.owners import describe_owners
+
+
+class OfferRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to let an account's VMs mount a directory of this node."""
+
+    path: str
+    """Absolute, without symbolic links."""
+    account: str
+    is_read_only: bool = True
+    is_preview: bool = False
+    """Only check whether the offer can be made."""
+
+
+class OfferResult(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An offer that was made, or can be made."""
+
+    share: str
+    """The name by which a VM requests the folder."""
+    owners: str
+    """How the owners of files differ from Docker's; empty if they do not."""
+
+
+class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to end an offer."""
+
+    path: str
+    account: str = ""
+    """Empty: all accounts."""
+
+
+class ShownFolder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An offered folder."""
+
+    path: str
+    account: str
+    is_read_only: bool
+    share: str
+    user: int
+    """The uid whose rights it is served with."""
+    missing: str
+    """Why it cannot be mounted now; empty if it can."""
+    vms: list[str]
+    """The names of the VMs on this node that use it."""
+
+
+class ShownFolders(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A node's offers. A remote caller gets only those to its own account."""
+
+    node_id: str
+    may_offer: bool
+    """The caller is the operator, on the node's own machine."""
+    folders: list[ShownFolder]
+
+
+class FolderApi:
+    """Handlers for the folder routes."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (
+            ApiRoute("GET", "/v1/folders", self.get_folders, answer=ShownFolders),
+            ApiRoute("POST", "/v1/folders", self.post_offer, body=OfferRequest, answer=OfferResult),
+            ApiRoute("POST", "/v1/folders/withdrawals", self.post_withdrawal, body=Withdrawal, answer=list[ShownFolder]),
+        )
+
+    async def get_folders(self, request: RouteRequest) -> RouteResponse:
+        """List the host folders that this node offers."""
+        folders = self._reads.vmm.folders
+        offers = [each for each in folders.offers if request.is_local or each.account == request.account_id] if folders else []
+        rows = [self._shown(each, await self._folders().why_missing(each)) for each in offers]
+        return msgspec.to_builtins(ShownFolders(node_id=self._reads.node_id, may_offer=request.uid is not None, folders=rows))
+
+    async def post_offer(self, request: RouteRequest) -> RouteResponse:
+        """Offer a directory to an account, with the rights of the calling user, and publish that.
+
+        Raises:
+          DeniedError: the caller is not on this machine, cannot access the directory, or the directory is protected.
+          UsageError, NotFoundError: the body is invalid, or the path is not that of a directory.
+          ConflictError: the directory's file system is not mounted, or there are too many offers.
+          HostError: this node cannot serve folders, or cannot store the offer.
+          QuorumError: the offer is stored, but not certified yet.
+        """
+        # Root can act as the user of a rootless node.
+        user = _operator(request) or os.geteuid()
+        body = parse_body(request, OfferRequest, example='{"path": "/mnt/photos", "account": "did:key:…"}')
+        public_key_of_account(body.account)
+        offer = Offer(path=body.path, account=body.account, is_read_only=body.is_read_only, user=user)
+        owners = await self._folders().add(offer, is_preview=body.is_preview)
+        if not body.is_preview:
+            await publish_change(self._reads, what="the folder is offered")
+        return msgspec.to_builtins(OfferResult(share=offer.name, owners=describe_owners(owners)))
+
+    async def post_withdrawal(self, request: RouteRequest) -> RouteResponse:
+        """Withdraw an offer. The VMs that use the folder shut down, and wait for it. No file is deleted.
+
+        Raises:
+          DeniedError: the caller is not on this machine.
+          UsageError: the body is invalid.
+          NotFoundError: there is no such offer.
+          HostError: the change cannot be stored.
+          QuorumError: the change is in force on this node, but not certified yet.
+        """
+        _operator(request)
+        body = parse_body(request, Withdrawal, example='{"path": "/mnt/photos"}')
+        rows = [self._shown(each, "") for each in await self._folders().withdraw(body.path, body.account)]
+        await publish_change(self._reads, what="the folder is withdrawn")
+        return msgspec.to_builtins(rows)
+
+    def _folders(self) -> FolderOffers:
+        if self._reads.vmm.folders is None:
+            raise HostError("this node runs no VMs", hint="offer the folder on another node")
+        return self._reads.vmm.folders
+
+    def _shown(self, offer: Offer, missing: str) -> ShownFolder:
+        here = (vm for vm in self._reads.state.view.vms() if vm.placement and vm.placement.node_id == self._reads.node_id)
+        users = (vm for vm in here if vm.owner == offer.account and any(each.name == offer.name for each in vm.spec.shares))
+        return ShownFolder(
+            path=offer.path,
+            account=offer.account,
+            is_read_only=offer.is_read_only,
+            share=offer.name,
+            user=offer.user,
+            missing=missing,
+            vms=sorted(vm.spec.name for vm in users),
+        )
+
+
+def _operator(request: RouteRequest) -> int:
+    """Return the caller's uid. An admin's key is not enough, because it says nothing about rights to this host's files."""
+    if request.uid is None:
+        raise DeniedError("only the node's operator may change its folders", hint="run the command on the node's own machine")
+    return request.uid

@@ -1,0 +1,1 @@
+"""Host folders: directories that the operator offers to one account while the node runs."""

@@ -1,0 +1,96 @@
+"""Decides which host paths can be offered, and whether an offered one is there.
+
+A path is refused if it overlaps a protected one. Both are compared by where they are in their file systems, so a bind mount
+hides nothing.
+
+Source: proc_pid_mountinfo(5).
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import formation
+
+_SYSTEM = (
+    *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/snap", "/sys", "/usr"),
+    *("/var/backups", "/var/cache", "/var/lib/apt", "/var/lib/dpkg", "/var/lib/systemd", "/var/log", "/var/spool"),
+)
+# udisks mounts removable drives here.
+_REMOVABLE = Path("/run/media")
+_KEYS_IN_HOME = (".ssh", ".gnupg", ".config/formation", ".local/share/formation")
+_ESCAPE = re.compile(rb"\\([0-7]{3})")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mount:
+    """A mounted file system."""
+
+    point: Path
+    device: str
+    root: Path
+    """The directory of the file system that appears at `point`."""
+
+
+def read_mounts() -> tuple[Mount, ...]:
+    """Return the visible mounts, without the triggers of automounts."""
+    by_point = {}
+    for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines()):
+        if fields[fields.index(b"-") + 1] != b"autofs":
+            mount = Mount(point=_unescaped(fields[4]), device=fields[2].decode(), root=_unescaped(fields[3]))
+            by_point[mount.point] = mount
+    return tuple(by_point.values())
+
+
+def planned_mount_points(table: Path = Path("/etc/fstab")) -> Iterator[Path]:
+    """Yield the mount points that the host is configured to have."""
+    with suppress(OSError):
+        for fields in map(bytes.split, table.read_bytes().splitlines()):
+            if len(fields) > 1 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
+                yield Path(os.path.realpath(_unescaped(fields[1])))
+
+
+def mount_of(path: Path, mounts: Sequence[Mount]) -> Mount:
+    """Return the mount that contains a real path."""
+    around = (mount for mount in mounts if path.is_relative_to(mount.point))
+    # The root of a chroot is not listed.
+    return max(around, key=lambda mount: len(mount.point.parts), default=Mount(point=Path("/"), device="", root=Path("/")))
+
+
+def protected_paths(private: Iterable[Path]) -> dict[Path, str]:
+    """Return the real paths that no folder may overlap, each with what it is. `private` lists the node's own."""
+    found = dict.fromkeys(map(Path, _SYSTEM), "a system directory")
+    for user in pwd.getpwall():
+        keys = (Path(user.pw_dir, name) for name in _KEYS_IN_HOME)
+        found |= {path: "where a user's keys are" for path in keys if user.pw_uid == 0 or os.path.lexists(path)}
+    found |= dict.fromkeys((Path(sys.prefix), Path(formation.__file__).parent), "where Formation is installed")
+    found |= dict.fromkeys(private, "private to the node")
+    return {Path(os.path.realpath(path)): what for path, what in found.items()}
+
+
+def find_overlap(path: Path, protected: Iterable[Path], mounts: Sequence[Mount]) -> Path | None:
+    """Return a protected path that a real path is, contains or lies in."""
+    places = [_place(path, mounts), *((mount.device, mount.root) for mount in mounts if path in mount.point.parents)]
+    for other in protected:
+        if other.is_relative_to(path) or (path.is_relative_to(other) and not (other / "media" == _REMOVABLE in path.parents)):
+            return other
+        device, inner = _place(other, mounts)
+        if any(one == device and (root.is_relative_to(inner) or inner.is_relative_to(root)) for one, root in places):
+            return other
+    return None
+
+
+def _place(path: Path, mounts: Sequence[Mount]) -> tuple[str, Path]:
+    mount = mount_of(path, mounts)
+    return mount.device, mount.root / path.relative_to(mount.point)
+
+
+def _unescaped(field: bytes) -> Path:
+    return Path(os.fsdecode(_ESCAPE.sub(lambda found: bytes([int(found[1], 8) & 0xFF]), field)))

@@ -1,0 +1,76 @@
+"""Keeps the server of a host folder from creating setuid files, setgid files and devices.
+
+A seccomp filter rejects the calls with such a mode. It cannot tell a file from a directory, whose setgid bit is common and
+harmless, so it passes `chmod` to the server's parent. The import rules of `confine` apply.
+
+Sources: seccomp_unotify(2); the system calls that both versions of virtiofsd permit themselves.
+"""
+
+import ctypes
+import errno
+import fcntl
+import os
+import struct
+
+from formation.core.linux.syscalls import FilterProgram, syscall
+
+_NAMES = ("seccomp", "setgroups", "fchmod", "fchmodat", "openat", "mknodat", "open", "creat", "chmod", "mknod")
+_NUMBERS = {"x86_64": (317, 116, 91, 268, 257, 259, 2, 85, 90, 133), "aarch64": (277, 159, 52, 53, 56, 33)}
+_CALLS = dict(zip(_NAMES, _NUMBERS[os.uname().machine], strict=False)) | {"openat2": 437, "fchmodat2": 452}
+_SET_MODE_FILTER, _NEW_LISTENER = 1, 8
+_NOTIF_RECV, _NOTIF_SEND, _CONTINUE = 0xC050_2100, 0xC018_2101, 1
+# struct seccomp_notif: id, thread, system call number, arguments. struct seccomp_notif_resp: id, error, flags.
+_NOTIFICATION, _RESPONSE = struct.Struct("=QI4xi12x6Q"), struct.Struct("=Q8xiI")
+_LOAD, _IF_EQUAL, _IF_ANY, _RETURN = 0x20, 0x15, 0x45, 0x06
+_FAIL, _NOTIFY, _ALLOW = 0x5_0000, 0x7FC0_0000, 0x7FFF_0000
+# S_ISUID and S_ISGID; the bit that S_IFCHR and S_IFBLK have in common.
+_SET_ID, _DEVICE = 0o6000, 0o020000
+# For each call: the index of its mode, the forbidden bits, and what happens if one is set.
+_MODES = {
+    "fchmod": (1, _SET_ID, _NOTIFY),
+    "fchmodat": (2, _SET_ID, _NOTIFY),
+    "openat": (3, _SET_ID, _FAIL | errno.EPERM),
+    "open": (2, _SET_ID, _FAIL | errno.EPERM),
+    "creat": (1, _SET_ID, _FAIL | errno.EPERM),
+    "chmod": (1, _SET_ID, _FAIL | errno.EPERM),
+    "mknodat": (2, _SET_ID | _DEVICE, _FAIL | errno.EPERM),
+    "mknod": (1, _SET_ID | _DEVICE, _FAIL | errno.EPERM),
+}
+# A filter cannot read the mode of openat2, and callers fall back to the older calls. virtiofsd would drop the groups through
+# which its user reaches the folder, so setgroups succeeds without an effect.
+_RESULTS = {"openat2": errno.ENOSYS, "fchmodat2": errno.ENOSYS, "setgroups": 0}
+_NAME_SIZE_MAX_BYTES = 16
+
+
+def restrict() -> int:
+    """Filter this process and its descendants, and return the descriptor for `answer`. Raises `OSError`."""
+    steps = [(_LOAD, 0, 0, 0)]
+    for name, number in _CALLS.items():
+        if name in _RESULTS:
+            steps += [(_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | _RESULTS[name])]
+        elif name in _MODES:
+            index, bits, action = _MODES[name]
+            steps += [(_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, 16 + 8 * index), (_IF_ANY, 0, 1, bits)]
+            steps += [(_RETURN, 0, 0, action), (_RETURN, 0, 0, _ALLOW)]
+    program = FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW))
+    return syscall(_CALLS["seccomp"], _SET_MODE_FILTER, _NEW_LISTENER, ctypes.byref(program), "seccomp")
+
+
+def answer(listener_fd: int) -> None:
+    """Let one waiting `chmod` continue if it changes a directory."""
+    try:
+        key, thread, number, *arguments = _NOTIFICATION.unpack(fcntl.ioctl(listener_fd, _NOTIF_RECV, bytes(_NOTIFICATION.size)))
+        fd = str(arguments[0] & 0xFFFF_FFFF) if number == _CALLS["fchmod"] else _read_name(thread, at=arguments[1])
+        is_directory = fd.isdigit() and os.path.isdir(f"/proc/{thread}/fd/{fd}")
+        fcntl.ioctl(listener_fd, _NOTIF_SEND, _RESPONSE.pack(key, *((0, _CONTINUE) if is_directory else (-errno.EPERM, 0))))
+    except (FileNotFoundError, InterruptedError):
+        pass  # A signal interrupted the call.
+
+
+def _read_name(thread: int, *, at: int) -> str:
+    """Return the path of an fchmodat. virtiofsd passes the number of a descriptor, relative to /proc/self/fd."""
+    try:
+        with open(f"/proc/{thread}/mem", "rb", buffering=0) as memory:
+            return os.fsdecode(os.pread(memory.fileno(), _NAME_SIZE_MAX_BYTES, at).partition(b"\0")[0])
+    except (OSError, OverflowError):
+        return ""

@@ -1,0 +1,69 @@
+"""The steps that build a sandbox's root from clones of the host's mounts. The import rules of `confine` apply.
+
+Sources: mount_setattr(2), pivot_root(2).
+"""
+
+import ctypes
+import os
+
+from formation.core.linux.syscalls import MS_NODEV, MS_NOEXEC, MS_NOSUID, call, enter_root, syscall
+
+READ_ONLY, NO_SUID, NO_DEVICES, NO_PROGRAMS = 1, 2, 4, 8
+# These numbers are the same on all supported architectures. glibc has wrappers only since 2.36.
+_SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_MOUNT_SETATTR = 428, 429, 442
+_AT_FDCWD, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x1000, 0x8000
+_OPEN_TREE_CLONE = 1
+_MOVE_MOUNT_F_EMPTY_PATH = 4
+# S_IFMT and S_IFDIR, to avoid importing `stat`.
+_FORMAT, _FOLDER = 0o170000, 0o040000
+# The root holds only directories and mount points.
+_ROOT_OPTIONS = b"mode=755,size=64k,nr_inodes=256"
+
+
+def clone(path: str, attributes: int) -> int:
+    """Return the descriptor of a detached bind mount of a file or directory."""
+    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_RECURSIVE
+    fd = syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags, 0, 0, path)
+    _restrict(fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, attributes, path)
+    return fd
+
+
+def begin_root(place: str, clones: list[tuple[str, int]], *, proc_flags: int | None) -> None:
+    """Mount a new root with these clones at `place`, and change to it.
+
+    Args:
+      proc_flags: further mount flags for a /proc of this pid namespace; None: the root has none.
+    """
+    os.umask(0o022)
+    # The clones keep the old tree reachable, and the mount namespace is private, so the new root can cover this path.
+    call("mount", b"tmpfs", os.fsencode(place), b"tmpfs", MS_NOSUID | MS_NOEXEC, _ROOT_OPTIONS)
+    os.chdir(place)
+    for link in ("lib", "lib64"):
+        # Programs find their loader through these links into /usr.
+        if os.path.islink(f"/{link}"):
+            os.symlink(os.readlink(f"/{link}"), link)
+    if proc_flags is not None:
+        os.mkdir("proc")
+        call("mount", b"proc", b"proc", b"proc", MS_NOSUID | MS_NODEV | MS_NOEXEC | proc_flags, None)
+    for path, fd in sorted(clones):
+        _make_mount_point(path[1:], is_folder=os.fstat(fd).st_mode & _FORMAT == _FOLDER)
+        syscall(_SYS_MOVE_MOUNT, fd, b"", _AT_FDCWD, os.fsencode(path[1:]), _MOVE_MOUNT_F_EMPTY_PATH, path)
+        os.close(fd)
+
+
+def finish_root() -> None:
+    """Make the working directory the root, read-only, and detach all other mounts."""
+    enter_root()
+    _restrict(_AT_FDCWD, b"/", 0, READ_ONLY, "/")
+
+
+def _restrict(fd: int, name: bytes, flags: int, attributes: int, path: str) -> None:
+    # struct mount_attr: attr_set, attr_clr, propagation, userns_fd.
+    wanted = (ctypes.c_uint64 * 4)(attributes, 0, 0, 0)
+    syscall(_SYS_MOUNT_SETATTR, fd, name, flags, ctypes.byref(wanted), ctypes.sizeof(wanted), path)
+
+
+def _make_mount_point(name: str, *, is_folder: bool) -> None:
+    os.makedirs(name if is_folder else os.path.dirname(name), mode=0o755, exist_ok=True)
+    if not is_folder:
+        os.close(os.open(name, os.O_CREAT | os.O_RDONLY, 0o644))
