@@ -23,7 +23,7 @@ from formation.core.health import HealthCheck, check_health
 from formation.core.ids import Digest, check_digest, check_label, digest_of
 from formation.core.model.gpu import check_gpus
 from formation.core.spec import DISK_GIB_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, VCPUS_MAX, Resources, Transport
-from formation.core.units import GIB, KIB
+from formation.core.units import GIB, MIB
 
 MEDIA_MANIFEST: Literal["application/vnd.oci.image.manifest.v1+json"] = "application/vnd.oci.image.manifest.v1+json"
 MEDIA_CONFIG: Literal["application/vnd.formation.config.v1+json"] = "application/vnd.formation.config.v1+json"
@@ -33,19 +33,21 @@ MEDIA_LAYER = "application/vnd.formation.layer.v1.erofs"
 CHUNKS_ANNOTATION = "network.formation.chunks"
 """A blob annotation that holds the digest of its chunk list."""
 
-# Enough for names, the entrypoint, 16 KiB of variables and the history.
-CONFIG_SIZE_MAX_BYTES = 96 * KIB
+# Enough for 1 MiB of arguments and variables. Version 0.2.0 reads only 96 KiB, 128 variables and 256 arguments.
+CONFIG_SIZE_MAX_BYTES = 2 * MIB
 # Base64 enlarges the config by a third, and each of up to about 24 blobs takes 300 bytes. Registries accept 4 MiB.
-MANIFEST_SIZE_MAX_BYTES = 144 * KIB
+MANIFEST_SIZE_MAX_BYTES = 3 * MIB
 # A vmlinux is 53 MB, and Debian with a web server 100 MB.
 BLOB_SIZE_MAX_BYTES = 4 * GIB
 # Images currently have up to two: the base and the SSH server.
 INITRAMFS_COUNT_MAX = 8
 # Each layer is a separate disk, which adds 0.1 s to an emulated boot. Builds merge any further layers.
 LAYER_COUNT_MAX = 6
-ENTRYPOINT_COUNT_MAX = 256
-ENV_COUNT_MAX = 128
+# Half of STRING_COUNT_MAX in guest/begin.c, which leaves room for a VM's own.
+ENTRYPOINT_COUNT_MAX = 4096
+ENV_COUNT_MAX = 4096
 USER_COUNT_MAX = 64
+# As many as a VM can publish. Further ports of a container image are left out.
 EXPOSE_COUNT_MAX = 64
 # Enough for a Formfile of a few screens. The builder truncates longer step texts.
 HISTORY_COUNT_MAX = 256

@@ -354,6 +354,9 @@ class PackService:
             made = await oci_base(
                 reference, context_dir=context_dir, cache_dir=self._cache_dir, report=report, registry=registry
             )
+            if made.run.has_more_ports:
+                text = f"only {len(made.run.expose)} of the ports that {reference} exposes are published by default"
+                progress(BuildProgress(step="warning", text=text))
             return Base(layers=made.layers, defaults=made.run)
         if reference.kind != "image":
             return None

@@ -88,8 +88,8 @@ class StepBuilder:
     # ---- the base
 
     def use_base(self, layers: Sequence[Path]) -> None:
-        """Start from a base's layers, lowest first."""
-        self._stack.steps = [self._stack.adopt(path) for path in layers]
+        """Start from a base's layers, lowest first. Of a repeated one, only the highest has an effect."""
+        self._stack.steps = list(dict.fromkeys(map(self._stack.adopt, reversed(layers))))[::-1]
 
     def use_busybox_base(self, entries: Sequence[CpioEntry]) -> None:
         """Start from the busybox userland of the initramfs, whose files are `entries`."""

@@ -41,9 +41,9 @@ class BuildStack:
         return (*((self.floor.layer,) if self.floor else ()), *(step.layer for step in self.steps))
 
     def trees(self) -> tuple[str, ...]:
-        """Return the extracted trees of all layers, highest first."""
+        """Return the trees of all layers, highest first. overlayfs rejects a repeated one, which hides itself anyway."""
         steps = (*((self.floor,) if self.floor else ()), *self.steps)
-        return tuple(self.tree_of(step) for step in reversed(steps))
+        return tuple(dict.fromkeys(self.tree_of(step) for step in reversed(steps)))
 
     def adopt(self, path: Path) -> StepResult:
         """Add an external layer file to the cache."""

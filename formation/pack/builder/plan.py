@@ -22,7 +22,15 @@ from formation.pack.formfile.lexer import Place
 from formation.pack.formfile.model import Copy, Formfile
 from formation.pack.fs.cpio import CpioEntry, directory, regular_file, symbolic_link, with_parents
 from formation.pack.fs.disk_file import Content
-from formation.pack.manifest import BLOB_SIZE_MAX_BYTES, BUSYBOX, EnvVar, HistoryStep, ImageConfig, UserAccount
+from formation.pack.manifest import (
+    BLOB_SIZE_MAX_BYTES,
+    BUSYBOX,
+    EXPOSE_COUNT_MAX,
+    EnvVar,
+    HistoryStep,
+    ImageConfig,
+    UserAccount,
+)
 from formation.pack.oci.runtime_config import RunDefaults
 from formation.pack.reference import BaseReference
 from formation.pack.service_options import ServiceOptions, options_of, split_command, with_options
@@ -120,13 +128,14 @@ def inherit_from_base(
     inherited = tuple(EnvVar(scope, key, value) for scope, key, value in offered if (scope, key) not in own)
     names = {user.name for user in config.users}
     command, options = _inherit_service(config, defaults)
+    kept_ports = tuple(dict.fromkeys((*config.expose, *defaults.expose)))[:EXPOSE_COUNT_MAX]
     merged = msgspec.structs.replace(
         config,
         entrypoint=command,
         workdir=config.workdir if config.workdir != "/" else defaults.workdir,
         env=(*inherited, *config.env),
         users=(*(user for user in users if user.name not in names), *config.users),
-        expose=tuple(dict.fromkeys((*defaults.expose, *config.expose))),
+        expose=tuple(port for port in dict.fromkeys((*defaults.expose, *config.expose)) if port in kept_ports),
         health=config.health or defaults.health,
         user=config.user or defaults.user,
     )

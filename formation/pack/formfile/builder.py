@@ -21,6 +21,7 @@ from formation.pack.formfile.steps import read_copy, read_install, read_run
 from formation.pack.formfile.user import finish_user, read_flag
 from formation.pack.formfile.warnings import line_warnings
 from formation.pack.manifest import (
+    BASE_LENGTH_MAX,
     ENTRYPOINT_COUNT_MAX,
     ENV_COUNT_MAX,
     EXPOSE_COUNT_MAX,
@@ -120,7 +121,7 @@ class Draft:
             path=self.path,
             name=self.name,
             description=self.description,
-            base=str(self.base),
+            base=str(self.base)[:BASE_LENGTH_MAX],
             base_reference=self.base,
             base_place=self.base_place,
             steps=tuple(self.steps),

@@ -18,7 +18,7 @@
 #include "agent.h"
 
 enum {
-    STRING_COUNT_MAX = 2048,
+    STRING_COUNT_MAX = 8192,
     GROUP_COUNT_MAX = 128,
     HOST_NAME_SIZE_MAX = 256,
 };
@@ -93,6 +93,7 @@ struct identity {
 static struct identity find_identity(char *user) {
     char *end, *fields[7], *group = strchr(user, ':');
     if (group) *group++ = 0;
+    if (group && !*group) group = NULL;
     struct identity who = {.name = user, .folder = "/", .id = strtoul(user, &end, 10), .group_count = 1};
     bool is_number = !*end, is_found = false, is_group_found = !group;
     size_t size;
@@ -104,7 +105,7 @@ static struct identity find_identity(char *user) {
     }
     errno = ENOENT;
     if (!is_found && !is_number && strcmp(user, "root")) fail(126, "no user", user);
-    if (group && *group) {
+    if (group) {
         who.groups[0] = strtoul(group, &end, 10);
         is_group_found = !*end;
     }

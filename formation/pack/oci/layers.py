@@ -29,7 +29,7 @@ from formation.pack.oci.tar import TarReader
 BASE_LAYER_COUNT_MAX = 4
 SPLIT_LAYER_COUNT_MAX = LAYER_COUNT_MAX - 1
 # Increment this when the same image should give different layers or a different `run.json`.
-VERSION = 4
+VERSION = 5
 
 
 class SourceLayer(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,6 +11,8 @@ Layer rules (OCI image specification 1.1, layer.md):
 1. `.wh.NAME` removes NAME and `.wh..wh..opq` empties its directory. Both affect only lower layers, whatever the order.
 2. A repeated directory keeps its content. Anything else replaces what was there.
 3. A hard link shares the file that it names, even one from a lower layer.
+
+Device nodes are left out, because only root could create them. Guests have their own /dev.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ from formation.core.errors import UsageError
 from formation.core.units import MIB, format_size
 from formation.pack.oci.tar import NAME_SIZE_MAX_BYTES, TarMember
 
-# The largest public images have about 300,000 files.
-ENTRY_COUNT_MAX = 500_000
+# As many as `erofs_reader` accepts in a layer. The largest public images have about 300,000 files.
+ENTRY_COUNT_MAX = 1_000_000
 # The total size of names, link targets and attributes; 30 MB in such an image.
 TEXT_SIZE_MAX_BYTES = 256 * MIB
 # NAME_MAX of Linux.
@@ -42,8 +44,6 @@ _WHITEOUT = ".wh."
 _OPAQUE = ".wh..wh..opq"
 # aufs metadata, such as `.wh..wh.plnk` and `.wh..wh.aufs`.
 _AUFS = ".wh..wh."
-# Guests have their own /dev, so an image's device nodes there are ignored.
-_DEV = "dev"
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -118,6 +118,8 @@ class MergedFiles:
         self._root = Directory()
         self._state = self._layer = self._count = self._text_bytes = 0
         self._what = ""
+        self._devices: set[tuple[str, ...]] = set()
+        """The paths of the devices that were left out, to which hard links may lead."""
 
     def begin_layer(self, what: str) -> None:
         """Start the next layer. `what` names it in errors."""
@@ -143,13 +145,13 @@ class MergedFiles:
                 self._describe(self._own_root(), member)
             return
         *above, name = parts
-        if member.kind == "device":
-            if parts[0] != _DEV:
-                raise self._refusal(member.name, "it is a device", hint="remove it: guests have their own /dev")
-            return
         directory = self._enter(above, member.name)
+        self._devices.discard(tuple(parts))
         if name.startswith(_WHITEOUT):
             self._white_out(directory, name, member.name)
+        elif member.kind == "device" or (member.kind == "hardlink" and tuple(self._parts(member.target)) in self._devices):
+            self._devices.add(tuple(parts))
+            directory.entries.pop(name, None)
         elif member.kind == "folder":
             self._describe(self._own_directory(directory, name), member)
         elif member.kind == "hardlink":
@@ -279,9 +281,8 @@ class MergedFiles:
                 hint="remove caches and source trees from the image",
             )
 
-    def _refusal(
-        self, path: str, why: str, *, hint: str = "the image is malicious or was built by a faulty tool"
-    ) -> UsageError:
+    def _refusal(self, path: str, why: str) -> UsageError:
+        hint = "the image is malicious or was built by a faulty tool"
         return UsageError(f"{self._what}: {path[:200]!r} is not allowed: {why}", hint=hint)
 
 

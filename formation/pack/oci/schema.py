@@ -28,12 +28,14 @@ TAG_ANNOTATION = "org.opencontainers.image.ref.name"
 
 # The size that registries must accept (distribution specification 1.1, "Pushing Manifests").
 DOCUMENT_SIZE_MAX_BYTES = 4 * MIB
-# Docker's own limit, which comes from overlayfs.
-LAYER_COUNT_MAX = 127
+# The limit of overlayfs, and so of containerd and podman.
+LAYER_COUNT_MAX = 500
 # Machine learning images have layers of 6 GB.
 BLOB_SIZE_MAX_BYTES = 16 * GIB
 # Real images have one index for platforms and at most one more for variants.
 INDEX_DEPTH_MAX = 3
+# What Docker runs on such a machine, the best first.
+_ARCHITECTURES = ("amd64", "x86_64", "x86-64", "386", "i386")
 
 T = TypeVar("T")
 
@@ -43,7 +45,7 @@ class Platform(msgspec.Struct, frozen=True):
 
     architecture: str = ""
     os: str = ""
-    variant: str = ""
+    variant: str | None = None
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
@@ -81,22 +83,23 @@ class Health(msgspec.Struct, frozen=True, rename="pascal"):
     """Docker's HEALTHCHECK; times in nanoseconds, 0: Docker's default."""
 
     test: list[str] | None = None
-    interval: int = 0
-    timeout: int = 0
-    start_period: int = 0
-    retries: int = 0
+    interval: int | None = None
+    timeout: int | None = None
+    start_period: int | None = None
+    retries: int | None = None
 
 
 class RunConfig(msgspec.Struct, frozen=True, rename="pascal"):
-    """A container's run settings. Go encodes empty values as null."""
+    """A container's run settings. Any of them may be null, and Docker takes a string for a command of one word."""
 
-    user: str = ""
+    user: str | None = None
     exposed_ports: dict[str, object] | None = None
     env: list[str] | None = None
-    entrypoint: list[str] | None = None
-    cmd: list[str] | None = None
-    working_dir: str = ""
-    stop_signal: str = ""
+    entrypoint: list[str] | str | None = None
+    cmd: list[str] | str | None = None
+    shell: list[str] | str | None = None
+    working_dir: str | None = None
+    stop_signal: str | None = None
     healthcheck: Health | None = None
     volumes: dict[str, object] | None = None
 
@@ -110,8 +113,8 @@ class RootFs(msgspec.Struct, frozen=True):
 class Config(msgspec.Struct, frozen=True):
     """An image's config."""
 
-    architecture: str = ""
-    os: str = ""
+    architecture: str | None = None
+    os: str | None = None
     config: RunConfig | None = None
     rootfs: RootFs = RootFs(diff_ids=[])
 
@@ -148,15 +151,17 @@ def check_container(manifest: Manifest, *, what: str) -> None:
 
 def pick_platform(manifests: Sequence[Descriptor], *, what: str) -> Descriptor:
     """Choose the linux/amd64 manifest or nested index, or raise UsageError listing the available platforms."""
+    # Prefer no variant, because a variant needs CPU features that some nodes lack.
     fitting = [
-        m for m in manifests if m.platform is not None and (m.platform.os, m.platform.architecture) == ("linux", "amd64")
+        (_ARCHITECTURES.index(m.platform.architecture), m.platform.variant or "", index)
+        for index, m in enumerate(manifests)
+        if m.platform is not None and m.platform.os == "linux" and m.platform.architecture in _ARCHITECTURES
     ]
     if fitting:
-        # Prefer no variant, because a variant needs CPU features that some nodes lack.
-        return min(fitting, key=lambda m: m.platform.variant if m.platform else "")
+        return manifests[min(fitting)[2]]
     # A single image often has no platform here. Its config is checked later.
     bare = [m for m in manifests if m.platform is None and not m.artifact_type]
-    if len(bare) == 1 and len(manifests) == 1:
+    if len(bare) == 1:
         return bare[0]
     names = sorted({f"{m.platform.os}/{m.platform.architecture}" for m in manifests if m.platform is not None})
     raise UsageError(
@@ -186,9 +191,10 @@ def pick_tagged(manifests: Sequence[Descriptor], *, tag: str, digest: str, what:
 def parse_config(data: bytes, manifest: Manifest, *, what: str) -> Config:
     """Parse an image's config. Raises UsageError unless it is for linux/amd64 and matches the manifest."""
     config = _parse(data, Config, what=f"the config of {what}")
-    if (config.os or "linux", config.architecture or "amd64") != ("linux", "amd64"):
+    system, architecture = config.os or "linux", config.architecture or "amd64"
+    if system != "linux" or architecture not in _ARCHITECTURES:
         raise UsageError(
-            f"{what} is for {config.os[:20]}/{config.architecture[:20]}", hint="guests are linux/amd64: choose another image"
+            f"{what} is for {system[:20]}/{architecture[:20]}", hint="guests are linux/amd64: choose another image"
         )
     if len(config.rootfs.diff_ids) != len(manifest.layers):
         raise UsageError(

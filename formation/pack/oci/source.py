@@ -46,7 +46,7 @@ from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
 from formation.pack.store.caches import mark_used
 
-# Ample for 127 layers and a layout's other files.
+# Ample for 500 layers and a layout's other files.
 _MEMBER_COUNT_MAX = 10_000
 _READ_SIZE_BYTES = 1 * MIB
 # How much of a compressed file is read to see whether it can be an image. It takes a fraction of a second.
@@ -284,21 +284,21 @@ def _regular_file(path: Path) -> BlobFile | None:
 def _index_tar(path: Path, *, what: str) -> Mapping[str, BlobFile]:
     """Map each file's name to its range in the tar."""
     members: dict[str, BlobFile] = {}
+    links: dict[str, str] = {}
     with path.open("rb") as file:
         reader = TarReader(file, what=what)
         for count, member in enumerate(reader):
             name = posixpath.normpath(member.name)
             if member.kind == "file":
                 members[name] = BlobFile(path=path, offset=file.tell(), size_bytes=member.size_bytes)
-            # Docker stores a shared layer once and links to it.
-            elif member.kind == "link" and (
-                found := members.get(posixpath.normpath(f"{posixpath.dirname(name)}/{member.target}"))
-            ):
-                members[name] = found
+            elif member.kind in ("link", "hardlink"):
+                start = posixpath.dirname(name) if member.kind == "link" else ""
+                links[name] = posixpath.normpath(posixpath.join(start, member.target))
             reader.seek_past(file, file_size_bytes=os.fstat(file.fileno()).st_size)
             if count >= _MEMBER_COUNT_MAX:
                 raise UsageError(f"{what} has more than {_MEMBER_COUNT_MAX} files", hint=_HINT)
-    return members
+    # Docker stores a shared layer once, and may write a link to it first.
+    return {name: members[target] for name, target in links.items() if target in members} | members
 
 
 def _read_blob(blob: BlobFile) -> bytes:

@@ -81,7 +81,7 @@ def with_config(**changes: object) -> dict[str, object]:
         ({"initramfs": (BlobRef("text/plain", D[0], 1),)}, "unknown kind of blob"),
         ({"layers": (BlobRef(MEDIA_LAYER, D[0], 1),) * 7}, "7 layers, the limit is 6"),
         ({"initramfs": MANIFEST.layers, "layers": MANIFEST.initramfs}, "the JSON is not canonical"),
-        (with_config(entrypoint=("a",) * 257), "257 entrypoint"),
+        (with_config(entrypoint=("a",) * 4097), "4097 entrypoint"),
         (with_config(entrypoint=("a\0b",)), "NUL"),
         (with_config(vcpus=0), ">= 1"),
         (with_config(expose=((0, "tcp"),)), ">= 1"),

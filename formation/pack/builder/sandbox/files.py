@@ -140,6 +140,8 @@ def make_directory(path: str) -> bool:
     """Create a directory and its parents, and return whether it is new. Raises UsageError if a file is in the way."""
     if os.path.isdir(path):
         return False
+    # As in Docker, a link to a missing directory creates that directory.
+    path = os.path.realpath(path)
     if os.path.lexists(path):
         raise _clash(path)
     above = os.path.dirname(path)

@@ -123,12 +123,17 @@ def test_devices_in_dev_are_skipped(tmp_path: Path) -> None:
     assert unpack(tmp_path, layer) == [{"dev": "/"}]
 
 
+def test_other_devices_are_skipped_with_their_links_and_hide_lower_files(tmp_path: Path) -> None:
+    """Postfix has devices in its chroot."""
+    devices = member("spool/urandom", type=tarfile.CHRTYPE, devmajor=1, devminor=9), member("disk", type=tarfile.BLKTYPE)
+    upper = make_tar(*devices, hard_link("spool/random", "spool/urandom"))
+    assert unpack(tmp_path, make_tar(member("disk", "old")), upper, merged=True) == [{"spool": "/"}]
+
+
 HOSTILE = {
     "a way up": [member("a/../../../escaped")],
     "a name that is the folder above": [member("..")],
     "a file in a file": [member("a"), member("a/b")],
-    "a device": [member("disk", type=tarfile.BLKTYPE, devmajor=8)],
-    "overlayfs's own whiteout": [member("x", type=tarfile.CHRTYPE)],
     "a hard link outwards": [hard_link("a", "../../etc/passwd")],
     "a hard link to what the host has": [hard_link("a", "/etc/passwd")],
     "a hard link to a folder": [folder("a"), hard_link("b", "a")],
