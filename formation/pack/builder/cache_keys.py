@@ -16,9 +16,9 @@ from formation.pack.fs.cpio import CpioEntry
 from formation.pack.manifest import STEP_LENGTH_MAX, ImageConfig
 
 # Increment this when the same step should give different output, or when `StepResult` changes.
-STEP_VERSION = 1
+STEP_VERSION = 2
 SOURCE_DATE_EPOCH = 315532800
-"""1980-01-01, the earliest time that zip supports. Programs embed it in files; the files' own mtimes are 0."""
+"""1980-01-01, the earliest time that zip supports. Programs embed it in files; during a build, the files' own mtimes are 0."""
 
 Step = Run | Install | Copy
 

@@ -84,7 +84,7 @@ class ImageBuilder:
         with self._store.temporary_directory() as folder:
             write_tree(entries, folder / "tree")
             owners = {e.name: FileMetadata(stat.S_IMODE(e.mode), e.owner_id, e.owner_id) for e in entries}
-            make_erofs(folder / "tree", folder / "layer", metadata=owners)
+            make_erofs(folder / "tree", folder / "layer", metadata=owners, is_dated=True)
             return (self._add(folder / "layer", digest_of_file(folder / "layer")),)
 
     def _add(self, layer: Path, digest: Digest) -> BlobRef:

@@ -36,7 +36,7 @@ from formation.pack.reference import BaseReference
 from formation.pack.service_options import ServiceOptions, options_of, split_command, with_options
 
 # Increment this when the same input should give different output.
-PLAN_VERSION = 2
+PLAN_VERSION = 3
 # A COPY makes one layer. Its files may be incompressible, and the layer's metadata needs space too.
 COPY_SIZE_MAX_BYTES = BLOB_SIZE_MAX_BYTES - 96 * MIB
 # The size limit of an image's passwd, group or shadow file.

@@ -19,7 +19,7 @@ from pathlib import Path
 from formation.core.errors import DecodeError, HostError
 from formation.core.linux.packages import install_hint
 from formation.core.units import GIB, MIB, format_size
-from formation.pack.fs.erofs_metadata import FileMetadata, write_metadata
+from formation.pack.fs.erofs_metadata import FileMetadata, date_files, write_metadata
 from formation.pack.fs.erofs_reader import ErofsEntry, read_erofs
 from formation.pack.host_tools import run_tool
 
@@ -31,25 +31,31 @@ TREE_SIZE_MAX_BYTES = 32 * GIB
 HIGH_COMPRESSION_SIZE_MAX_BYTES = 512 * MIB
 # An arbitrary fixed UUID, for reproducible output. Nothing looks up layers by UUID.
 _UUID = "f0f0f0f0-0000-4000-8000-000000000001"
+# Marks a layer whose times come from `date_files`.
+_UUID_DATED, _UUID_OFFSET = "f0f0f0f0-0000-4000-8000-000000000002", 1024 + 48
 # The incompatible features (fs/erofs/erofs_fs.h) that the guest's Linux 6.1 mounts, and where the superblock lists them.
 _FEATURES_KNOWN, _FEATURES_OFFSET = 0x3F, 1024 + 80
 
 
-def make_erofs(tree: Path, target: Path, *, metadata: Mapping[str, FileMetadata] | None = None) -> None:
+def make_erofs(tree: Path, target: Path, *, metadata: Mapping[str, FileMetadata] | None = None, is_dated: bool = False) -> None:
     """Write a tree as a new layer file. Blocks, and raises HostError if mkfs.erofs is missing or fails.
 
     Args:
       metadata: owners, modes and times by relative path, to use instead of the tree's. Files without an entry belong to root.
+      is_dated: see `date_files`. `extract_erofs` returns the tree as it was, with all times 0.
     """
     options = [] if metadata is None and os.geteuid() == 0 else ["--all-root"]
-    if metadata and any(each.needs_extended_inode for each in metadata.values()):
+    if is_dated or (metadata and any(each.needs_extended_inode for each in metadata.values())):
         options.append("-Eforce-inode-extended")
-    command = ["mkfs.erofs", "--quiet", "-T0", "-U", _UUID, f"-z{compressor_for(tree)}", *options, str(target), str(tree)]
+    uuid = _UUID_DATED if is_dated else _UUID
+    command = ["mkfs.erofs", "--quiet", "-T0", "-U", uuid, f"-z{compressor_for(tree)}", *options, str(target), str(tree)]
     try:
         run_tool(command, timeout_s=MAKE_TIMEOUT_S, hint=_hint())
         _check_features(target)
         if metadata is not None:
             write_metadata(target, metadata)
+        if is_dated:
+            date_files(target)
     except HostError:
         target.unlink(missing_ok=True)
         raise
@@ -98,12 +104,20 @@ def extract_erofs(image: Path, tree: Path) -> None:
     try:
         run_tool(["fsck.erofs", f"--extract={tree}", str(image)], timeout_s=MAKE_TIMEOUT_S, hint=_hint())
         _complete(tree, entries)
+        # A build step must see the same times whether its lower layers were just made or are unpacked again.
+        for entry in entries if _is_dated(image) else ():
+            os.utime(tree / entry.path, ns=(0, 0), follow_symlinks=False)
     except OSError as exc:
         shutil.rmtree(tree, ignore_errors=True)
         raise HostError(f"cannot unpack {image.name}: {exc.strerror}", hint="check that the disk is not full") from exc
     except HostError:
         shutil.rmtree(tree, ignore_errors=True)
         raise
+
+
+def _is_dated(layer: Path) -> bool:
+    with layer.open("rb") as file:
+        return os.pread(file.fileno(), 16, _UUID_OFFSET).hex() == _UUID_DATED.replace("-", "")
 
 
 def _check_size(entries: Iterable[ErofsEntry], place: Path) -> None:

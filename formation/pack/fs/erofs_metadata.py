@@ -7,6 +7,7 @@ Source: Linux, fs/erofs/erofs_fs.h.
 
 from __future__ import annotations
 
+import hashlib
 import mmap
 import stat
 import struct
@@ -26,6 +27,8 @@ _SECURITY_PREFIX = 6
 _SUPERBLOCK_OFFSET, _CHECKSUM_OFFSET, _FEATURES_OFFSET, _BLOCK_SIZE_BYTES = 1024, 1028, 1032, 4096
 _HAS_CHECKSUM = 1
 _CRC32C_POLYNOMIAL = 0x82F63B78
+# The year 2025. A time must be in the past, or PHP does not cache the file and make warns.
+_DATES_START_S, _DATES_LENGTH_S = 1_735_689_600, 365 * 24 * 3600
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +63,29 @@ def write_metadata(layer: Path, metadata: Mapping[str, FileMetadata]) -> None:
                 struct.pack_into("<Q", data, at + _TIME_OFFSET, wanted.modified_s)
         for at in stand_ins:
             data[at + 1] = _SECURITY_PREFIX
-        if data[_FEATURES_OFFSET] & _HAS_CHECKSUM:
-            struct.pack_into("<I", data, _CHECKSUM_OFFSET, 0)
-            struct.pack_into("<I", data, _CHECKSUM_OFFSET, _crc32c(data[_SUPERBLOCK_OFFSET:_BLOCK_SIZE_BYTES]))
+        _update_checksum(data)
+
+
+def date_files(layer: Path) -> None:
+    """Give the regular files of a new layer, which has extended inodes, a time that its content decides. May raise OSError.
+
+    A web server derives its ETag and Last-Modified from the time, so an edit must change it, and a real time would not be
+    reproducible. Python's sources keep the time 0, which their compiled files record.
+    """
+    with layer.open("r+b") as file, mmap.mmap(file.fileno(), 0) as data:
+        time_s = _DATES_START_S + int(hashlib.file_digest(file, "sha256").hexdigest(), 16) % _DATES_LENGTH_S
+        reader = ErofsReader(data)
+        for entry in reader.walk():
+            at = reader.inode_offset(entry.inode)
+            if stat.S_ISREG(entry.mode) and not entry.path.endswith(".py") and data[at] & 1:
+                struct.pack_into("<Q", data, at + _TIME_OFFSET, time_s)
+        _update_checksum(data)
+
+
+def _update_checksum(data: mmap.mmap) -> None:
+    if data[_FEATURES_OFFSET] & _HAS_CHECKSUM:
+        struct.pack_into("<I", data, _CHECKSUM_OFFSET, 0)
+        struct.pack_into("<I", data, _CHECKSUM_OFFSET, _crc32c(data[_SUPERBLOCK_OFFSET:_BLOCK_SIZE_BYTES]))
 
 
 def _crc32c(data: bytes) -> int:

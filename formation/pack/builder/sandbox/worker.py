@@ -25,6 +25,7 @@ from formation.pack.builder.sandbox import command, monitor, namespaces
 from formation.pack.builder.sandbox import diff as build_tree
 from formation.pack.builder.sandbox import files as build_files
 from formation.pack.builder.sandbox.job import (
+    Action,
     Job,
     MakeAccounts,
     MakeDebian,
@@ -84,8 +85,13 @@ def _do(job: Job) -> Outcome:
                 return stopped
     has_changed = build_tree.settle_tree(tree, job.lowers)
     if has_changed:
-        make_erofs(Path(tree), Path(job.folder, "layer.erofs"))
+        make_erofs(Path(tree), Path(job.folder, "layer.erofs"), is_dated=_has_own_files(job.action))
     return Outcome(has_changed=has_changed)
+
+
+def _has_own_files(action: Action) -> bool:
+    """Whether a layer may have files of the image's author. Those of packages keep the time that their caches record."""
+    return isinstance(action, WriteFiles | MergeTrees) or (isinstance(action, RunCommand) and action.starts_services)
 
 
 def _change_tree(job: Job) -> Outcome | None:

@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 import random
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,26 @@ def test_a_layer_is_reproducible_and_round_trips(tmp_path: Path) -> None:
         assert (tmp_path / "back" / "removed").stat().st_rdev == 0
     make_erofs(tmp_path / "back", tmp_path / "back.erofs")
     assert data == (tmp_path / "back.erofs").read_bytes()
+
+
+def test_an_edit_changes_the_time_of_a_dated_layer(tmp_path: Path) -> None:
+    """The time is reproducible, and a later build step sees none."""
+
+    def times(number: int, page: str) -> tuple[float, float]:
+        tree, layer = tmp_path / f"tree{number}", tmp_path / f"layer{number}"
+        tree.mkdir()
+        (tree / "index.html").write_text(page)
+        (tree / "app.py").touch()
+        make_erofs(tree, layer, is_dated=True)
+        extract_erofs(layer, tmp_path / f"step{number}")
+        assert (tmp_path / f"step{number}" / "index.html").stat().st_mtime == 0
+        subprocess.run(("fsck.erofs", f"--extract={tmp_path}/guest{number}", layer), check=True)
+        return tuple((tmp_path / f"guest{number}" / name).stat().st_mtime for name in ("index.html", "app.py"))
+
+    first, edited, again = times(1, "price: 10"), times(2, "price: 25"), times(3, "price: 10")
+    assert first == again
+    assert 0 < first[0] != edited[0] > 0
+    assert first[1] == 0
 
 
 def test_a_corrupt_layer_is_rejected_before_anything_is_written(tmp_path: Path) -> None:
