@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from formation.compose.definition import AppDefinition
+from formation.compose.history import History
 from formation.compose.load.model import ComposeError
 from formation.compose.load.project import load_project
 from formation.compose.mapping.key_check import Findings, check_keys
@@ -48,4 +49,15 @@ def load_app(
         check_keys(exc.model, {}, findings)
         errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
         raise ComposeError(errors, warnings=exc.warnings) from None
-    return replace(map_project(project), has_default_name=project.has_default_name, is_selection=bool(services))
+    is_named_by_file = not (name or project.has_default_name or project.environment.get("COMPOSE_PROJECT_NAME"))
+
+    def mapped(history: History) -> AppDefinition:
+        return replace(
+            map_project(project, history),
+            has_default_name=project.has_default_name,
+            has_name_from_file=is_named_by_file,
+            is_selection=bool(services),
+            with_history=mapped,
+        )
+
+    return mapped(History())

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from formation.compose.history import History
 from formation.core.app import BindMount, Route
 from formation.core.model.workload.private import PrivateConfig
 
@@ -63,6 +64,10 @@ class CopiedPath:
     is_read_only: bool
     volume: str = ""
     """For a writable directory, the volume that keeps what the service writes. It is also among the service's volumes."""
+    excluded: tuple[str, ...] = ()
+    """Relative paths of the directories in it whose content is stored elsewhere."""
+    may_be_absent: bool = False
+    """If the source does not exist, the guest gets an empty directory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +116,8 @@ class ServiceDefinition:
     copied: tuple[CopiedPath, ...] = ()
     folders: tuple[HostFolder, ...] = ()
     bind_mounts: tuple[BindMount, ...] = ()
+    sharing_risks: Mapping[str, str] = field(default_factory=dict)
+    """For a shared volume, why a network file system may not suit this service's files."""
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Its DNS names, by network."""
     routes: tuple[Route, ...] = ()
@@ -144,3 +151,6 @@ class AppDefinition:
     inactive_services: tuple[str, ...] = ()
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""
     warnings: tuple[Finding, ...] = ()
+    has_name_from_file: bool = False
+    with_history: Callable[[History], AppDefinition] | None = field(default=None, repr=False, compare=False)
+    """Maps the same files for an app that has been deployed before."""

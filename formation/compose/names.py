@@ -20,6 +20,7 @@ VM_NAME_LENGTH_MAX = 58
 # 30 bits: a collision among an account's thousand volumes has a chance below 1 in 2,000, and needs equal prefixes too.
 _DIGEST_LENGTH = 6
 _PLAIN = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
+_DATA_VOLUME = re.compile(r"[a-z0-9-]{1,4}--[a-z0-9-]+-[a-z2-7]{6}")
 
 
 def slug(text: str) -> str:
@@ -62,6 +63,22 @@ def volume_name(docker_name: str) -> str:
 def path_volume_name(app: str, source: str) -> str:
     """Return the name of the volume that replaces a host path, or a part of a named volume."""
     return _digested(f"{app[:6]}-{_last_part(source)}", f"{app}\0path\0{source}", VOLUME_NAME_LENGTH_MAX)
+
+
+def data_volume_name(app: str, source: str) -> str:
+    """Return the name of the volume for a path's data. No other volume of an app has two hyphens in a row."""
+    prefix = f"{slug(app)[:4].rstrip('-')}--"
+    return prefix + _digested(_last_part(source), f"{app}\0data\0{source}", VOLUME_NAME_LENGTH_MAX - len(prefix))
+
+
+def is_data_volume(name: str) -> bool:
+    """Whether a name is one of `data_volume_name`."""
+    return _DATA_VOLUME.fullmatch(name) is not None
+
+
+def data_file_name(source: str) -> str:
+    """Return the name of a single file in the volume that has all those of its service."""
+    return _digested(_last_part(source), source, VM_NAME_LENGTH_MAX)
 
 
 def anonymous_volume_name(app: str, service: str, guest_path: str) -> str:

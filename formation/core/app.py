@@ -37,8 +37,10 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class MountKind(StrEnum):
     """What a path of the owner's machine becomes."""
 
+    CONFIGURATION = "configuration"
+    """Each release copies it, for as long as it is read-only and contains no data."""
     COPY = "copy"
-    """Each release copies it. With a volume, that keeps what the service writes, as in version 0.2.0."""
+    """Each release copies it, and a volume may keep what the service writes, as in version 0.2.0."""
     DATA = "data"
     """It is sent to a volume once, and later edits are merged."""
     HOST = "host"

@@ -44,6 +44,7 @@ from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
+from formation.core.spec.mounts import lacks_bound_mounts
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.storage import blocking_disk
 from formation.node.sharing.early_checks import check_start, check_transfer
@@ -212,6 +213,8 @@ class IntentSubmitter:
         spec = check_vm_spec(event.spec)
         if spec.job is not None:
             check_job(spec.job)
+        if lacks_bound_mounts(spec):
+            raise _no_mounts(spec.name)
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
         check_clone(self._reads, spec)
@@ -271,6 +274,8 @@ class IntentSubmitter:
             check_job(spec.job)
         if spec.image != vm.spec.image and self._state.view.image(spec.image) is None:
             raise _no_image(spec.image)
+        if isinstance(event, VmRedefined) and lacks_bound_mounts(spec) and not lacks_bound_mounts(vm.spec):
+            raise _no_mounts(spec.name)
         if isinstance(event, VmUpdated | VmRedefined):
             self._check_ports(vm, spec)
         if isinstance(event, VmRestricted):
@@ -348,6 +353,10 @@ class IntentSubmitter:
         if not self._forward_rate.take(caller, now_s=trio.current_time()):
             raise UnavailableError("rate limit for forwarded intents exceeded", hint="try again in a minute")
         return encode(await self.submit(raw))
+
+
+def _no_mounts(name: str) -> ConflictError:
+    return ConflictError(f"{name} would start without its bind-mounted data", hint="upgrade the client to version 0.3.0")
 
 
 def _no_image(digest: str) -> NotFoundError:

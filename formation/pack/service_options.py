@@ -34,7 +34,9 @@ _SIGNALS = {
     **{str(number): number for number in range(1, _REALTIME_MAX + 1)},
     **{f"RTMIN+{number - _REALTIME_MIN}": number for number in range(_REALTIME_MIN, _REALTIME_MAX + 1)},
     **{f"RTMAX-{_REALTIME_MAX - number}": number for number in range(_REALTIME_MIN, _REALTIME_MAX + 1)},
-    "IOT": 6, "CLD": 17, "POLL": 29,
+    "IOT": 6,
+    "CLD": 17,
+    "POLL": 29,
     "RTMIN": _REALTIME_MIN,
     "RTMAX": _REALTIME_MAX,
 }

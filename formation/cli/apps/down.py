@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     examples=(
         "formation down                      the app of this directory; its data stays",
         "formation down -p shop              needs no file",
-        "formation down --volumes            also deletes its data; asks first",
+        "formation down --volumes            also deletes its named volumes; asks first",
     ),
     unsupported={"--rmi": "remove unused images with formation image prune"},
 )
@@ -35,7 +35,9 @@ def remove_app(
     profiles: Profiles = None,
     env_files: EnvFiles = None,
     project_directory: ProjectDirectory = None,
-    volumes: Annotated[bool, typer.Option("--volumes", "-v", help="Also delete its volumes, except external ones.")] = False,
+    volumes: Annotated[
+        bool, typer.Option("--volumes", "-v", help="Also delete its volumes, except external ones and bind mounts.")
+    ] = False,
     remove_orphans: Annotated[bool, typer.Option("--remove-orphans", help="No effect: all services are removed.")] = False,
     yes: Yes = False,
     timeout: Annotated[
@@ -46,14 +48,16 @@ def remove_app(
 
     Stops its services in reverse order, and deletes its VMs, routes and networks. Its volumes stay for the next up.
     """
-    from formation.cli.apps.project import find_project
+    from formation.cli.apps.project import find_project, named_volumes
     from formation.client.apps.removal import prepare_removal, remove
     from formation.client.apps.session import Session
 
     timeout_s = parse_timeout_s(timeout)
     app, directory = find_project(name, files, project_directory, env_files)
     session = Session(cli.client, cli.signer, app)
-    removal = prepare_removal(session, volumes=volumes)
+    removal = prepare_removal(
+        session, volumes=volumes, named=named_volumes(app, files, project_directory, env_files) if volumes else ()
+    )
     if not (yes or is_removal_confirmed(cli, removal, directory)):
         return 1
     with live_progress(cli, app) as on_progress:
@@ -87,5 +91,8 @@ def print_removal(cli: Cli, removal: Removal) -> None:
     if removal.observed.app is None and not removal.vms:
         cli.out.warn(f"there is no app named {removal.name}; formation app list shows yours")
     else:
-        kept = f" Its data stays in {', '.join(removal.kept_volumes)}." if removal.kept_volumes else ""
-        cli.out.line(f"{removal.name} is down.{kept}")
+        paths = {name: removal.paths[name] for name in removal.kept_volumes if name in removal.paths}
+        kept = ", ".join(f"{name} ({paths[name]})" if paths.get(name) else name for name in removal.kept_volumes)
+        cli.out.line(f"{removal.name} is down." + (f" Its data stays in {kept}." if kept else ""))
+        if paths:
+            cli.out.hint(f"Bind-mounted data always stays, as in Docker. To delete it: formation volume remove {min(paths)}")

@@ -71,6 +71,10 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
         yield "publishes " + ", ".join(service["ports"])
     if service["action"] in ("create", "update", "replace"):
         yield from (f"copies {each['source']} to {each['path']}" for each in service["copied"])
+        for kind, title in (("data", "data"), ("host", "host folders")):
+            if sources := [each["source"] for each in service["bind_mounts"] if each["kind"] == kind]:
+                yield f"{title}: {', '.join(sources)}"
+    yield from (f"receives {text}" for text in service["receives"])
     why = service["why"]
     match service["strategy"]:
         case "start-first":
@@ -89,7 +93,9 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
 
 def _volume_text(volume: Mapping[str, Any]) -> str:
     if volume["action"] == "unused":
-        return "keeps its data until down --volumes"
+        until = f"formation volume remove {volume['name']}" if volume["is_bind_mount"] else "down --volumes"
+        data = f"the data of {volume['origin']}" if volume["origin"] else "its data"
+        return f"keeps {data} until {until}"
     parts = (
         "grows as needed" if volume["is_growing"] else format_size(volume["size_gib"] * GIB),
         volume["mount"] and f"at {volume['mount']}",

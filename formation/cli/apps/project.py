@@ -38,3 +38,23 @@ def find_project(
         environ=os.environ,
     )
     return app_label(found), directory
+
+
+def named_volumes(
+    app: str, files: Sequence[Path] | None, project_directory: Path | None, env_files: Sequence[Path] | None
+) -> list[str]:
+    """Return the account's names for the volumes that the app's files declare; none if they cannot be read."""
+    from formation.compose.load.project import load_project
+    from formation.compose.names import app_label, volume_name
+
+    try:
+        project = load_project(
+            files or (),
+            directory=Path.cwd(),
+            project_directory=project_directory,
+            env_files=env_files or (),
+            environ=os.environ,
+        )
+    except UsageError:
+        return []
+    return [volume_name(node.value_at("name") or f"{app_label(app)}_{key}") for key, node in project.section("volumes").items()]

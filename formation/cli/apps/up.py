@@ -28,6 +28,10 @@ PullFlag = Annotated[
 ]
 Recreate = Annotated[bool, typer.Option("--force-recreate", help="Restart unchanged services too, with fresh root disks.")]
 NoDeps = Annotated[bool, typer.Option("--no-deps", help="Leave the dependencies of the named services as they are.")]
+Prefer = Annotated[
+    Literal["local", "service"] | None,
+    typer.Option("--prefer", help="Whose version counts if both you and a service have changed a bind-mounted file."),
+]
 RemoveOrphans = Annotated[
     bool, typer.Option("--remove-orphans", help="Do not ask even if every existing service has left the file.")
 ]
@@ -57,6 +61,7 @@ def plan_app(
     force_recreate: Recreate = False,
     no_deps: NoDeps = False,
     remove_orphans: RemoveOrphans = False,
+    prefer: Prefer = None,
 ) -> int:
     """Show what up would change.
 
@@ -76,7 +81,15 @@ def plan_app(
     if isinstance(loaded, int):
         return loaded
     plan = _plan(
-        cli, loaded, services, no_deps=no_deps, build=build, pull=pull, recreate=force_recreate, orphans=remove_orphans
+        cli,
+        loaded,
+        services,
+        no_deps=no_deps,
+        build=build,
+        pull=pull,
+        recreate=force_recreate,
+        orphans=remove_orphans,
+        prefer=prefer,
     )
     print_plan(cli, plan)
     plan.check()
@@ -113,6 +126,7 @@ def deploy_app(
     force_recreate: Recreate = False,
     no_deps: NoDeps = False,
     remove_orphans: RemoveOrphans = False,
+    prefer: Prefer = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="No effect: up returns once the app is healthy.")] = False,
     wait: Annotated[bool, typer.Option("--wait", help="No effect: up always waits.")] = False,
@@ -136,11 +150,28 @@ def deploy_app(
         services=services,
         strict=strict,
     )
-    plan = _plan(cli, app, services, no_deps=no_deps, build=build, pull=pull, recreate=force_recreate, orphans=remove_orphans)
+    plan = _plan(
+        cli,
+        app,
+        services,
+        no_deps=no_deps,
+        build=build,
+        pull=pull,
+        recreate=force_recreate,
+        orphans=remove_orphans,
+        prefer=prefer,
+    )
     if not dry_run:
         paths = {"-f": files, "--env-file": env_files, "--project-directory": [project_directory] if project_directory else []}
         flags = {"--no-deps": no_deps, "--remove-orphans": remove_orphans, "--force-recreate": force_recreate, "--build": build}
-        words = ["formation", "up", "-p", app.name, *(["--pull", pull] if pull else [])]
+        words = [
+            "formation",
+            "up",
+            "-p",
+            app.name,
+            *(["--pull", pull] if pull else []),
+            *(["--prefer", prefer] if prefer else []),
+        ]
         words += [word for flag, given in paths.items() for path in given or () for word in (flag, os.path.relpath(path))]
         words += [*(f"--profile={each}" for each in profiles or ()), *(flag for flag, is_set in flags.items() if is_set)]
         plan = replace(plan, command=shlex.join([*words, *(services or ())]).encode(errors="replace").decode())
@@ -160,11 +191,12 @@ def _plan(
     pull: Pull | None,
     recreate: bool,
     orphans: bool,
+    prefer: Literal["local", "service"] | None,
 ) -> AppPlan:
     if no_deps and services:
         others = tuple(service.name for service in app.services if service.name not in services)
         named = tuple(service for service in app.services if service.name in services)
         app = replace(app, services=named, inactive_services=(*app.inactive_services, *others))
     return apps_of(cli).plan(
-        app, build=build, pull=pull, force_recreate=recreate and (services or True), remove_orphans=orphans
+        app, build=build, pull=pull, force_recreate=recreate and (services or True), remove_orphans=orphans, prefer=prefer
     )

@@ -8,6 +8,7 @@ import typer
 
 from formation.cli.apps.applying import Yes, live_progress
 from formation.cli.apps.down import is_removal_confirmed, print_removal
+from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
 from formation.cli.compose.project import Project, Services, service_of
@@ -48,7 +49,8 @@ def take_down(
     from formation.client.apps.services.removal import narrowed, remove_images, remove_services
 
     cli, session, names = project.messages, project.session, set[str]()
-    removal = prepare_removal(session, volumes=volumes)
+    named = named_volumes(project.name, project.files, project.directory, project.env_files) if volumes else ()
+    removal = prepare_removal(session, volumes=volumes, named=named)
     if services:
         names = reachable(set(map(service_of, project.vms(services))), reversed_edges(dependencies_of(removal.observed)))
         removal = narrowed(removal, names)

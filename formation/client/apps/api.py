@@ -95,6 +95,9 @@ class Apps:
         pull: Literal["missing", "always", "never"] | None = None,
         force_recreate: bool | Sequence[str] = False,
         remove_orphans: bool = False,
+        prefer: Literal["local", "service"] | None = None,
+        stopped: Sequence[str] = (),
+        files_only: Sequence[str] | None = None,
         **options: Any,
     ) -> AppPlan:
         """Plan a deployment. Nothing is pulled, built, uploaded or changed.
@@ -105,8 +108,12 @@ class Apps:
           pull: overrides each service's `pull_policy`. By default a tag stays pinned to the image that it first meant.
           force_recreate: restart all services, or the named ones, with fresh root disks.
           remove_orphans: need no confirmation even if every existing service would be removed.
+          prefer: whose version of a bind-mounted file counts if both sides have changed it.
+          stopped: these services are created or updated, but not started unless they run already.
+          files_only: deliver only the edits of these services' mounted files, and keep everything else as it was deployed.
           options: the other arguments of `load`.
         """
+        from formation.client.apps.data.request import Request
         from formation.client.apps.operations import plan_files
         from formation.compose.definition import AppDefinition
 
@@ -120,7 +127,12 @@ class Apps:
             definition,
             build=build,
             pull=pull,
-            recreated=names if force_recreate is True else force_recreate or (),
+            request=Request(
+                recreated=frozenset(names if force_recreate is True else force_recreate or ()),
+                stopped=frozenset(stopped),
+                files_only=None if files_only is None else frozenset(files_only),
+                prefer=prefer,
+            ),
             may_remove_all=remove_orphans,
         )
 
@@ -216,7 +228,7 @@ class Apps:
         """Delete an app's VMs, routes and networks. An app that does not exist is no error.
 
         Args:
-          volumes: also delete its volumes with their data, except external ones, and its history.
+          volumes: also delete its volumes, except external ones and those of bind mounts, and without the latter its history.
           yes: also delete the volumes and snapshots that someone added to its VMs by hand.
           timeout_s: how long to wait for each VM to stop.
 

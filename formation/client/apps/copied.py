@@ -178,7 +178,9 @@ def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
     except FormationError:
         return ()
     lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]
-    return tuple(f"{line.removeprefix('formation: ')}; mount the files that you edit by themselves, with :ro" for line in lines)
+    return tuple(
+        f"{line.removeprefix('formation: ')}; to merge them, set that path to `data` in x-formation.mounts" for line in lines
+    )
 
 
 def _run(api: Client, signer: Signer, vm_id: str, *arguments: str) -> Finished:
@@ -192,9 +194,12 @@ def _scan(paths: Sequence[CopiedPath]) -> list[_Tree]:
     for copied in paths:
         entries = []
         try:
+            if copied.may_be_absent and not copied.source.exists():
+                trees.append(_Tree(copied, 0o755, ()))
+                continue
             status = copied.source.stat()
             is_file = not stat.S_ISDIR(status.st_mode)
-            for entry in [_entry(copied.source, archive.SINGLE_FILE, status)] if is_file else _walk(copied.source):
+            for entry in [_entry(copied.source, archive.SINGLE_FILE, status)] if is_file else _walk(copied):
                 count, size_bytes = count + 1, size_bytes + entry.size_bytes
                 if count > ENTRY_COUNT_MAX or size_bytes > SIZE_MAX_BYTES:
                     limit = f"{ENTRY_COUNT_MAX} files" if count > ENTRY_COUNT_MAX else format_size(SIZE_MAX_BYTES)
@@ -208,14 +213,14 @@ def _scan(paths: Sequence[CopiedPath]) -> list[_Tree]:
     return trees
 
 
-def _walk(root: Path) -> Iterator[_Entry]:
-    pending = [(root, b"")]
+def _walk(copied: CopiedPath) -> Iterator[_Entry]:
+    pending = [(copied.source, b"")]
     while pending:
         directory, prefix = pending.pop()
         with os.scandir(directory) as listing:
             for item in listing:
                 entry = _entry(Path(item.path), prefix + os.fsencode(item.name), item.stat(follow_symlinks=False))
-                if stat.S_ISDIR(entry.mode):
+                if stat.S_ISDIR(entry.mode) and os.fsdecode(entry.name) not in copied.excluded:
                     pending.append((entry.source, entry.name + b"/"))
                 yield entry
 
@@ -295,7 +300,7 @@ def _notes(tree: _Tree, public: Sequence[_Entry]) -> Iterator[str]:
     if not (copied.is_read_only or copied.volume or tree.is_file):
         yield f"{copied.path}: what the service writes there lasts until the next release"
     elif copied.volume:
-        yield f"{copied.path}: a volume keeps what the service writes; once it changes a copied file, edits no longer apply"
+        yield f"{copied.path}: a volume keeps what the service writes; unlike `data`, it takes no edits after a change"
     outside = (each for each in tree.entries if each.target and _leads_outside(each))
     if link := next(outside, None):
         yield f"{copied.path}: the link {link.source} leads outside, and its target is not copied"

@@ -15,6 +15,7 @@ from contextlib import suppress
 import msgspec
 from msgspec import UNSET
 
+from formation.client.apps.data.guest_trees import DataSteps
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.planning.release import request_for
@@ -80,6 +81,7 @@ class Deployer:
         self._session, self._report, self._number, self._is_removal = session, report, number, is_removal
         self._is_first, self._needs_backups, self._beat = is_first, needs_backups, beat
         self._waiter = Waiter(session, report, timeout_s)
+        self.data = DataSteps(session, self._waiter, report, beat)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
@@ -211,12 +213,17 @@ class Deployer:
                 return self._attach(step)
             case steps.RedefineVm():
                 self._redefine(step)
+            case steps.SendData():
+                return self.data.send(step)
+            case steps.FetchData():
+                return self.data.fetch(step)
             case steps.StopVm():
                 return self._stop(step.name)
             case steps.StartVm():
                 vm = self._vm(step.name)
                 is_idle = vm.is_standby or (vm.spec.job is not None and bool(vm.spec.job.schedule))
-                if step.is_restart or vm.spec.desired is not Desired.RUNNING or (vm.has_ended and not is_idle):
+                is_off = vm.spec.desired is not Desired.RUNNING or vm.spec.is_in_maintenance
+                if step.is_restart or is_off or (vm.has_ended and not is_idle):
                     self._desire(vm, Desired.RUNNING, is_restart=step.is_restart)
             case steps.AwaitVm():
                 return self._waiter.ready(
@@ -256,7 +263,9 @@ class Deployer:
         self._session.submit(desire_of(msgspec.to_builtins(vm.record), desired, is_restart=is_restart), vm.record.vm_id)
 
     def _create(self, step: steps.CreateVm) -> None:
-        spec = msgspec.structs.replace(step.spec, desired=Desired.STOPPED) if step.has_succeeded else step.spec
+        spec = (
+            msgspec.structs.replace(step.spec, desired=Desired.STOPPED) if step.has_succeeded or step.is_stopped else step.spec
+        )
         vm_id = self._session.submit(request_for(spec))
         if step.has_succeeded:
             self._session.submit(JobSkipped(generation=spec.generation + 1), vm_id)

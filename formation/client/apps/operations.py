@@ -10,16 +10,19 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from formation.client.apps.data.history import as_deployed
+from formation.client.apps.data.losses import renaming_questions
+from formation.client.apps.data.orphans import orphan_questions
+from formation.client.apps.data.request import Request, wanted_by
 from formation.client.apps.deployer import SupersededError
-from formation.client.apps.orphans import orphan_questions
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders
 from formation.client.apps.planning import targets
-from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.reachability import unreachable_services
-from formation.client.apps.planning.release import release_service
-from formation.client.apps.planning.steps import Plan, Target
+from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.proposal import AppPlan
+from formation.client.apps.records import list_apps
 from formation.client.apps.rollout import Rollout
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Pull, Sources
@@ -46,29 +49,42 @@ def plan_files(
     *,
     build: bool,
     pull: Pull | None,
-    recreated: Collection[str],
+    request: Request,
     may_remove_all: bool,
 ) -> AppPlan:
     """Plan the deployment of an app's files."""
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(), origin_of(app.directory)
+    loaded, app = app, as_deployed(app, observed)
+    folders = plan_folders(session, app)
+    if request.files_only is not None:
+        folders = FolderPlan(app=folders.app)
+    app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
     if app.is_selection and not may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
     sources = Sources(session, images, app, observed, build=build, pull=pull)
-    target = _target(app, sources, observed, recreated)
-    plan, placement = plan_with_placement(session, target, observed)
+    if request.files_only is not None:
+        sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
+    wanted = wanted_by(session, app, sources, observed, request)
+    target = wanted.target
+    plan, placement = plan_with_placement(session, target, observed, pending=folders.pending)
+    problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
+    plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
     # This checks that the release is not too large.
     targets.event_of(target, observed, origin=origin)
     signs = list(
         targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=may_remove_all)
     )
+    if observed.app is None and (app.has_default_name or app.has_name_from_file):
+        signs += renaming_questions(observed, list_apps(session.api, session.owner), origin=origin)
     return AppPlan(
         name=app.name,
         questions=(
             *signs,
             *_losses(plan),
-            *targets.volume_questions(target, observed),
+            *folders.questions,
+            *wanted.questions,
             *orphan_questions(session, target, observed),
         ),
         may_be_other_project=bool(signs),
@@ -79,6 +95,9 @@ def plan_files(
         origin=origin,
         definition=app,
         sources=sources,
+        folders=folders,
+        request=request,
+        data_questions=wanted.questions,
     )
 
 
@@ -117,11 +136,16 @@ def apply_plan(
         message = f"{shown.name} was deployed or removed by someone else since this plan was made; nothing was changed"
         raise SupersededError(message, hint=f"see formation app history {shown.name}, and run the command again")
     if shown.definition is not None and shown.sources is not None:
-        target = _target(shown.definition, shown.sources, observed, target.recreated)
+        wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
+        target = wanted.target
+        dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check()
         if not yes:
-            asked = set(targets.volume_questions(shown.target, shown.observed))
-            _refuse([each for each in targets.volume_questions(target, observed) if each not in asked])
+            _refuse([each for each in wanted.questions if each not in shown.data_questions])
             _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
+        wanted.transfers.record()
+    if shown.folders is not None and shown.folders.offers:
+        offer_folders(session, shown.folders)
+        observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
     plan, _ = plan_with_placement(session, target, observed)
     dataclasses.replace(shown, plan=plan).check()
     if unseen := set(plan.losses) - set(shown.plan.losses):
@@ -152,11 +176,6 @@ def apply_plan(
 def _refuse(questions: Collection[str]) -> None:
     if questions:
         raise UsageError(f"{'; '.join(questions)}; nothing was changed", hint="confirm it with --yes, or yes=True in Python")
-
-
-def _target(app: AppDefinition, sources: Sources, observed: Observed, recreated: Collection[str]) -> Target:
-    services = [release_service(source.service, source.resolved()) for source in sources.by_service.values()]
-    return targets.target_of_files(app, services, observed, recreated=recreated)
 
 
 def _losses(plan: Plan) -> tuple[str, ...]:

@@ -6,16 +6,30 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from formation.client.apps.data.history import path_volumes
+from formation.client.apps.data.request import Request
 from formation.client.apps.planning.capacity import amounts_of, total_of
-from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.release import replicas_of
-from formation.client.apps.planning.steps import CreateNetwork, CreateVolume, Plan, RemoveNetwork, ServicePlan, SetRoute, Target
+from formation.client.apps.planning.steps import (
+    CreateNetwork,
+    CreateVolume,
+    Plan,
+    RemoveNetwork,
+    SendData,
+    ServicePlan,
+    SetRoute,
+    Target,
+)
+from formation.compose.names import is_data_volume
 from formation.core.errors import ConflictError
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.spec import VmSpec
+from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
 
 if TYPE_CHECKING:
+    from formation.client.apps.placement.folders import FolderPlan
     from formation.client.apps.sources import Source, Sources
     from formation.compose.definition import AppDefinition
 
@@ -39,11 +53,17 @@ class AppPlan:
     origin: str = field(repr=False)
     definition: AppDefinition | None = field(default=None, repr=False)
     sources: Sources | None = field(default=None, repr=False)
+    folders: FolderPlan | None = field(default=None, repr=False)
+    request: Request = field(default_factory=Request, repr=False)
+    data_questions: tuple[str, ...] = field(default=(), repr=False)
+    """Those of `questions` that are asked again once the images are known."""
 
     @property
     def has_changes(self) -> bool:
         """Whether applying it would do anything."""
-        return bool(self.plan.steps) or any(source.work for source in self._sources.values())
+        return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
+            source.work for source in self._sources.values()
+        )
 
     def check(self) -> None:
         """Raise `ConflictError` if the plan cannot be applied."""
@@ -57,7 +77,8 @@ class AppPlan:
         created = {step.name for step in steps if isinstance(step, CreateVolume)}
         origins = {volume.name: volume.origin for volume in self.definition.volumes} if self.definition else {}
         specs = [spec for service in self.target.services for spec in _running(service.spec)]
-        mounted = {volume.name: f"{spec.app and spec.app.service}:{volume.path}" for spec in specs for volume in spec.volumes}
+        mounted = {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for spec in specs for each in spec.volumes}
+        paths = path_volumes(self.observed)
         earlier = (name for name in (self.observed.app.volumes if self.observed.app else ()) if name in self.observed.volumes)
         actions = dict.fromkeys(earlier, "unused") | dict.fromkeys(self.target.external_volumes, "external")
         actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
@@ -75,7 +96,10 @@ class AppPlan:
                     "action": action,
                     "size_gib": max(sizes.get(name, 0), self.target.volumes.get(name, 0)),
                     "is_growing": any(name in spec.growing_disks for spec in specs),
-                    "origin": origins.get(name, "declared by the image" if self.definition and name in created else ""),
+                    "origin": origins.get(
+                        name, "declared by the image" if self.definition and name in created else paths.get(name, "")
+                    ),
+                    "is_bind_mount": name in paths or is_data_volume(name),
                     "mount": mounted.get(name, ""),
                 }
                 for name, action in sorted(actions.items())
@@ -126,6 +150,11 @@ class AppPlan:
             "vms": [{"name": each.name, "nodes": list(self.placement.get(each.name, ()))} for each in specs],
             "ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in first.publish],
             "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],
+            "bind_mounts": [
+                {"source": each.source, "kind": str(each.kind), "volume": each.volume}
+                for each in (source.service.bind_mounts if source else ())
+            ],
+            "receives": [step.text for step in plan.steps if isinstance(step, SendData)],
         }
 
     def _notes(self) -> list[str]:

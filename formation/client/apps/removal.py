@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
+from formation.client.apps.data.history import path_volumes
 from formation.client.apps.deployer import Deployer
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
@@ -29,13 +31,21 @@ class Removal:
     losses: tuple[str, ...]
     """The volumes and snapshots that someone added to its VMs by hand, and that are deleted with them."""
     forgets_history: bool
+    paths: Mapping[str, str] = field(default_factory=dict)
+    """The volumes of bind mounts, which stay as they do in Docker, with their paths if those are known."""
     observed: Observed = field(repr=False)
 
 
-def prepare_removal(session: Session, *, volumes: bool) -> Removal:
-    """Find out what `remove` would do. Nothing is changed."""
+def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] = ()) -> Removal:
+    """Find out what `remove` would do. Nothing is changed.
+
+    Args:
+      named: the named volumes of the app's files, which a release of version 0.2.0 does not tell from those of bind mounts.
+    """
     observed = session.observe()
     deleted = deletable_volumes(observed, list_apps(session.api, session.owner)) if volumes else []
+    paths = {name: path for name, path in path_volumes(observed, named=named).items() if name in observed.volumes}
+    deleted = [name for name in deleted if name not in paths]
     own = [name for name in (observed.app.volumes if observed.app else ()) if name in observed.volumes]
     return Removal(
         name=session.name,
@@ -43,7 +53,9 @@ def prepare_removal(session: Session, *, volumes: bool) -> Removal:
         deleted_volumes=tuple(deleted),
         kept_volumes=tuple(name for name in own if name not in deleted),
         losses=plan_removal(observed).losses,
-        forgets_history=volumes,
+        paths=paths,
+        # The releases say where the data of each path is.
+        forgets_history=volumes and not paths,
         observed=observed,
     )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import replace
 
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.heartbeat import Heartbeat
@@ -131,6 +132,7 @@ class Rollout:
                 # A service whose data is out of reach must not keep the others from going back.
                 lost = {service_of(vm.spec) for vm in observed.members() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
                 target = target_of_release(applied, observed, untouched=self._target.untouched | lost)
+                target = replace(target, sends=tuple(replace(each, is_undo=True) for each in deployer.data.edited))
                 reverter.apply(self._plan_again(target, is_revert=True))
                 outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
                 lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]

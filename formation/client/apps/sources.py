@@ -43,6 +43,7 @@ class Source:
     digest: str
     """Identifies the image's inputs."""
     copies: PreparedCopies
+    copies_digest: str
     secrets: bytes
     only_on: tuple[str, ...]
     base: Image | None = None
@@ -70,6 +71,7 @@ class Source:
             source=self.digest,
             base_image=base if self.copies.needs_layer else "",
             copied=self.copies.layer_digest,
+            copies_digest=self.copies_digest,
             copied_size_bytes=self.copies.layer_size_bytes,
             mounts=tuple(self.copies.mounts),
             secrets=private_digest(self.secrets),
@@ -128,6 +130,7 @@ class Sources:
                 build=recipe,
                 digest=source_digest("" if recipe else service.image, recipe, salt=salt),
                 copies=copies,
+                copies_digest=hmac.digest(salt, copies.digest.encode(), "sha256").hex()[:16],
                 secrets=encode_private(private, signer, label=f"{self._app.name}/{service.name}"),
                 only_on=resolve_only_on(self._session.api, service.fields.get("only_on", ())),
             )

@@ -19,6 +19,8 @@ from formation.backup.store import ObjectStore
 from formation.client.backups.files import OnProgress, VerifiedFile, invalid_content, no_progress
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.atomic_write import disk_errors
+from formation.core.model.workload.copied import DATA_DIRECTORY, TREE_DIRECTORY
+from formation.core.model.workload.guest import BoundMount
 from formation.core.spec import ROOT_DISK
 
 # Linux's limit for one path (path_resolution(7)).
@@ -28,6 +30,7 @@ ENTRY_COUNT_MAX = 1_000_000
 _TOP = PurePosixPath("/")
 # The directory of the root disk that is the upper layer of the guest's root; see pack/guest/init.
 _UPPER = b"upper"
+_Mounts = dict[PurePosixPath, tuple[str, PurePosixPath]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +81,17 @@ class GuestFiles:
         spec, disks = file.attachment.spec, dict(file.manifest.disks)
         paths = {one.name: one.path for one in spec.volumes}
         paths |= {one.volume: one.path for one in (spec.guest.copied if spec.guest else ())}
-        self._mounts = {_TOP: volume or ROOT_DISK}
-        self._volume_path = _TOP / paths.get(volume, "") if volume else None
-        if not volume:
-            self._mounts |= {_TOP / path: name for name, path in paths.items() if name in disks}
+        mounts = {_TOP / path: (name, _TOP) for name, path in paths.items() if name in disks}
+        mounts = _with_bound(mounts, spec.guest.bound or () if spec.guest else ())
+        self._volume_path = None
+        if volume:
+            own = {path: part for path, (name, part) in mounts.items() if name == volume}
+            # The service may see one directory of it, or several files, which then keep the names that they have in it.
+            path = min(own, key=lambda each: len(own[each].parts), default=_TOP)
+            part = own[path] if own.get(path) == _TOP / DATA_DIRECTORY else _TOP
+            mounts, self._volume_path = {_TOP: (volume, part)}, path
+        self._mounts = {_TOP: (ROOT_DISK, _TOP)} | mounts
+        """Each mount point's disk, and the part of it that is mounted."""
         if any(path.root != "/" or ".." in path.parts or "\0" in str(path) for path in self._mounts):
             raise DecodeError("a volume has an invalid path")
 
@@ -138,7 +148,14 @@ class GuestFiles:
         return next((one for one in self.children([parent] * parent.is_directory) if one.path == path), None)
 
     def _mounted(self, path: PurePosixPath) -> GuestFile:
-        return GuestFile(path, self._mounts.get(path, ""), Entry(name=os.fsencode(path.name), inode=ROOT_INODE))
+        (disk, part), name = self._mounts.get(path, ("", _TOP)), os.fsencode(path.name)
+        entry = Entry(name=name, inode=ROOT_INODE)
+        for each in part.parts[1:]:
+            (entries,) = self._open(disk).list_directories([entry.inode]) if stat.S_ISDIR(entry.mode) else ([],)
+            if (found := next((one for one in entries if one.name == os.fsencode(each)), None)) is None:
+                return GuestFile(path, "", Entry(name=name, inode=ROOT_INODE))
+            entry = replace(found, name=name)
+        return GuestFile(path, disk, entry)
 
     def children(self, directories: Sequence[GuestFile]) -> list[GuestFile]:
         """Return the entries of directories, sorted by path."""
@@ -188,6 +205,17 @@ class GuestFiles:
                 raise DecodeError(f"the journal of disk {disk} cannot be replayed")
             self._opened[disk] = FileSystem(fd)
         return self._opened[disk]
+
+
+def _with_bound(mounts: _Mounts, bound: Sequence[BoundMount]) -> _Mounts:
+    """Return the mounts as the service sees them."""
+    shown = {path: each for path, each in mounts.items() if not (bound and path.is_relative_to(TREE_DIRECTORY))}
+    for mount in bound:
+        source = _TOP / mount.source / mount.subpath
+        if points := [path for path in mounts if source.is_relative_to(path)]:
+            point = max(points, key=lambda path: len(path.parts))
+            shown[_TOP / mount.path] = mounts[point][0], _TOP / source.relative_to(point)
+    return shown
 
 
 def _by_disk(files: Iterable[GuestFile]) -> dict[str, list[GuestFile]]:

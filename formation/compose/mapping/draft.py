@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from formation.compose.definition import CopiedPath
+from formation.compose.definition import CopiedPath, HostFolder
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
-from formation.core.app import Route
+from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
 from formation.core.model.workload.private import PrivateFile
 
@@ -38,6 +38,9 @@ class Draft:
     health_timing: dict[str, int] | None = None
     files: list[PrivateFile] = field(default_factory=list)
     copied: list[CopiedPath] = field(default_factory=list)
+    folders: list[HostFolder] = field(default_factory=list)
+    bind_mounts: list[BindMount] = field(default_factory=list)
+    sharing_risks: dict[str, str] = field(default_factory=dict)
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
     routes: list[Route] = field(default_factory=list)
     zone_paths: list[str] = field(default_factory=list)

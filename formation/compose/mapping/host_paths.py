@@ -6,11 +6,13 @@ import os
 import posixpath
 import re
 import stat
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 
 from formation.compose.load.model import Node, Project
+from formation.core.errors import UsageError
+from formation.core.files.user_file import open_user_file
 
 ZONE_PATHS = ("/etc/localtime", "/etc/timezone", "/etc/TZ")
 # The image or the guest has its own.
@@ -27,7 +29,9 @@ _HOST = re.compile(
 )
 # All but the first are the codecs of a Raspberry Pi.
 _VIDEO_ACCELERATOR = re.compile(r"/dev/(dri(/.*)?|vchiq|vcsm(-cma)?|video1[0-2])")
-_PLACEHOLDERS = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
+_SQLITE_MAGIC = b"SQLite format 3"
+_DATA_FILE = re.compile(r".*\.(db|sqlite3?|kdbx|rdb|aof)|acme\.json")
+PLACEHOLDERS = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
 _LEADING_VARIABLE = re.compile(r"\$\{(\w+)(?::?-)?\}(.*)")
 _SIMPLE_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?\?[^{}]*)?\})")
 
@@ -50,17 +54,44 @@ class HostPath:
 
     path: Path
     identity: str
-    """Names the source on any machine, wherever the project's directory is and whatever a leading variable is set to."""
+    """The source as it is written, wherever the project's directory is and whatever a leading variable is set to."""
     is_portable: bool
     """It is relative or from a variable, so it does not name a place on one particular host."""
     is_local: bool
     """It belongs to the project's files."""
     is_unset: bool = False
     """It begins with a variable that has no value, so `path` is meaningless."""
+    real: Path = Path()
+    """Without links. Two mounts have the same files if this is the same."""
+    name: str = ""
+    """`real` as a release records it: relative to the project's directory if `is_in_project`."""
+    is_in_project: bool = False
+    """It is in the project's directory, or beside it and named by a relative path. A link can lead out."""
 
 
 def host_path(source: Node, project: Project) -> HostPath:
     """Describe the `source` of a bind mount."""
+    found, directory = _as_written(source, project), resolved(project.directory)
+    if found.is_unset:
+        return replace(found, real=directory / found.identity, name=found.identity)
+    real = resolved(found.path)
+    relative = os.path.relpath(real, directory)
+    is_beside = found.is_local and relative == os.path.relpath(found.path, project.directory)
+    if is_beside or (real.is_relative_to(directory) and directory.name):
+        name = relative if relative.partition("/")[0] in (".", "..") else f"./{relative}"
+        return replace(found, real=real, name=name, is_in_project=True)
+    return replace(found, real=real, name=str(real))
+
+
+def resolved(path: Path) -> Path:
+    """Return an absolute path without links, as far as it exists."""
+    try:
+        return Path(os.path.realpath(path))
+    except (OSError, ValueError):
+        return path
+
+
+def _as_written(source: Node, project: Project) -> HostPath:
     path = Path("/" + posixpath.normpath(source.value).lstrip("/"))
     written = source.written or source.value
     is_relative = not written.startswith(("/", "~"))
@@ -121,8 +152,20 @@ def content_of(path: Path) -> Content:
                 Content.SPECIAL if not stat.S_ISREG(mode) else Content.FILE if os.access(path, os.R_OK) else Content.UNREADABLE
             )
         with os.scandir(path) as entries:
-            return Content.EMPTY if all(entry.name in _PLACEHOLDERS for entry in entries) else Content.DIRECTORY
+            return Content.EMPTY if all(entry.name in PLACEHOLDERS for entry in entries) else Content.DIRECTORY
     except (FileNotFoundError, NotADirectoryError):
         return Content.ABSENT
     except (OSError, ValueError):
         return Content.UNREADABLE
+
+
+def is_data_file(path: Path, target: str) -> bool:
+    """Whether a file looks like a service's store. An empty one was created so that Docker mounts no directory."""
+    if _DATA_FILE.fullmatch(path.name) or _DATA_FILE.fullmatch(posixpath.basename(target)):
+        return True
+    try:
+        with open_user_file(path, hint="") as file:
+            return file.read(len(_SQLITE_MAGIC)) in (b"", _SQLITE_MAGIC)
+    except UsageError:
+        # Copying it will report that.
+        return False

@@ -12,6 +12,7 @@ import msgspec
 
 from formation.compose import names
 from formation.compose.definition import VOLUME_GIB_DEFAULT, AppDefinition, ServiceDefinition
+from formation.compose.history import History
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
@@ -26,6 +27,7 @@ from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig, check_private
+from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmSpec, check_vm_spec
 
 _SERVICE_NAME_LENGTH_MAX = 63
@@ -33,7 +35,7 @@ _SERVICE_NAME_LENGTH_MAX = 63
 _PLACEHOLDERS = {"image": "sha256:" + "0" * 64, "image_name": "", "disk_gib": 1, "only_on": ()}
 
 
-def map_project(project: Project) -> AppDefinition:
+def map_project(project: Project, history: History) -> AppDefinition:
     """Return the app that a project describes, or raise ComposeError with every reason why it cannot be deployed."""
     findings = Findings()
     findings.warnings += project.warnings
@@ -48,7 +50,7 @@ def map_project(project: Project) -> AppDefinition:
         hint = "enable one with --profile" if not drafts and project.inactive_services else ""
         message = f"an app needs 1 to {SERVICE_COUNT_MAX} active services, and this has {len(drafts)}"
         raise findings.fatal(project.model.entries["services"].location, message, hint)
-    storage = Storage(project, findings)
+    storage = Storage(project, findings, history)
     server = _map_storage(storage, drafts, defaults)
     networks: dict[str, bool] = {}
     for draft in drafts.values():
@@ -58,6 +60,9 @@ def map_project(project: Project) -> AppDefinition:
             draft.fields["networks"] += (file_server.network_of(app),)
         for step in _STEPS:
             step(draft)
+        if history.older_nodes and ("bound" in draft.guest or draft.folders):
+            message = f"its mounts need version {SIZING_SINCE} on all nodes, which {history.older_nodes[0]} lacks"
+            draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
     check_networks_of_app(list(drafts.values()))
     check_ports_of_app(list(drafts.values()))
     graph = {name: [each for each in drafts if draft.node.get("depends_on", each)] for name, draft in drafts.items()}
@@ -76,7 +81,7 @@ def map_project(project: Project) -> AppDefinition:
         name=app,
         directory=project.directory,
         services=services,
-        volumes=tuple(replace(each, size_gib=used[name]) for name, each in storage.volumes.items() if name in used),
+        volumes=tuple(replace(each, size_gib=used[name]) for name, each in storage.uses.volumes.items() if name in used),
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),
         inactive_services=inactive,
@@ -106,12 +111,10 @@ def _map_storage(storage: Storage, drafts: Mapping[str, Draft], defaults: dict[s
     # `up SERVICE` must not take a volume from the other services. Those with a profile may never be deployed.
     nodes = {name: node for name, node in project.inactive_services.items() if _is_only_unselected(node, project)}
     unselected = _drafts(project, nodes, defaults, Findings())
-    for _, draft in sorted({**drafts, **unselected}.items(), key=lambda pair: pair[1].node.location.line):
-        if lifecycle.replica_range(draft) != (0, 0):
-            storage.map_mounts(draft)
-    storage.check_shares()
+    ordered = sorted({**drafts, **unselected}.values(), key=lambda draft: draft.node.location.line)
+    storage.map_mounts([draft for draft in ordered if lifecycle.replica_range(draft) != (0, 0)])
     server = file_server.server_draft(any_draft, defaults)
-    if not (clients := share_volumes(storage.uses, server)):
+    if not (clients := share_volumes(storage.uses.all, server)):
         if "file_server" in defaults:
             findings.warn(server.node.location, f"{EXTENSION}.file_server has no effect, because no volume is shared")
         return None
@@ -162,7 +165,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         _check_spec(VmSpec(**fields | _PLACEHOLDERS | {"replica": int("scaling" in fields)}))
     is_stand_in_name_free = all(other.vm_name != f"{draft.vm_name}-next" for other in drafts.values())
     # Two versions would use the same files at once, which a service that is not replicated rarely expects.
-    default_order = "stop-first" if any(not mount.is_read_only for mount in guest.shared) else "start-first"
+    default_order = "stop-first" if guest.writes_to_shared else "start-first"
     order = draft.node.value_at("deploy", "update_config", "order") or default_order
     return ServiceDefinition(
         name=draft.name,
@@ -175,6 +178,9 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         restarts_with=tuple(name for name in drafts if draft.node.value_at("depends_on", name, "restart")),
         private=private,
         copied=tuple(draft.copied),
+        folders=tuple(draft.folders),
+        bind_mounts=tuple(dict.fromkeys(draft.bind_mounts)),
+        sharing_risks=draft.sharing_risks,
         aliases=draft.aliases,
         routes=tuple(draft.routes),
         may_start_first=is_stand_in_name_free and order != "stop-first",

@@ -14,11 +14,16 @@ from msgspec.structs import replace
 from formation.compose.definition import CopiedPath
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.known_images import is_database
-from formation.compose.mapping.mounts import Use
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY, SharedMount
+from formation.compose.mapping.volume_uses import Use, add_bound
+from formation.core.model.workload.copied import hidden_path
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY, BoundMount, SharedMount
 
-_DATABASE_DATA = re.compile(r"/var/lib/.*|/bitnami(/.*)?|.*data(/.*)?")
-_SOCKETS = re.compile(r"(/var)?/run/(postgresql|mysqld|redis|php)[^/]*|.*[/_.-]sock(et)?s?")
+_DATA = re.compile(r"/var/lib/.*|/bitnami(/.*)?|.*data(/.*)?")
+_DATABASE_FILES = re.compile(
+    r"/(var/lib/|bitnami/)?(mysql|mariadb|postgresql|pgsql|mongodb|redis|valkey|prometheus|influxdb2?|clickhouse|etcd|cassandra)"
+    r"(/data|/[0-9]+(/.*)?)?|/data/db|/victoria-metrics-data|/meili_data|/usr/share/(elastic|open)search/data|.*\.(db|sqlite3?)"
+)
+_SOCKETS = re.compile(r"(/var)?/run/(?!secrets).+|.*[/_.-]sock(et)?s?")
 
 
 def share_volumes(uses: Sequence[Use], server: Draft) -> list[Draft]:
@@ -35,7 +40,9 @@ def share_volumes(uses: Sequence[Use], server: Draft) -> list[Draft]:
     clients: dict[str, Draft] = {}
     for group in {id(group): group for group in groups.values() if len(group) > 1}.values():
         members = sorted(group, key=uses.index)
-        if _can_share(members):
+        if all(use.mount.draft is members[0].mount.draft for use in members):
+            _mount_again(members)
+        elif _can_share(members):
             _share(members, server)
             clients |= {use.mount.draft.name: use.mount.draft for use in members}
     return list(clients.values())
@@ -74,31 +81,49 @@ def _is_stored_separately(first: Use, second: Use) -> bool:
     return True
 
 
+def _mount_again(uses: Sequence[Use]) -> None:
+    """Show one service's volume at its further paths."""
+    first, draft = min(uses, key=lambda use: use.mount.is_read_only), uses[0].mount.draft
+    others = [use for use in uses if use is not first and use.bound is None and use.is_directory and use.spec]
+    if others and first.spec is not None and first.bound is None:
+        volumes = draft.fields.get("volumes", ())
+        draft.fields["volumes"] = tuple(first.spec if each.name == first.volume else each for each in volumes)
+    for use in others:
+        source = hidden_path(first.volume) if first.is_copy or first.bound else first.mount.target
+        target = use.mount.target
+        draft.copied = [each for each in draft.copied if each.path != target]
+        add_bound(use.mount, BoundMount(source=source, path=target, is_read_only=use.mount.is_read_only, is_awaited=True))
+
+
 def _can_share(uses: Sequence[Use]) -> bool:
     """Return whether the file server can serve these uses. Otherwise report why not."""
-    first, last = uses[0], uses[-1]
-    skip = last.mount.override("skip")
-    if all(use.mount.draft is first.mount.draft for use in uses):
-        message = f"{last.origin} is also mounted at {first.mount.target}, but a volume has one mount point"
-        last.mount.draft.error(last.mount.node, message, f"drop one with {skip}")
-        return False
     for use in uses:
-        draft, target = use.mount.draft, use.mount.target
+        draft = use.mount.draft
         other = next(each for each in reversed(uses) if each.mount.draft is not draft)
-        hint = f"drop it from {other.mount.draft.name} with {other.mount.override('skip')}"
-        if _SOCKETS.fullmatch(target):
-            why, hint = "a Unix socket does not connect two VMs", f"connect through TCP, and {hint}"
-        elif is_database(draft.image_name) and not use.mount.is_read_only and _DATABASE_DATA.fullmatch(target):
-            why = "a database's files are not safe on a network file system"
-            hint += "; the volume has backups of its own, and a dump works through the network"
-        elif not use.is_directory:
-            why, hint = "two VMs cannot share a single file or a directory in memory", f"mount a volume, or {hint}"
-        else:
-            continue
-        draft.error(use.mount.node, f"{use.origin} is also mounted by {other.mount.draft.name}, but {why}", hint)
-        return False
+        shared = f"{use.origin} is also mounted by {other.mount.draft.name}"
+        drop = f"drop it from {other.mount.draft.name} with {other.mount.override('skip')}"
+        if not use.is_directory:
+            message = f"{shared}, but two VMs cannot share a copied file or a directory in memory"
+            draft.error(use.mount.node, message, f"mount a volume, or {drop}")
+            return False
+        if why := _risk(use):
+            is_nested = use.bound is not None and other.bound is not None and use.bound.subpath != other.bound.subpath
+            hint = f"to avoid that, {drop}" + (f", or give {draft.name} {use.mount.override('separate')}" if is_nested else "")
+            draft.warn(use.mount.node, f"{shared}, but {why}", hint)
+            draft.sharing_risks[_root(uses).volume] = f"{shared}, but {why} ({hint})"
     # A use without a volume is a read-only copy, or has been reported as invalid.
     return bool(_root(uses).spec)
+
+
+def _risk(use: Use) -> str:
+    """Return what a network file system would break, judging by the names. `up` also looks at the files."""
+    target, is_written = use.mount.target, not use.mount.is_read_only
+    if _SOCKETS.fullmatch(target):
+        return "a Unix socket does not connect two VMs, so the services must use TCP"
+    is_server = is_database(use.mount.draft.image_name) and _DATA.fullmatch(target)
+    if is_written and (is_server or _DATABASE_FILES.fullmatch(target)):
+        return "a database's files are not safe on a network file system; they have backups anyway, and dumps work through TCP"
+    return ""
 
 
 def _root(uses: Sequence[Use]) -> Use:
@@ -117,16 +142,16 @@ def _share(uses: Sequence[Use], server: Draft) -> None:
     if source := next((each.source for each in root.mount.draft.copied if each.path == root.mount.target), None):
         server.copied.append(CopiedPath(source=source, path=path, is_read_only=False, volume=name))
     for use in uses:
-        draft, target = use.mount.draft, use.mount.target
+        draft, target = use.mount.draft, use.spec.path if use.spec else use.mount.target
         mount = SharedMount(
             server=server.vm_name,
             volume=name,
             path=target,
             subpath=use.place.removeprefix(f"{root.place}/") if use.place.startswith(f"{root.place}/") else "",
-            is_read_only=use.mount.is_read_only,
+            is_read_only=use.mount.is_read_only and use.bound is None,
             is_copied=source is not None,
         )
-        draft.guest["shared"] = (*draft.guest.get("shared", ()), mount)
+        draft.guest["shared"] = tuple(dict.fromkeys((*draft.guest.get("shared", ()), mount)))
         draft.copied = [each for each in draft.copied if each.path != target]
         draft.fields["volumes"] = tuple(each for each in draft.fields.get("volumes", ()) if each.path != target)
         draft.fields["named_volumes"] = tuple(each.name for each in draft.fields["volumes"])

@@ -13,6 +13,7 @@ from formation.core.model.copies import Point
 from formation.core.model.volume import VolumeRecord
 from formation.core.model.workload.use import DiskFill
 from formation.core.spec import VmRecord, VolumeSpec
+from formation.core.spec.mounts import seen_at
 from formation.node.http.responses import FullDisk
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.node import NodeQueries
@@ -167,7 +168,7 @@ class VolumeRecords:
 
 
 def _mount(vm: VmRecord, name: str) -> dict[str, Any]:
-    mounts = ({"path": one.path, "is_read_only": one.is_read_only} for one in vm.spec.volumes if one.name == name)
+    mounts = ({"path": seen_at(vm.spec, one), "is_read_only": one.is_read_only} for one in vm.spec.volumes if one.name == name)
     return {"vm_id": vm.vm_id, "vm": vm.spec.name, **next(mounts, {})}
 
 

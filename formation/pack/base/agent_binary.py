@@ -24,7 +24,7 @@ AGENT_SOURCES = (
     *("net/relay.c", "setup/options.c", "setup/files.c", "setup/copied.h", "setup/copied.c", "setup/copied_tree.c"),
     *("net/nfs.h", "net/nfs_modules.c", "net/nfs_client.c", "net/nfs_server.c", "net/interfaces.c"),
     *("setup/tree.h", "setup/tree.c", "setup/tree_change.c", "setup/sha256.c"),
-    *("net/backlog.c", "net/bpf.h", "net/handshake.c"),
+    *("net/backlog.c", "net/bpf.h", "net/handshake.c", "setup/bound.c"),
 )
 # The output does not depend on the build directory or the time.
 _FLAGS = ("-std=gnu11", "-Os", "-static", "-s")

@@ -10,6 +10,7 @@
 | `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |
+| `setup/bound.c` | finds or creates the part of a volume that `agent copied` mounts at another path |
 | `net/relay.c` | passes published ports on to a service that listens only on the mesh address |
 | `net/backlog.c`, `net/handshake.c` | keep the user-mode network from losing requests in a burst |
 | `net/interfaces.c` | `agent network`: the loopback interface, the first interface and the default route |
@@ -79,8 +80,8 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
 from formation.core.model.process import ProcessSpec
-from formation.core.model.workload.copied import TREE_DIRECTORY, archive_name, archive_path
-from formation.core.model.workload.guest import GuestOptions, ServiceRestart, SharedMount
+from formation.core.model.workload.copied import archive_name, archive_path, hidden_path
+from formation.core.model.workload.guest import BoundMount, GuestOptions, ServiceRestart, SharedMount
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.private import PrivateFile
 from formation.core.model.workload.sizing import CPU_LIMIT_MILLIS_MIN
@@ -267,25 +268,29 @@ def encode_expose(ports: tuple[tuple[int, str], ...]) -> bytes:
 
 def _separate_copied(config: VmGuestConfig, options: GuestOptions) -> tuple[VmGuestConfig, list[CpioEntry]]:
     """Return the files for `setup/copied.c`, and the config without its archives and with its volumes out of the way."""
-    if not options.copied:
+    if not (options.copied or options.bound):
         return config, []
     attached = {(name, path) for name, path, is_read_only in config.volumes if not is_read_only}
     # A stand-in has the same options, but no volumes.
     kept = {mount.path: mount.volume for mount in options.copied if (mount.volume, mount.path) in attached}
-    listed = [
-        text
-        for mount in sorted(options.copied, key=lambda mount: mount.path)
-        for text in (archive_name(mount.path), mount.path, access_of(mount.is_read_only), kept.get(mount.path, ""))
+    rows = [
+        (archive_name(each.path), each.path, access_of(each.is_read_only), kept.get(each.path, "")) for each in options.copied
     ]
+    rows += map(_bound_entry, options.bound or ())
+    listed = [text for row in sorted(rows, key=lambda row: row[1]) for text in row]
     names = {archive_path(mount.path): archive_name(mount.path) for mount in options.copied}
     entries = [regular_file("formation/vm/copied", encode_list(listed), 0o600)]
     entries += [
         regular_file(f"formation/copied/{names[each.path]}", each.content, 0o600) for each in config.files if each.path in names
     ]
-    volumes = tuple(
-        (name, f"{TREE_DIRECTORY}/volume-{name}" if path in kept else path, is_ro) for name, path, is_ro in config.volumes
-    )
+    volumes = tuple((name, hidden_path(name) if path in kept else path, is_ro) for name, path, is_ro in config.volumes)
     return replace(config, volumes=volumes, files=tuple(each for each in config.files if each.path not in names)), entries
+
+
+def _bound_entry(mount: BoundMount) -> tuple[str, str, str, str]:
+    """Return the row for `setup/bound.c`."""
+    kind = f"bound {'file' if mount.is_file else 'directory'}{' awaited' * mount.is_awaited}"
+    return kind, mount.path, access_of(mount.is_read_only), f"{mount.source}/./{mount.subpath}"
 
 
 def _image_values(config: ImageConfig, *, layer_count: int) -> dict[str, bytes]:

@@ -128,6 +128,8 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             return f"image {has.image_name} -> {wanted.image_name}"
         case "secrets" if wanted.guest and wanted.guest.copied:
             return "environment, secrets, configs or copied files"
+        case "guest" if has.guest and wanted.guest and replace(has.guest, bound=wanted.guest.bound) == wanted.guest:
+            return "mounts"
         case "vcpus":
             return both("vCPUs", str)
         case "memory_mib":

@@ -72,13 +72,18 @@ def plan_release(
     ]
     remaining = {name: vm for name, vm in observed.vms.items() if vm not in early}
     for vm in removal_order(observed.members()):
-        if volume := _lost_shared_volume(vm, target, observed):
-            if service_of(vm.spec) in target.untouched:
-                message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
-                problems.append(Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}"))
-            elif vm.node_id and vm.phase is not VmPhase.UNKNOWN and not vm.is_finished:
-                first.append(StopVm(vm.spec.name))
-                remaining |= {} if vm in early else {vm.spec.name: _stopped(vm, vm.spec)}
+        if (volume := _lost_shared_volume(vm, target, observed)) and service_of(vm.spec) in target.untouched:
+            message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
+            problems.append(Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}"))
+        is_leaving = volume or _has_transfer(vm, target)
+        is_running = vm.node_id and vm.phase is not VmPhase.UNKNOWN and not vm.is_finished
+        if is_leaving and is_running and service_of(vm.spec) not in target.untouched:
+            first.append(StopVm(vm.spec.name))
+            remaining |= {} if vm in early else {vm.spec.name: _stopped(vm, vm.spec)}
+    for fetch in (each for each in target.fetches if each.name in observed.vms):
+        if fetch.mount.volume in (vm := observed.vms[fetch.name]).spec.named_volumes:
+            first += [fetch, StopVm(fetch.name)]
+            remaining |= {} if vm in early else {fetch.name: _stopped(vm, vm.spec)}
     used = {name for spec in wanted.values() for name in spec.named_volumes}
     first += [step for vm in early for step in retire(vm, has_successor=not used.isdisjoint(vm.spec.named_volumes))]
     for vm in observed.members():
@@ -213,6 +218,12 @@ def _lost_shared_volume(vm: ObservedVm, target: Target, observed: Observed) -> s
         if (mount.server, mount.volume) not in served or mount.server not in observed.vms:
             return mount.volume
     return ""
+
+
+def _has_transfer(vm: ObservedVm, target: Target) -> bool:
+    """Whether files are about to change in a shared volume of the VM, which must neither write meanwhile nor miss them."""
+    volumes = {each.mount.volume for each in target.sends} | {each.mount.volume for each in target.fetches}
+    return any(mount.volume in volumes for mount in (vm.spec.guest.shared if vm.spec.guest else ()))
 
 
 def _in_order(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from formation.client.vm_request import request_event, request_of
 from formation.client.vms.growing_disks import UNSTATED_DISK_GIB
 from formation.compose.names import anonymous_volume_name
-from formation.core.app import ServiceRelease
+from formation.core.app import MountKind, ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.event import VmRequested, VmSubmitted
 from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, HealthCheck
@@ -38,6 +38,8 @@ class Resolved:
     source: str = ""
     base_image: str = ""
     copied: str = ""
+    copies_digest: str = ""
+    """Of all copied files. It is salted."""
     copied_size_bytes: int = 0
     mounts: tuple[CopiedMount, ...] = ()
     secrets: str = ""
@@ -96,6 +98,10 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         base_image=resolved.base_image,
         copied=resolved.copied,
         may_start_first=service.may_start_first,
+        bind_mounts=tuple(
+            replace(each, digest=resolved.copies_digest) if each.kind in (MountKind.CONFIGURATION, MountKind.COPY) else each
+            for each in service.bind_mounts
+        ),
     )
 
 
@@ -131,6 +137,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
         return
     guest = fields.get("guest") or GuestOptions()
     mounts = (*fields.get("volumes", ()), *fields.get("shares", ()), *guest.tmpfs, *guest.shared, *copied)
+    mounts += guest.bound or ()
     covered = [each.path for each in mounts]
     count = len(fields.get("volumes", ()))
     for path in sorted({path.rstrip("/") for path in paths} - {""}):

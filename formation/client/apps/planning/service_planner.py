@@ -27,6 +27,7 @@ from formation.client.apps.planning.steps import (
     DeleteVm,
     Problem,
     RedefineVm,
+    SendData,
     ServicePlan,
     SetAliases,
     SetRoute,
@@ -43,6 +44,7 @@ from formation.core.model.ingress import Publication
 from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec
+from formation.core.spec.mounts import seen_at
 
 # A service shows the first of these that applies to one of its VMs.
 _PRECEDENCE = (Action.REPLACE, Action.UPDATE, Action.CREATE, Action.START, Action.CHANGE, Action.WAIT, Action.KEEP)
@@ -98,6 +100,9 @@ class ServicePlanner:
             self._main = [
                 dataclasses.replace(step, is_needed=True) if isinstance(step, AwaitVm) else step for step in self._main
             ]
+        if self._service.name in self._target.stopped and not any(_runs(vm) for vm in self._vms.values()):
+            self._main = [each for step in self._main for each in _without_start(step)]
+            self._actions -= {Action.START, Action.WAIT}
         return ServicePlan(
             name=self._service.name,
             action=next(action for action in _PRECEDENCE if action in self._actions),
@@ -121,10 +126,17 @@ class ServicePlanner:
 
     def _create(self, spec: VmSpec) -> None:
         self._created.add(spec.name)
-        self._main += [*self._points_before_job(spec), CreateVm(spec, self._service.name in self._target.succeeded)]
+        sends, has_succeeded = self._sends(spec), self._service.name in self._target.succeeded
+        self._main += [*self._points_before_job(spec), CreateVm(spec, has_succeeded, is_stopped=bool(sends))]
         if spec.scaling is None:
             self._main += [SetAliases(network, spec.name, names) for network, names in self._service.aliases.items() if names]
+            self._main += [*sends, StartVm(spec.name)] if sends else []
             self._main.append(AwaitVm(spec, must_serve=any(vm.is_serving for vm in self._vms.values())))
+
+    def _sends(self, spec: VmSpec) -> list[SendData]:
+        return [
+            dataclasses.replace(each, name=spec.name) for each in self._target.sends if each.mount.volume in spec.named_volumes
+        ]
 
     def _plan_existing(self, vm: ObservedVm, spec: VmSpec) -> None:
         redefined = changes.definition_changes(vm.spec, spec)
@@ -139,8 +151,9 @@ class ServicePlanner:
             return
         self._plan_live_changes(vm, spec)
         detached, attached = changes.volume_changes(vm.spec, spec)
-        self._changes += [*redefined, *(f"detaches volume {volume.name} from {volume.path}" for volume in detached)]
-        self._changes += [f"mounts volume {volume.name} at {volume.path}" for volume in attached]
+        self._changes += [*redefined, *(f"detaches volume {each.name} from {seen_at(vm.spec, each)}" for each in detached)]
+        self._changes += [f"mounts volume {each.name} at {seen_at(spec, each)}" for each in attached]
+        sends = self._sends(spec)
         if redefined and not (is_recreated or spec.job or changes.needs_restart(vm.spec, spec)):
             self._actions.add(Action.CHANGE)
             self._early.append(RedefineVm(spec, has_trial=vm.is_on_trial, has_fresh_root=False))
@@ -154,13 +167,13 @@ class ServicePlanner:
                     f"remove them first: formation vm snapshot list {spec.name}",
                 )
             )
-        if not (redefined or detached or attached):
+        if not (redefined or detached or attached or sends):
             self._plan_repair(vm, spec)
             return
         self._actions.add(Action.UPDATE)
         self._updated.append(vm)
         steps: list[Step] = [*self._points_before_job(spec)]
-        steps += [StopVm(spec.name)] if detached or attached else []
+        steps += [StopVm(spec.name)] if detached or attached or sends else []
         steps += [TakePoint(spec.name)] if vm.has_copies else []
         steps += [ChangeVm(spec.name, VolumeDetached(name=volume.name)) for volume in detached]
         steps += [AttachVolume(spec.name, volume) for volume in attached]
@@ -168,7 +181,7 @@ class ServicePlanner:
             # Only a definition that has worked is worth going back to.
             has_worked = vm.has_been_up or self._observed.applied is not None
             steps.append(RedefineVm(spec, has_trial=has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)))
-        steps.append(StartVm(spec.name))
+        steps += [*sends, StartVm(spec.name)]
         self._main += steps if vm.is_standby else [*steps, AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling))]
 
     def _why_replaced(self, vm: ObservedVm, spec: VmSpec) -> str:
@@ -229,9 +242,10 @@ class ServicePlanner:
         is_idle = is_scheduled or vm.is_standby
         if vm.is_finished and not is_scheduled:
             return
-        if vm.spec.desired is not Desired.RUNNING or (vm.has_ended and not is_idle):
+        if vm.spec.desired is not Desired.RUNNING or vm.spec.is_in_maintenance or (vm.has_ended and not is_idle):
             self._actions.add(Action.START)
             state = "it has failed" if vm.phase is VmPhase.FAILED else f"it is {vm.phase}"
+            state = "it was left in maintenance" if vm.spec.is_in_maintenance else state
             self._why = "it has not succeeded" if spec.job and not is_scheduled else state
             self._main += [*self._points_before_job(spec), StartVm(spec.name), *([] if is_idle else [AwaitVm(spec)])]
         elif self._restarts_with and not (is_idle or spec.job):
@@ -335,7 +349,7 @@ class ServicePlanner:
             return why
         if spec.gpus:
             return "it has a GPU"
-        if not self._service.may_start_first and spec.guest and any(not each.is_read_only for each in spec.guest.shared):
+        if not self._service.may_start_first and spec.guest and spec.guest.writes_to_shared:
             return "it writes to a shared volume, and update_config.order is not start-first"
         if not self._service.may_start_first:
             return "update_config.order is stop-first"
@@ -405,6 +419,21 @@ def lost_with(vm: ObservedVm) -> list[str]:
     spec = vm.spec
     own = [f"volume {volume.name} of {spec.name}" for volume in spec.volumes if volume.name not in spec.named_volumes]
     return [*own, *(f"snapshot {snapshot.name} of {spec.name}" for snapshot in spec.snapshots)]
+
+
+def _runs(vm: ObservedVm) -> bool:
+    return vm.spec.desired is Desired.RUNNING and not (vm.has_ended or vm.spec.is_in_maintenance)
+
+
+def _without_start(step: Step) -> list[Step]:
+    """Return what a step becomes for a service that stays stopped."""
+    if isinstance(step, CreateVm):
+        return [dataclasses.replace(step, is_stopped=True)]
+    if isinstance(step, RedefineVm):
+        return [StopVm(step.spec.name), step]
+    if isinstance(step, SendData):
+        return [step, StopVm(step.name)]
+    return [] if isinstance(step, StartVm | AwaitVm | AwaitReplicas) else [step]
 
 
 def _can_stand_in(vm: ObservedVm, wanted: VmSpec) -> bool:

@@ -5,11 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING
 
-from formation.core.app import ServiceRelease
+from formation.core.app import BindMount, ServiceRelease
 from formation.core.event import Event
 from formation.core.model.ingress import Publication
 from formation.core.spec import VmSpec, VolumeSpec
+
+if TYPE_CHECKING:
+    from formation.client.trees.guest import Prefer
+    from formation.client.trees.local import LocalTree
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +48,7 @@ class CreateVm:
     spec: VmSpec
     has_succeeded: bool = False
     """It is a job that does not run, and counts as a success."""
+    is_stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +75,33 @@ class RedefineVm:
     has_trial: bool
     """Whether its node reverts the definition if the VM does not become healthy."""
     has_fresh_root: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SendData:
+    """Boot a VM without its service, and merge local files into one of its volumes."""
+
+    name: str = ""
+    """The VM. The planner fills it in."""
+    mount: BindMount
+    local: LocalTree = field(repr=False, compare=False)
+    text: str
+    """What is sent, for the plan."""
+    prefer: Prefer | None = None
+    may_delete: bool = False
+    is_undo: bool = False
+    """Take back what this step has sent before."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FetchData:
+    """Boot a VM without its service, and merge the changes in one of its volumes into a local directory."""
+
+    name: str
+    mount: BindMount
+    destination: Path
+    excluded: tuple[str, ...] = ()
+    prefer: Prefer | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +190,8 @@ Step = (
     | ChangeVm
     | AttachVolume
     | RedefineVm
+    | SendData
+    | FetchData
     | StopVm
     | StartVm
     | AwaitVm
@@ -219,6 +255,10 @@ class Target:
     """Services that restart with a fresh root disk even if nothing has changed."""
     restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each service, those after whose update it restarts."""
+    stopped: frozenset[str] = frozenset()
+    """Services that are created or updated, but not started."""
+    sends: tuple[SendData, ...] = ()
+    fetches: tuple[FetchData, ...] = ()
     notes: tuple[str, ...] = ()
     """How it differs from its files."""
 

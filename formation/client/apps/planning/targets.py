@@ -6,14 +6,14 @@ import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import loses_backups
 from formation.client.apps.planning.observed import Observed, has_failed, service_of
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.sizes import with_usable_sizes
-from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, Target
-from formation.compose.names import anonymous_volume_name
+from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, SendData, Target
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
@@ -33,6 +33,7 @@ def target_of_files(
 ) -> Target:
     """Return the target for an app's files. A service that is left out keeps its part of the current release."""
     services, notes = with_usable_sizes(services, observed, recreated=recreated)
+    services = [replace(each, bind_mounts=UNSET) for each in services] if observed.nodes_without_sizing else services
     newest = observed.releases[-1] if observed.releases else None
     current = observed.applied or (newest if newest and newest.outcome is not Outcome.REMOVED else None)
     carried = [service for service in (current.services if current else ()) if service.name in app.inactive_services]
@@ -110,13 +111,14 @@ def needs_release(target: Target, plan: Plan, observed: Observed) -> bool:
     if (
         applied is None
         or not _is_same(applied.services, target.services)
+        or _has_new_records(applied.services, target.services)
         or target.external_volumes != applied.external_volumes
     ):
         return True
     is_unfinished = observed.releases[-1].outcome in (Outcome.APPLYING, Outcome.FAILED)
     is_unrecorded = not set(target.volumes) <= set(observed.app.volumes if observed.app else ())
     is_unrecorded |= not set(missing_networks(target, observed)) <= set(observed.releases[-1].networks)
-    return is_unfinished or is_unrecorded or any(isinstance(step, RedefineVm | DeleteVm) for step in plan.steps)
+    return is_unfinished or is_unrecorded or any(isinstance(step, RedefineVm | DeleteVm | SendData) for step in plan.steps)
 
 
 def event_of(target: Target, observed: Observed, *, origin: str, rollback_of: int = 0) -> AppReleased:
@@ -145,34 +147,6 @@ def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remov
     existing = {service_of(vm.spec) for vm in observed.members()}
     if existing and not may_remove_all and existing == {each.name for each in plan.services if each.action is Action.REMOVE}:
         yield f"every service that {observed.name} has now would be removed: {', '.join(sorted(existing))}"
-
-
-def volume_questions(target: Target, observed: Observed) -> Iterator[str]:
-    """Yield a question for each anonymous volume that a service would lose, although the file may not mention it at all.
-
-    Such a volume is identified by its service and its path. It is left behind if the service is renamed, if the image's
-    `VOLUME` changes, or if another mount takes its place.
-    """
-    kept = (each for each in reversed(observed.releases) if each.outcome is not Outcome.REVERTED)
-    last = next((each for each in kept if not (each.outcome is Outcome.REMOVED and has_failed(each))), None)
-    before = {service.name: service for service in (last.services if last else ()) if service.name not in target.untouched}
-    used = {name for service in target.services for name in service.spec.named_volumes}
-    for name, old in before.items():
-        for volume in old.spec.volumes:
-            is_anonymous = volume.name == anonymous_volume_name(observed.name, name, volume.path)
-            if not is_anonymous or volume.name in used or volume.name not in observed.volumes:
-                continue
-            renamed = (
-                each.name
-                for each in target.services
-                if each.name not in (*before, *target.untouched) and any(new.path == volume.path for new in each.spec.volumes)
-            )
-            if successor := name if any(each.name == name for each in target.services) else next(renamed, ""):
-                mount = f"x-formation: {{mounts: {{{volume.path}: {{volume: {volume.name}}}}}}}"
-                yield (
-                    f"service {successor} would start without the data that {name} has at {volume.path}, which stays in the "
-                    f"volume {volume.name} (to keep using it, list {volume.path} under volumes, and add `{mount}`)"
-                )
 
 
 def is_from_elsewhere(observed: Observed, origin: str) -> bool:
@@ -211,4 +185,12 @@ def _volumes_of(services: Sequence[ServiceRelease], external: Collection[str]) -
 
 
 def _is_same(left: Sequence[ServiceRelease], right: Sequence[ServiceRelease]) -> bool:
-    return {service.name: service for service in left} == {service.name: service for service in right}
+    """What the records of bind mounts decide is also in the specs."""
+    first, second = ({each.name: replace(each, bind_mounts=UNSET) for each in services} for services in (left, right))
+    return first == second
+
+
+def _has_new_records(applied: Sequence[ServiceRelease], wanted: Sequence[ServiceRelease]) -> bool:
+    """A release of version 0.2.0 has none, and an upgrade alone is no reason for a new one."""
+    known = {each.name: each.bind_mounts for each in applied}
+    return any(known.get(each.name, UNSET) not in (UNSET, each.bind_mounts) for each in wanted)

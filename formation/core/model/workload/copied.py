@@ -16,10 +16,17 @@ TREE_DIRECTORY = "/.formation-trees"
 """Where a guest unpacks archives, and mounts the volumes of copied paths."""
 SINGLE_FILE = b"file"
 """The name of the only record when the path is a file."""
+DATA_DIRECTORY = "files"
+"""Where a bind-mounted directory is in its volume. The record of what was sent lies beside it."""
 GUEST_HOME = "/run/formation/formation"
 
 _HEADER, _RECORD = struct.Struct("<4sHH32s"), struct.Struct("<QII")
 HEADER_SIZE_BYTES = _HEADER.size
+
+
+def hidden_path(volume: str) -> str:
+    """Return the mount point of a volume of which the service is to see only a part."""
+    return f"{TREE_DIRECTORY}/volume-{volume}"
 
 
 def archive_name(path: str) -> str:

@@ -10,6 +10,7 @@ import msgspec
 
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file, check_volume_path, is_at_or_below
+from formation.core.model.workload.copied import TREE_DIRECTORY
 
 # Every node stores the options in the VM's record.
 HOST_COUNT_MAX = 64
@@ -81,9 +82,10 @@ class BoundMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     source: str
     """A path in the guest."""
     subpath: str = ""
-    """A directory below `source`, which is created if it is missing; or an existing file there."""
+    """A path below `source`, which is created if it is missing."""
     path: str
     is_read_only: bool = False
+    is_file: bool = False
     is_awaited: bool = False
     """The owner sends `source`, and the service does not start without it. Otherwise it is created."""
 
@@ -108,6 +110,16 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     copied: tuple[CopiedMount, ...] = ()
     shared: tuple[SharedMount, ...] = ()
     bound: tuple[BoundMount, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def writes_to_shared(self) -> bool:
+        """Whether the service can write to a volume of the file server. Of a hidden one, it sees only what is bound."""
+        written = [each.source for each in self.bound or () if not each.is_read_only]
+        mounts = (each.path for each in self.shared if not each.is_read_only)
+        return any(
+            not is_at_or_below(path, TREE_DIRECTORY) or any(is_at_or_below(source, path) for source in written)
+            for path in mounts
+        )
 
     @property
     def later_fields(self) -> tuple[object, ...]:

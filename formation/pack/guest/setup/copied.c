@@ -1,8 +1,10 @@
 /* `agent copied HOME VERB`: files and directories from the owner's machine, which cover the image's as bind mounts do.
  *
  *   mount      update and mount each path in `vm/copied`: its archive's name, path, `ro` or `rw`, and its volume's name or nothing
+ *              For a part of a volume, the name is `bound` with flags, and the last string is its source; see bound.c
  *   seal       make the read-only ones so, once nothing needs a mount point in them
  *   written    return 1 if the service has put data into one of their volumes
+ *   release    unmount them all in a guest without its service, because a file that is a mount point cannot be replaced
  *
  * The files are in the path's volume if it has one, in memory if they are private and read-only, and otherwise on the root disk.
  * Volumes are mounted first, so that new ones are filled from the image. Mounts below a copied path are then moved on top of it.
@@ -43,7 +45,7 @@ static bool is_below(const char *path, const char *directory) {
     return !strncmp(path, directory, strlen(directory)) && path[strlen(directory)] == '/';
 }
 
-static void make_mount_point(const char *path, bool is_file) {
+void make_mount_point(const char *path, bool is_file) {
     char parent[PATH_MAX];
     snprintf(parent, sizeof parent, "%s", path);
     if (is_file) *strrchr(parent, '/') = 0;
@@ -106,7 +108,21 @@ static int open_directory(const struct entry *entry, bool is_in_memory, char *di
     return open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
+static int mount_bound(const struct entry *entry) {
+    char source[PATH_MAX];
+    chmod(ON_DISK, 0700);
+    snprintf(source, sizeof source, "%s", entry->volume);
+    enum source_state state = prepare_source(source, entry->name, entry->path, !strcmp(entry->access, "rw"));
+    if (state == SOURCE_AWAITED && !access(in_home("vm/maintenance"), F_OK)) return 0;
+    const char *reason = state == SOURCE_AWAITED ? "its files have not arrived; run formation up in the project's directory"
+                                                 : cover(entry->path, source, state == SOURCE_FILE);
+    return reason ? printf("cannot mount %s: %s\n", entry->path, reason), 1 : 0;
+}
+
+static bool is_bound(const struct entry *entry) { return !strncmp(entry->name, "bound ", strlen("bound ")); }
+
 static int mount_entry(const struct entry *entry) {
+    if (is_bound(entry)) return mount_bound(entry);
     static uid_t uid = -1;
     static gid_t gid;
     char path[PATH_MAX];
@@ -131,17 +147,24 @@ static int mount_entry(const struct entry *entry) {
 
 static int seal_entry(const struct entry *entry) {
     if (strcmp(entry->access, "ro")) return 0;
-    return mount(NULL, entry->path, NULL, MS_REMOUNT | MS_BIND | MS_RDONLY, NULL) ? refuse(entry, strerror(errno)) : 0;
+    if (!mount(NULL, entry->path, NULL, MS_REMOUNT | MS_BIND | MS_RDONLY | (is_bound(entry) ? MS_NODEV : 0), NULL)) return 0;
+    return is_bound(entry) && !access(in_home("vm/maintenance"), F_OK) ? 0 : refuse(entry, strerror(errno));
 }
 
 static int check_entry(const struct entry *entry) {
-    return *entry->volume && is_tree_written(open_volume(entry, (char[PATH_MAX]){""}));
+    return *entry->volume && !is_bound(entry) && is_tree_written(open_volume(entry, (char[PATH_MAX]){""}));
+}
+
+static int release_entry(const struct entry *entry) {
+    umount2(entry->path, MNT_DETACH);
+    return 0;
 }
 
 int manage_copied(const char *verb) {
     int (*action)(const struct entry *) = !strcmp(verb, "mount")     ? mount_entry
                                           : !strcmp(verb, "seal")    ? seal_entry
                                           : !strcmp(verb, "written") ? check_entry
+                                          : !strcmp(verb, "release") ? release_entry
                                                                      : NULL;
     size_t size = 0;
     int status = action ? 0 : 2;

@@ -1,4 +1,4 @@
-/* The interface between copied.c and copied_tree.c. core/model/workload/copied.py describes the archives. */
+/* The interface between copied.c, copied_tree.c and bound.c. core/model/workload/copied.py describes the archives. */
 #ifndef COPIED_H
 #define COPIED_H
 
@@ -33,5 +33,10 @@ bool update_tree(int root, const struct content *content, uid_t uid, gid_t gid, 
 /* Whether a directory has any data that `update_tree` did not put there. */
 bool is_tree_written(int root);
 uint64_t hash_bytes(uint64_t hash, const void *data, size_t size);
+
+enum source_state { SOURCE_AWAITED, SOURCE_FILE, SOURCE_DIRECTORY };
+/* Turn `ROOT/./SUBPATH` into the path to mount at `path`, and create it unless it is awaited. */
+enum source_state prepare_source(char *source, const char *kind, const char *path, bool is_written);
+void make_mount_point(const char *path, bool is_file);
 
 #endif

@@ -63,12 +63,16 @@ def target(*services, **more):
     return Target(services=services, **{"volumes": volumes, "networks": networks} | more)
 
 
+def volumes_of(spec):
+    return {*spec.named_volumes, *(mount.volume for mount in (spec.guest.shared if spec.guest else ()))}
+
+
 class World:
     """Asserts that each step is one that the cluster would accept."""
 
     def __init__(self, *services):
         self.vms, self.volumes, self.networks, self.routes, self.app = {}, {}, {}, {}, None
-        self._ids = count()
+        self._ids, self.older_nodes = count(), ()
         if services:
             self.up(target(*services))
 
@@ -84,6 +88,7 @@ class World:
             networks=networks,
             routes=dict(self.routes),
             node_labels=labels,
+            nodes_without_sizing=self.older_nodes,
         )
 
     def plan(self, *services, **more):
@@ -165,6 +170,12 @@ class World:
             case steps.CreateVm():
                 assert set(step.spec.networks) <= self.networks.keys()
                 self.add_vm(check_vm_spec(step.spec))
+                if step.is_stopped:
+                    self.apply(steps.StopVm(step.spec.name))
+            case steps.SendData() | steps.FetchData():
+                users = (vm for vm in self.vms.values() if step.mount.volume in volumes_of(vm.spec))
+                assert all(vm.has_ended for vm in users), "a service could write meanwhile"
+                assert step.mount.volume in self.vms[step.name].spec.named_volumes
             case steps.ChangeVm():
                 self._change(step.name, step.event)
             case steps.AttachVolume():

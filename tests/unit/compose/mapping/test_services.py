@@ -155,7 +155,6 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ('volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro"]', "", "no Docker engine"),
         ('volumes: ["${SOCKET:-./s}:/var/run/docker.sock"]', "", "no Docker engine"),
         ('volumes: ["/proc:/host/proc"]', "", "cannot see its host"),
-        ('volumes: ["./a:/a", "./a:/b"]', "", "one mount point"),
         ('volumes: ["./a:/proc/a"]', "", "reserved"),
         (f"volumes: {[f'/v{n}' for n in range(9)]}", "", "too many"),
         ('volumes: ["v:/v"]', "volumes: {v: {driver_opts: {type: nfs}}}", "remote file system"),

@@ -29,14 +29,17 @@ def test_the_file_server_gets_the_volume_that_one_service_would_have(tmp_path: P
         assert not client.fields["volumes"]
         assert client.fields["networks"] == ("shop", *server.fields["networks"])
         assert [(each.name, each.condition) for each in client.fields["depends_on"]] == [(SERVER, Condition.HEALTHY)]
-    (mount,) = clients[1].fields["guest"].shared
-    assert (mount.volume, mount.path, mount.subpath, mount.is_read_only) == (alone.name, "/b", subpath, second.endswith(":ro"))
+    guest = clients[1].fields["guest"]
+    (shared,), (mount,) = guest.shared, guest.bound or guest.shared
+    assert (shared.volume, mount.path, mount.subpath, mount.is_read_only) == (alone.name, "/b", subpath, second.endswith(":ro"))
 
 
 def test_the_file_server_copies_a_shared_directory(tmp_path: Path) -> None:
     (tmp_path / "src").mkdir()
     (tmp_path / "src/index.php").write_text("x")
-    server, web, worker = load(tmp_path, two("./src:/a:ro", "./src:/b")).services
+    server, web, worker = load(
+        tmp_path, two("./src:/a:ro", "./src:/b", worker="image: app, x-formation: {mounts: {/b: copy}}")
+    ).services
     (copied,) = server.copied
     assert (copied.source, copied.volume) == (tmp_path / "src", *server.fields["named_volumes"])
     assert (web.copied, worker.copied, worker.fields["guest"].shared[0].is_copied) == ((), (), True)
@@ -45,17 +48,24 @@ def test_the_file_server_copies_a_shared_directory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("mount", "image", "why"),
     [
-        ("/tmp:/tmp", "app", "directory in memory"),
-        ("./app.db:/app.db", "app", "single file"),
+        ("./app.db:/app.db", "app", "not safe"),
+        ("v:/run/gunicorn", "app", "Unix socket"),
+        ("v:/prometheus", "prom/prometheus", "not safe"),
+        ("v:/var/lib/mysql", "percona", "not safe"),
         ("v:/var/run/postgresql", "app", "Unix socket"),
         ("v:/var/lib/mysql", "mariadb", "not safe"),
         ("v:/data", "redis", "not safe"),
     ],
 )
-def test_what_a_network_file_system_cannot_provide_is_refused(tmp_path: Path, mount: str, image: str, why: str) -> None:
+def test_what_a_network_file_system_cannot_provide_needs_consent(tmp_path: Path, mount: str, image: str, why: str) -> None:
     (tmp_path / "app.db").touch()
-    (error,) = errors(tmp_path, two(mount, mount, worker=f"image: {image}"))
-    assert why in error.message
+    app = load(tmp_path, two(mount, mount, worker=f"image: {image}"))
+    assert why in text_of(app.warnings)
+    assert why in app.services[-1].sharing_risks[app.volumes[0].name]
+
+
+def test_a_directory_in_memory_cannot_be_shared(tmp_path: Path) -> None:
+    assert "directory in memory" in text_of(errors(tmp_path, two("/tmp:/tmp", "/tmp:/tmp")))
 
 
 def test_a_database_can_share_its_dumps(tmp_path: Path) -> None:

@@ -1,0 +1,110 @@
+"""Reaches the data of a bind mount in the guest that has its volume, and carries out the steps that transfer it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.client.apps.planning.steps import FetchData, SendData
+from formation.client.apps.progress import Reporter
+from formation.client.apps.session import Session
+from formation.client.apps.waiting import ServiceError, Wait, Waiter
+from formation.client.session import run_program
+from formation.client.trees.guest import GuestTree
+from formation.client.vms import maintenance
+from formation.core.errors import ConflictError
+from formation.core.model.guest_exec import Program
+from formation.core.model.workload.copied import GUEST_HOME, hidden_path
+from formation.core.spec import VmPhase
+from formation.core.units import format_count, format_size
+
+_RELEASE_MOUNTS = Program(arguments=(f"{GUEST_HOME}/agent", "copied", GUEST_HOME, "release"))
+
+
+def running_tree(session: Session, volume: str, subpath: str, observed: Observed) -> GuestTree | None:
+    """Return a part of a volume, if a guest that runs commands has it."""
+    vm = observed.vm_by_id(observed.volumes[volume].vm_id) if volume in observed.volumes else None
+    if vm is None or vm.phase is VmPhase.UNKNOWN or not maintenance.runs_commands(vm.record):
+        return None
+    return _tree(session, vm, volume, subpath) if any(each.name == volume for each in vm.spec.volumes) else None
+
+
+def _tree(session: Session, vm: ObservedVm, volume: str, subpath: str) -> GuestTree:
+    is_copied = vm.spec.guest is not None and any(each.volume == volume for each in vm.spec.guest.copied)
+    path = hidden_path(volume) if is_copied else next(each.path for each in vm.spec.volumes if each.name == volume)
+    return GuestTree(session.api, session.signer, vm.record.vm_id, path, subpath)
+
+
+class DataSteps:
+    """Boots VMs without their services, and transfers their data. The steps that follow start or stop them."""
+
+    def __init__(self, session: Session, waiter: Waiter, report: Reporter, beat: Callable[[], None]) -> None:
+        self._session, self._waiter, self._report, self._beat = session, waiter, report, beat
+        self.edited: list[SendData] = []
+        """The steps that have changed files which a service already had."""
+
+    def send(self, step: SendData) -> Wait:
+        """Merge the local files into a volume, or take back such a merge."""
+        started_s, source = time.monotonic(), step.mount.source
+        yield from self._open(step.name)
+        vm = self._waiter.vms[step.name]
+        with self._transfer(vm, source, started_s) as on_progress:
+            tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
+            if step.is_undo:
+                tree.undo(step.local.digest)
+                return self._report("done", service_of(vm.spec), f"took back the edits of {source}", since_s=started_s)
+            merge = tree.send(step.local, prefer=step.prefer, may_delete=step.may_delete, on_progress=on_progress)
+        self.edited += [step] if merge.has_changes and not merge.is_first else []
+        done = f"received {source} ({format_count(len(merge.sent), 'file')}, {format_size(merge.size_bytes)})"
+        if merge.is_first:
+            done = f"received {source} ({format_count(step.local.file_count, 'file')}, {format_size(step.local.size_bytes)})"
+        if merge.replaced:
+            done += f"; its own version of {format_count(len(merge.replaced), 'file')} is kept in {merge.replaced_path}"
+        done = done if merge.has_changes else f"has all edits of {source}"
+        return self._report("done", service_of(vm.spec), done, since_s=started_s)
+
+    def fetch(self, step: FetchData) -> Wait:
+        """Bring the services' changes back to this machine."""
+        started_s, source = time.monotonic(), step.mount.source
+        yield from self._open(step.name)
+        vm = self._waiter.vms[step.name]
+        with self._transfer(vm, source, started_s) as on_progress:
+            tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
+            tree.fetch(step.destination, excluded=step.excluded, prefer=step.prefer, on_progress=on_progress)
+        self._report("done", service_of(vm.spec), f"wrote its changes to {source}", since_s=started_s)
+
+    def _open(self, name: str) -> Wait:
+        vm, deadline_s = self._vm(name), time.monotonic() + maintenance.OPEN_TIMEOUT_S
+        if maintenance.is_open(vm.record) and not vm.has_ended:
+            return
+        event = maintenance.open_event(vm.record)
+        self._session.submit(event, vm.record.vm_id)
+        while True:
+            yield f"{name} to boot without its service" + (f" ({vm.reason})" if vm.reason else "")
+            if (vm := self._vm(name)).spec.generation >= event.generation and maintenance.is_open(vm.record):
+                return
+            if vm.spec.generation >= event.generation and (why := maintenance.open_failure(vm.record)):
+                raise self._waiter.failure(vm, f"cannot boot to get its files: {why}")
+            if time.monotonic() > deadline_s:
+                raise self._waiter.failure(vm, f"did not boot to get its files: {vm.reason or vm.phase}")
+
+    def _vm(self, name: str) -> ObservedVm:
+        if (vm := self._waiter.vms.get(name)) is None:
+            raise ServiceError(f"{name} was deleted meanwhile", hint="run formation up again")
+        return vm
+
+    @contextmanager
+    def _transfer(self, vm: ObservedVm, source: str, started_s: float) -> Iterator[Callable[[object], None]]:
+        def on_progress(progress: object) -> None:
+            self._beat()
+            self._report("waiting", "", f"the files of {source} ({progress})", since_s=started_s)
+
+        vm_id = vm.record.vm_id
+        try:
+            run_program(self._session.api, vm_id, _RELEASE_MOUNTS, permit=self._session.permit("vm.exec", vm_id))
+            yield on_progress
+        except ConflictError as exc:
+            # Planning again would not help.
+            raise ServiceError(exc.message, hint=exc.hint) from exc

@@ -1,0 +1,98 @@
+"""Reads from an app's releases what its bind mounts have become. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Collection
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from formation.client.apps.planning.observed import Observed, has_failed
+from formation.compose import names
+from formation.compose.definition import AppDefinition, ServiceDefinition
+from formation.compose.history import History
+from formation.core.app import AppRelease, Outcome
+
+_DIGESTED = re.compile(r".*-[a-z2-7]{6}")
+
+
+def has_run(release: AppRelease) -> bool:
+    """Whether services may have been left running as a release defines them."""
+    return release.outcome is not Outcome.REVERTED and not (release.outcome is Outcome.REMOVED and has_failed(release))
+
+
+def history_of(observed: Observed) -> History:
+    """Return the decisions that still hold. A reverted release yields to every other."""
+    volumes = frozenset(name for name in (observed.app.volumes if observed.app else ()) if name in observed.volumes)
+    services = [service for release in sorted(observed.releases, key=has_run) for service in release.services]
+    recorded = (each for service in services for each in service.bind_mounts or ())
+    newest = {service.name: service for service in services}
+    return History(
+        bind_mounts=tuple(replace(each, digest="") for each in recorded if not each.volume or each.volume in volumes),
+        volumes=volumes,
+        unrecorded_copies=frozenset(
+            (service.name, mount.path)
+            for service in newest.values()
+            if service.bind_mounts is UNSET and service.spec.guest
+            for mount in service.spec.guest.copied
+        ),
+        older_nodes=observed.nodes_without_sizing,
+    )
+
+
+def as_deployed(app: AppDefinition, observed: Observed) -> AppDefinition:
+    """Return the app with the mounts that its earlier releases imply, and with what the caller has changed since loading it."""
+    if app.with_history is None or (history := history_of(observed)) == History():
+        return app
+    fresh, mapped = app.with_history(History()), app.with_history(history)
+    given, loaded = {each.name: each for each in app.services}, {each.name: each for each in fresh.services}
+    services = [
+        _with_changes(each, loaded[each.name], given[each.name]) if each.name in loaded else each
+        for each in mapped.services
+        if each.name in given or each.name not in loaded
+    ]
+    left_out = (name for name in app.inactive_services if name not in fresh.inactive_services)
+    return dataclasses.replace(
+        app,
+        services=(*services, *(each for name, each in given.items() if name not in loaded)),
+        volumes=(*mapped.volumes, *(each for each in app.volumes if each not in fresh.volumes)),
+        networks=(*mapped.networks, *(each for each in app.networks if each not in fresh.networks)),
+        inactive_services=(*mapped.inactive_services, *left_out),
+        warnings=mapped.warnings,
+    )
+
+
+def _with_changes(service: ServiceDefinition, loaded: ServiceDefinition, given: ServiceDefinition) -> ServiceDefinition:
+    names = (each.name for each in dataclasses.fields(service) if getattr(given, each.name) != getattr(loaded, each.name))
+    fields = {key: value for key, value in service.fields.items() if key in given.fields or key not in loaded.fields}
+    fields |= {key: value for key, value in given.fields.items() if value != loaded.fields.get(key, UNSET)}
+    return dataclasses.replace(service, **{name: getattr(given, name) for name in names} | {"fields": fields})
+
+
+def path_volumes(observed: Observed, *, named: Collection[str] = ()) -> dict[str, str]:
+    """Return the app's volumes that hold the data of bind mounts, with their paths as far as they are known.
+
+    Version 0.2.0 recorded no paths, and its names for these volumes resemble those of some others. In doubt, a volume counts.
+
+    Args:
+      named: volumes that are known to be named ones.
+    """
+    services = [service for release in observed.releases for service in release.services]
+    paths: dict[str, dict[str, None]] = {}
+    for each in (each for service in services for each in service.bind_mounts or () if each.volume):
+        paths.setdefault(each.volume, {})[each.source] = None
+    others = {*named, *(name for each in services if each.bind_mounts is not UNSET for name in each.spec.named_volumes)}
+    others |= {
+        names.anonymous_volume_name(observed.name, each.name, volume.path) for each in services for volume in each.spec.volumes
+    }
+    prefix = names.slug(observed.name[:6])
+
+    def may_be_path(name: str) -> bool:
+        return names.is_data_volume(name) or (
+            name not in others and name.startswith(prefix) and bool(_DIGESTED.fullmatch(name))
+        )
+
+    own = observed.app.volumes if observed.app else ()
+    return {name: ", ".join(paths.get(name, ())) for name in own if name in paths or may_be_path(name)}

@@ -1,0 +1,63 @@
+"""Turns an app's files and the options of `up` into a target, with the questions about its data."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from formation.client.apps.data.files_only import with_files_only
+from formation.client.apps.data.losses import data_questions
+from formation.client.apps.data.sharing import sharing_questions
+from formation.client.apps.data.transfers import Transfers, plan_transfers
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.release import release_service
+from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.targets import target_of_files
+from formation.client.apps.session import Session
+from formation.client.apps.sources import Sources
+
+if TYPE_CHECKING:
+    from formation.client.trees.guest import Prefer
+    from formation.compose.definition import AppDefinition
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The options of `Apps.plan` that decide the target."""
+
+    recreated: frozenset[str] = frozenset()
+    stopped: frozenset[str] = frozenset()
+    files_only: frozenset[str] | None = None
+    prefer: Prefer | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """A target, and what it does to data."""
+
+    target: Target
+    transfers: Transfers
+    questions: tuple[str, ...]
+
+
+def wanted_by(
+    session: Session, app: AppDefinition, sources: Sources, observed: Observed, request: Request, *, yes: bool = False
+) -> Wanted:
+    """Return what a request means now. Nothing is changed.
+
+    Args:
+      yes: local deletions also apply where they show only once a stopped VM has booted.
+    """
+    services = [release_service(source.service, source.resolved()) for source in sources.by_service.values()]
+    target = target_of_files(app, services, observed, recreated=request.recreated)
+    if request.files_only is not None:
+        target = with_files_only(target, observed, request.files_only)
+    transfers = plan_transfers(session, app, target, observed, prefer=request.prefer)
+    target = dataclasses.replace(transfers.added_to(target, may_delete=yes), stopped=request.stopped)
+    questions = (
+        *data_questions(target, observed, moved=transfers.moved),
+        *transfers.questions,
+        *sharing_questions(session, app, target, observed, transfers.local),
+    )
+    return Wanted(target=target, transfers=transfers, questions=questions)

@@ -1,0 +1,43 @@
+"""Replaces or refuses the mounts of a Docker host's own files."""
+
+from __future__ import annotations
+
+import re
+
+from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
+from formation.compose.mapping.known_images import feature_of_socket
+from formation.compose.mapping.mount import Mount, add_tmpfs
+from formation.compose.mapping.volume_uses import Use, Uses
+from formation.core.model.workload.private import PrivateFile
+
+_SCRATCH = re.compile(r"/tmp|/dev/shm(/.*)?")  # noqa: S108 - it only recognises them
+
+
+def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
+    """Handle a mount of the host's own files, and return whether this is one."""
+    draft = mount.draft
+    path = "" if source.is_unset or source.is_local else str(source.path)
+    if path and mount.target in ZONE_PATHS:
+        draft.zone_paths.append(mount.target)
+        draft.mounted_zone = path.partition("/zoneinfo/")[2] or draft.mounted_zone
+    elif _SCRATCH.fullmatch(path):
+        uses.all.append(Use(mount=mount, place=path, origin=path, is_directory=False))
+        if mount.target == path:
+            draft.findings.no_effect(f"the mount of {path}", mount.node.location)
+        else:
+            draft.warn(mount.node, f"{path} is replaced by a directory in the guest's memory")
+            add_tmpfs(draft, mount.target, 0)
+    elif (mount.target == path and is_provided(source.path)) or {path, mount.target} == {"/dev/random", "/dev/urandom"}:
+        draft.findings.no_effect(f"the mount of {path}", mount.node.location)
+    elif is_video_accelerator(path):
+        draft.warn(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video")
+    elif path == "/dev/null":
+        draft.files.append(PrivateFile(path=mount.target, content=b""))
+    elif path and (feature := feature_of_socket(draft.image_name, source.path.name)):
+        draft.warn(mount.node, f"{path} is not mounted, so it runs without {feature}")
+    elif why := host_dependency(source, mount.target):
+        hint = f"if the service works without it, add {mount.override('skip')} to it, for example in compose.override.yaml"
+        draft.error(mount.node, f"{source.identity} cannot be mounted: {why}", hint)
+    else:
+        return False
+    return True
