@@ -1,11 +1,14 @@
 """Maintenance on complete nodes in virtual time. Whether a guest has a service is read from the archive that it booted with."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 from msgspec.structs import replace
 
+from formation.client.keystore import Signer
 from formation.client.vm_request import request_like
-from formation.client.vms.maintenance import close_event, is_open, open_event, open_failure
+from formation.client.vms.maintenance import close_event, is_open, open_event, open_failure, opened
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event import VmRedefined
 from formation.core.health import HealthCheck
@@ -19,9 +22,17 @@ from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import BUSYBOX_PROGRAM
 from formation.vmm.lifecycle.maintenance import POLL_S, UNUSED_S_MAX
 from tests.sim.machines import cluster
-from tests.unit.node.nodes import NO_IMAGE, eventually, requested
+from tests.sim.nodes.client import Terminal
+from tests.unit.node.nodes import NO_IMAGE, USER, eventually, requested
 
 pytestmark = pytest.mark.slow
+
+
+class Machine:
+    """What a `Terminal` needs to know about the machine that it runs on."""
+
+    def __init__(self, clock):
+        self.clock, self.is_killed = clock, False
 
 
 async def create(nodes, name="db", **fields):
@@ -81,21 +92,21 @@ async def test_maintenance_waits_for_the_file_server(tmp_path, autojump_clock):
 async def test_an_unused_guest_stops_and_a_start_brings_the_service_back(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm(restart=Restart.ALWAYS)
-        opened = await open_vm(nodes, vm_id)
+        first = await open_vm(nodes, vm_id)
         with nodes[0].vmm.guests.keep_awake(vm_id):
             await trio.sleep(UNUSED_S_MAX + 2 * POLL_S)
         await trio.sleep(UNUSED_S_MAX - POLL_S)
-        assert guest(nodes, vm_id) is opened
+        assert guest(nodes, vm_id) is first
 
         async def has_one_off(_):
             return 1
 
-        idle, opened.guest.programs[BUSYBOX_PROGRAM] = opened.guest.programs[BUSYBOX_PROGRAM], has_one_off
+        idle, first.guest.programs[BUSYBOX_PROGRAM] = first.guest.programs[BUSYBOX_PROGRAM], has_one_off
         await trio.sleep(4 * POLL_S)
-        assert guest(nodes, vm_id) is opened
-        opened.guest.programs[BUSYBOX_PROGRAM] = idle
+        assert guest(nodes, vm_id) is first
+        first.guest.programs[BUSYBOX_PROGRAM] = idle
         await trio.sleep(4 * POLL_S)
-        assert (nodes.record(vm_id).status.phase, await opened.wait_exit()) == ("stopped", POWERED_OFF)
+        assert (nodes.record(vm_id).status.phase, await first.wait_exit()) == ("stopped", POWERED_OFF)
         assert (guest(nodes, vm_id), "unused" in open_failure(nodes.record(vm_id))) == (None, True)
 
         await request(nodes, close_event(nodes.record(vm_id), Desired.RUNNING), vm_id)
@@ -106,12 +117,34 @@ async def test_an_unused_guest_stops_and_a_start_brings_the_service_back(tmp_pat
 async def test_maintenance_is_no_run_of_a_job_and_keeps_its_root(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await create(nodes, desired=Desired.STOPPED, job=JobSpec(schedule="* * * * *", timeout_s=5))
-        opened = await open_vm(nodes, vm_id)
+        first = await open_vm(nodes, vm_id)
         await trio.sleep(130)
-        assert (guest(nodes, vm_id), nodes.record(vm_id).status.job.runs) == (opened, ())
-        assert not {"vm/job", "vm/discard_root"} & set(files_of(opened))
+        assert (guest(nodes, vm_id), nodes.record(vm_id).status.job.runs) == (first, ())
+        assert not {"vm/job", "vm/discard_root"} & set(files_of(first))
         await request(nodes, close_event(nodes.record(vm_id), Desired.RUNNING), vm_id)
         await eventually(lambda: nodes.record(vm_id).status.job.runs, 90)
+
+
+async def test_an_interrupted_client_puts_the_schedule_and_the_file_server_back(tmp_path, autojump_clock, monkeypatch):
+    async with cluster(tmp_path, voters=1) as nodes:
+        server = await create(nodes, "files", desired=Desired.STOPPED)
+        options = GuestOptions(shared=(SharedMount(server="files", volume="data", path="/data"),))
+        user = await create(nodes, desired=Desired.STOPPED, guest=options, depends_on=(Dependency(name="files"),))
+        job = await create(nodes, "job", job=JobSpec(schedule="0 0 1 1 *"))
+        await eventually(lambda: nodes.record(job).status.phase == "stopped", 60)
+        world, running = SimpleNamespace(hypervisors=[Machine(nodes[0].clock)], running=nodes.running, client=nodes.client), []
+
+        def interrupt(cloud):
+            for vm_id in (user, job):
+                with pytest.raises(KeyboardInterrupt), opened(cloud.api, Signer(USER.account_id, USER), vm_id):  # noqa: PT012
+                    running.append(set(nodes.worlds[0].processes))
+                    raise KeyboardInterrupt
+
+        await Terminal(world, monkeypatch).run(interrupt, 0)
+        await eventually(lambda: not nodes.worlds[0].processes, 60)
+        assert running == [{server, user}, {job}]
+        specs = [nodes.record(vm_id).spec for vm_id in (server, user, job)]
+        assert [(spec.desired, spec.is_in_maintenance) for spec in specs] == [("stopped", False)] * 2 + [("running", False)]
 
 
 async def test_a_trial_waits_for_the_service(tmp_path, autojump_clock):

@@ -40,7 +40,7 @@ SECTIONS = {
         "compose": _entry(
             "Manage an app with the verbs of Docker Compose.",
             "compose.up compose.down compose.inspect compose.logs compose.lifecycle compose.images compose.config "
-            "compose.other",
+            "compose.commands compose.copy compose.other",
         ),
     },
     "Monitoring": {

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -80,14 +81,16 @@ def opened(
     *,
     timeout_s: float = OPEN_TIMEOUT_S,
     on_tick: Callable[[dict[str, Any]], None] | None = None,
+    is_in_use: Callable[[], bool] | None = None,
 ) -> Iterator[dict[str, Any]]:
     """Yield a VM's API record once it runs commands.
 
     A guest that runs, or is about to, is used as it is. Otherwise the VM boots in maintenance, and stops again afterwards, also
-    after an error. A schedule, or the retries of a failing boot, then continue.
+    after an error. A schedule, or the retries of a failing boot, then continue. A stopped file server runs for as long.
 
     Args:
       on_tick: called with the VM's API record while waiting for the boot.
+      is_in_use: asked at the end. If so, the guest is left for its node to stop.
 
     Raises:
       ConflictError: the VM is paused, or a member runs a version before 0.3.0.
@@ -104,19 +107,52 @@ def opened(
         return
     is_scheduled = spec.job is not None and bool(spec.job.schedule)
     goes_on = spec.desired is Desired.RUNNING and not spec.is_in_maintenance and (is_scheduled or not _is_resting(vm))
-    event, network_id = open_event(vm), network_id_of(api)
+    event, submit = open_event(vm), partial(sign_and_submit, api, signer, network_id_of(api))
+    servers = _stopped_servers(api, vm)
     try:
-        sign_and_submit(api, signer, network_id, event, vm_id)
+        for server in servers:
+            submit(close_event(server, Desired.RUNNING), server["vm_id"])
+        submit(event, vm_id)
         vm = _wait(api, vm_id, lambda each: _has_outcome(each, event), deadline_s, on_tick)
         if not is_open(vm):
             raise FormationError(f"cannot open {spec.name}: {open_failure(vm)}", hint=f"formation vm logs {spec.name}")
         yield vm
     finally:
         vm = _read(api, vm_id)
-        if spec_of(vm).is_in_maintenance and spec_of(vm).generation == event.generation:
-            sign_and_submit(api, signer, network_id, close_event(vm, Desired.RUNNING if goes_on else Desired.STOPPED), vm_id)
+        is_ours = spec_of(vm).is_in_maintenance and spec_of(vm).generation == event.generation
+        if is_ours and not (is_in_use is not None and is_open(vm) and is_in_use()):
+            submit(close_event(vm, Desired.RUNNING if goes_on else Desired.STOPPED), vm_id)
             if not goes_on and vm.get("placement"):
                 _wait(api, vm_id, lambda each: _has_stopped(each, event), time.monotonic() + CLOSE_TIMEOUT_S, None)
+        for server in servers:
+            if (unused := _if_unused(api, server)) is not None:
+                submit(close_event(unused), server["vm_id"])
+
+
+def _servers_of(vm: Vm) -> set[str]:
+    options = spec_of(vm).guest
+    return {mount.server for mount in (options.shared if options is not None else ())}
+
+
+def _own_vms(api: Client, vm: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [each for each in api.rows("/v1/vms", "vms") if each["owner"] == vm["owner"]]
+
+
+def _stopped_servers(api: Client, vm: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the file servers that must start before a VM can mount its shared volumes."""
+    names = _servers_of(vm)
+    servers = [each for each in _own_vms(api, vm) if each["spec"]["name"] in names] if names else []
+    return [each for each in servers if spec_of(each).desired is Desired.STOPPED or _is_resting(each)]
+
+
+def _if_unused(api: Client, server: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the record of a server that was started once since `server` was read, unless a VM needs it."""
+    vms, before = _own_vms(api, server), spec_of(server)
+    if any(before.name in _servers_of(each) and spec_of(each).desired is not Desired.STOPPED for each in vms):
+        return None
+    return next(
+        (each for each in vms if each["vm_id"] == server["vm_id"] and spec_of(each).generation == before.generation + 1), None
+    )
 
 
 def _status_of(vm: Vm) -> VmStatus:

@@ -40,6 +40,11 @@ FRAME_END = b"\n"
 SESSION_WINDOW_BYTES = 1024 * 1024
 # Matches the guest agent's limit.
 ARGUMENT_COUNT_MAX = 2048
+BUSYBOX = "/run/formation/base/bin/busybox"
+"""Every guest has these tools, whatever its image."""
+RUNTIME_HOME = "/run/formation/formation"
+NO_ONE_OFF_PROGRAM = (BUSYBOX, "sh", "-c", f'for run in {RUNTIME_HOME}/runs/*; do [ ! -e "$run" ] || exit 1; done')
+"""Fails while a guest has a command of `agent run`."""
 _HEAD = struct.Struct(">BBH")
 _START = struct.Struct(">BHHH")
 _IS_TERMINAL = 1

@@ -17,6 +17,7 @@
 | `mesh.c` | the addresses, routes and routing rules of the mesh interface |
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
+| `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
 | `ready.c` | decides when the service is ready |
 | `agent.c`, `log.c`, `refresh.c` | the connection to the host: exec, the service's log, time and randomness |
 | `button.c` | turns the ACPI power button into a stop request |
@@ -100,8 +101,6 @@ OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
 LIFT_CPU_LIMIT_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", "echo max >/run/formation/formation/cgroup/service/cpu.max")
 """Stops throttling the service. It fails if the service never was."""
-NO_ONE_OFF_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", 'for p in /run/formation/formation/runs/*; do [ ! -e "$p" ] || exit 1; done')
-"""Fails while a command of `agent run` is running."""
 AGENT_PORT_NAME = "org.formation.agent.0"
 # `quiet` and `cryptomgr.notests`: under emulation, each console line costs milliseconds and the cipher self-tests half a
 # second.

@@ -92,6 +92,10 @@ bool reseed(const uint8_t *seed);
 
 /* Start the service with `output` as its standard output and error. Returns its main process, or -1. */
 pid_t start_service(int output);
+/* Whether a service that begins with this program must be PID 1 of its own namespace. */
+bool needs_pid_1(const char *program);
+/* Whether the signal's default action would end this child, were it not PID 1. If so, the child is left suspended. */
+bool would_die_of(pid_t service, int number);
 void signal_service(pid_t service, int number);
 /* Kill all processes of the service, and wait until they are gone. */
 void kill_service(void);
@@ -143,6 +147,10 @@ void sync_guest(void);
 
 /* supervisor.c: `agent supervise HOME`, as PID 1. */
 int supervise(void);
+/* setup/one_off.c: `agent run …` runs a command in a root of its own. */
+int run_one_off(int count, char **arguments);
+/* setup/one_off_root.c: make that root in `directory`, and change to it. Returns NULL, or why it failed. */
+const char *enter_one_off_root(const char *directory, const char *workdir, char **mounts, int mount_count);
 /* ready.c: `agent ready HOME` reports when the service is ready. */
 int await_ready(void);
 /* setup/prepare.c: `agent prepare HOME` sets up /dev, kernel settings, /etc/hosts and the name server. */

@@ -11,6 +11,7 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "button")) return watch_power_button();
     if (!strcmp(command, "export")) return serve_exports();
     if (!strcmp(command, "volumes")) return manage_volumes(count - 2, arguments + 2);
+    if (!strcmp(command, "run")) return run_one_off(count - 2, arguments + 2);
     if (count > 2) {
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3]);
         home = arguments[2];

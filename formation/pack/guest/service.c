@@ -39,14 +39,11 @@ static const char *const INIT_PROGRAMS[] = {
 
 static bool is_pid_1;
 
-static bool has_init_program(void) {
-    size_t size;
+bool needs_pid_1(const char *program) {
     bool is_init = false;
-    char *program = read_file(home, "/image/entrypoint", &size);
     for (size_t i = 0; program && i < sizeof INIT_PROGRAMS / sizeof *INIT_PROGRAMS; i++)
         is_init |= !strcmp(strrchr(program, '/') ? strrchr(program, '/') + 1 : program, INIT_PROGRAMS[i]);
-    free(program);
-    return is_init;
+    return service_option("FORMATION_PID_1", is_init);
 }
 
 /* The number after `key` in a kernel file; 0 if it is missing. */
@@ -62,7 +59,7 @@ static void prepare_once(void) {
     static bool is_prepared;
     if (is_prepared) return;
     is_prepared = true;
-    is_pid_1 = service_option("FORMATION_PID_1", has_init_program());
+    is_pid_1 = needs_pid_1(read_file(home, "/image/entrypoint", &(size_t){0}));
     /* Not in /sys/fs/cgroup, which stays free for a service that manages cgroups itself. */
     mkdir(in_home("cgroup"), 0700);
     mount("cgroup2", in_home("cgroup"), "cgroup2", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
@@ -103,8 +100,7 @@ pid_t start_service(int output) {
     _exit(126);
 }
 
-/* Whether the signal's default action would end this process, were it not PID 1. */
-static bool would_die_of(pid_t service, int number) {
+bool would_die_of(pid_t service, int number) {
     char status[32];
     unsigned long long bit = 1ULL << (number - 1);
     snprintf(status, sizeof status, "/proc/%d/status", service);

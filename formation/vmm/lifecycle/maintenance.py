@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.model.guest_exec import NO_ONE_OFF_PROGRAM
 from formation.core.units import format_duration
-from formation.pack.guest import NO_ONE_OFF_PROGRAM
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.restart import Cause

@@ -61,7 +61,7 @@ def run_in_vm(
     """
     import os
 
-    from formation.cli.vm.guest.exec import run_program, terminal_size
+    from formation.cli.vm.guest.exec import run_program, terminal_size, warning_of_input
     from formation.core.errors import UsageError
     from formation.core.model.guest_exec import Program
 
@@ -81,7 +81,10 @@ def run_in_vm(
         user=user,
         terminal=terminal_size() if tty else None,
     )
-    return run_program(cli, vm, program, with_input=interactive)
+    if interactive:
+        return run_program(cli, vm, program, with_input=True)
+    with warning_of_input(cli, f"formation exec -i {vm} …"):
+        return run_program(cli, vm, program, with_input=False)
 
 
 @command(group, "cp", examples=CP_EXAMPLES, output=False)
@@ -98,27 +101,29 @@ def copy_files(
 ) -> None:
     """Copy files between host and VM.
 
-    As with docker cp, symbolic links are copied as links.
+    As with docker cp, symbolic links are copied as links. A stopped VM is booted without its service, and stopped again.
     """
     import time
+    from itertools import groupby
 
-    from formation.cli.vm.guest.copy import GuestPath, copy_in, copy_out, parse_copy_path
+    from formation.cli.vm.guest.copy import GuestPath, opened_guest, parse_copy_path
+    from formation.client.vms.copy import CopyRules, copy_in, copy_out
     from formation.core.errors import NotFoundError, UsageError
     from formation.core.units import format_duration, format_size
 
     *sources, target = [parse_copy_path(place) for place in places]
     here = [source for source in sources if not isinstance(source, GuestPath)]
-    started_s, size_bytes = time.monotonic(), 0
+    started_s, size_bytes, rules = time.monotonic(), 0, CopyRules(follows_link=follow_link)
     if sources and isinstance(target, GuestPath) and len(here) == len(sources):
-        size_bytes = copy_in(cli, find_guest(cli, target.vm), places[:-1], target.path, user=user, follows_link=follow_link)
+        with opened_guest(cli, find_vm(cli, find_guest(cli, target.vm)), user=user) as guest:
+            size_bytes = copy_in(guest, places[:-1], target.path, rules)
     elif sources and not isinstance(target, GuestPath) and not here:
         if len(sources) > 1 and not target.is_dir():
             # Each source would replace the one before it.
             raise NotFoundError(f"directory {target} does not exist", hint=f"mkdir -p {target}")
-        for source in sources:
-            assert isinstance(source, GuestPath)
-            vm_id = str(find_vm(cli, source.vm)["vm_id"])
-            size_bytes += copy_out(cli, vm_id, source.path, places[-1], user=user, follows_link=follow_link)
+        for name, paths in groupby((each for each in sources if isinstance(each, GuestPath)), lambda each: each.vm):
+            with opened_guest(cli, find_vm(cli, name), user=user) as guest:
+                size_bytes += sum(copy_out(guest, each.path, places[-1], rules) for each in paths)
     else:
         raise UsageError(
             "either the sources or the target must be in a guest, but not both", hint="formation vm cp site web:/www"

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
+import select
 import signal
+import stat
 import sys
+import termios
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -54,6 +59,30 @@ def run_program(cli: Cli, vm: str, program: Program, *, with_input: bool) -> int
     return result
 
 
+@contextmanager
+def warning_of_input(cli: Cli, example: str) -> Iterator[None]:
+    """Warn if stdin has data that the block ignores. A slow producer's data may arrive only during the block."""
+    message = f"the redirected input is not passed to the command; add -i for that: {example}"
+    if is_warned := _has_redirected_input():
+        cli.out.warn(message)
+    yield
+    if not is_warned and _has_redirected_input():
+        cli.out.warn(message)
+
+
+def _has_redirected_input() -> bool:
+    try:
+        number = sys.stdin.fileno()
+        status = os.fstat(number)
+        if stat.S_ISREG(status.st_mode):
+            return status.st_size > os.lseek(number, 0, os.SEEK_CUR)
+        is_pipe = stat.S_ISFIFO(status.st_mode) or stat.S_ISSOCK(status.st_mode)
+        return is_pipe and any(fcntl.ioctl(number, termios.FIONREAD, bytes(4)))
+    except (OSError, AttributeError, ValueError):
+        # There is no stdin.
+        return False
+
+
 def terminal_size() -> tuple[int, int]:
     """Return this terminal's rows and columns."""
     try:
@@ -65,10 +94,24 @@ def terminal_size() -> tuple[int, int]:
 
 def _copy_input(session: Session) -> None:
     # Read unbuffered, so that each keystroke is sent immediately.
-    while data := os.read(sys.stdin.fileno(), _READ_SIZE_BYTES):
+    while data := _read_input():
         if not session.write(data):
             return
     session.send(Kind.END)
+
+
+def _read_input() -> bytes:
+    """Return the next piece of stdin. One that is closed, or open only for writing as under nohup, is empty."""
+    while sys.stdin is not None:
+        try:
+            return os.read(sys.stdin.fileno(), _READ_SIZE_BYTES)
+        except BlockingIOError:
+            select.select([sys.stdin], [], [])
+        except OSError as error:
+            if error.errno not in (errno.EBADF, errno.EISDIR):
+                raise
+            break
+    return b""
 
 
 def _copy_output(session: Session, *, is_raw: bool) -> int | OSError:

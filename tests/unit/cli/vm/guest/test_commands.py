@@ -14,8 +14,9 @@ from typing import Protocol
 
 import pytest
 
-from formation.cli.vm.guest.copy import GuestPath, _unpack, parse_copy_path
+from formation.cli.vm.guest.copy import GuestPath, parse_copy_path
 from formation.cli.vm.guest.usage import Sample, parse_sample, usage_between
+from formation.client.vms.copy import _unpack
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError
 from formation.core.files.safe_tar import Unpacker

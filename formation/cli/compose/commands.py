@@ -1,0 +1,223 @@
+"""`formation compose exec|run`: commands with a service's user, variables and mounts."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from formation.cli.apps.applying import Yes, apply_plan
+from formation.cli.apps.up import Build
+from formation.cli.compose.group import verb
+from formation.cli.compose.project import Index, Project, Service
+from formation.cli.compose.states import has_ended, state_of
+from formation.core.errors import ConflictError, FormationError, UsageError
+
+if TYPE_CHECKING:
+    from formation.compose.definition import AppDefinition
+    from formation.core.model.guest_exec import Program
+
+Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run the command in the background.")]
+Variables = Annotated[list[str] | None, typer.Option("--env", "-e", metavar="NAME[=VALUE]", help="Set a variable.")]
+User = Annotated[str, typer.Option("--user", "-u", metavar="USER", help="Default: the service's user.")]
+Workdir = Annotated[str, typer.Option("--workdir", "-w", metavar="DIR", help="Default: the service's directory.")]
+NoTty = Annotated[bool, typer.Option("--no-tty", "--no-TTY", "-T", help="Allocate no terminal, even if this is one.")]
+# Both are the default where they are possible, and root in a guest has every capability.
+Implied = Annotated[bool, typer.Option("--interactive", "-i", "--tty", "-t", "--privileged", hidden=True)]
+
+
+@verb(
+    "exec",
+    examples=("formation compose exec db psql", "formation compose exec -T db psql <dump.sql"),
+    passes_on=True,
+)
+def run_beside_service(
+    project: Project,
+    service: Service,
+    arguments: Annotated[list[str], typer.Argument(metavar="COMMAND [ARG]...", help="No shell is involved.")],
+    detach: Detach = False,
+    env: Variables = None,
+    index: Index = 0,
+    no_tty: NoTty = False,
+    user: User = "",
+    workdir: Workdir = "",
+    implied: Implied = False,
+) -> int:
+    """Run a command in a running service.
+
+    The command gets this standard input, and a terminal if this is one. The exit status is the command's.
+    """
+    from formation.cli.vm.guest.copy import running_guest
+    from formation.cli.vm.guest.exec import run_program
+    from formation.client.vms.commands import as_service
+
+    vm = project.vm(service, index)
+    if state_of(vm) in ("created", "exited"):
+        hint = f"start it with formation compose up -d {service}, or use formation compose run --rm {service} COMMAND"
+        raise ConflictError(f"service {service} is not running", hint=hint)
+    program = _program(arguments, _variables(project, env or ()), user=user, folder=workdir, has_tty=not (no_tty or detach))
+    if not program.arguments:
+        raise UsageError("no command given", hint=f"formation compose exec {service} sh")
+    program = as_service(running_guest(project.cli, vm["vm_id"]), program, is_detached=detach)
+    return run_program(project.cli, vm["vm_id"], program, with_input=not detach)
+
+
+@verb(
+    "run",
+    examples=(
+        "formation compose run --rm web ./manage.py migrate",
+        "formation compose run --rm -v .:/backup db tar -czf /backup/db.tar.gz /data",
+    ),
+    passes_on=True,
+    unsupported={
+        "-p --publish": "add the port to the service's `ports`, which a one-off always has",
+        "--use-aliases": "a one-off gets no name in DNS; give the service this `command`, and run formation compose up",
+        "-l --label --labels": "omit it; a one-off has no labels",
+        "--cap-drop": "run the command as another user: -u USER",
+    },
+)
+def run_one_off(
+    project: Project,
+    service: Service,
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[COMMAND] [ARG]...", help="Default: the service's command.")
+    ] = None,
+    detach: Detach = False,
+    entrypoint: Annotated[str | None, typer.Option("--entrypoint", metavar="COMMAND", help="Replace the entrypoint.")] = None,
+    env: Variables = None,
+    env_files: Annotated[list[Path] | None, typer.Option("--env-from-file", metavar="FILE", help="Read variables.")] = None,
+    no_tty: NoTty = False,
+    user: User = "",
+    workdir: Workdir = "",
+    volumes: Annotated[
+        list[str] | None,
+        typer.Option("--volume", "--volumes", "-v", metavar="PATH:PATH[:ro]", help="Copy a local path in, and changes back."),
+    ] = None,
+    no_deps: Annotated[bool, typer.Option("--no-deps", help="Do not start the service's dependencies.")] = False,
+    build: Build = False,
+    pull: Annotated[
+        Literal["policy", "missing", "always", "never"],
+        typer.Option("--pull", metavar="always|missing|never", help="When to pull images."),
+    ] = "policy",
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="What --detach prints. Default: the VM's name.")] = "",
+    remove: Annotated[bool, typer.Option("--rm", help="No effect: a one-off's root is always discarded.")] = False,
+    service_ports: Annotated[
+        bool, typer.Option("--service-ports", "-P", help="No effect: a one-off always has the service's ports.")
+    ] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Show no progress.")] = False,
+    yes: Yes = False,
+    implied: Implied = False,
+    capabilities: Annotated[list[str] | None, typer.Option("--cap-add", hidden=True)] = None,
+    ignored: Annotated[bool, typer.Option("--quiet-pull", "--quiet-build", "--remove-orphans", hidden=True)] = False,
+) -> int:
+    """Run a one-off command for a service.
+
+    Starts the service's dependencies, but not the service. The command runs in the service's VM, with its volumes and a fresh
+    copy of its image. The exit status is the command's.
+    """
+    from formation.cli.vm.guest.copy import opened_guest
+    from formation.cli.vm.guest.exec import run_program
+    from formation.client.vms.commands import one_off, parse_mount
+
+    project = replace(project, cli=replace(project.cli, quiet=project.cli.quiet or quiet))
+    mounts = [mount for mount in map(parse_mount, volumes or ()) if mount is not None]
+    if mounts and detach:
+        raise UsageError("-v cannot be combined with --detach, because its files are copied", hint="omit --detach")
+    variables = (*_file_variables(env_files or ()), *_variables(project, env or ()))
+    program = _program(arguments or (), variables, user=user, folder=workdir, has_tty=not (no_tty or detach))
+    program = replace(program, arguments=(*_split_entrypoint(entrypoint or ""), *program.arguments))
+    options = {"build": build, "pull": None if pull == "policy" else pull}
+    if status := _prepare(project, service, options, no_deps=no_deps, yes=yes):
+        return status
+    vm = project.vm(service)
+    with (
+        opened_guest(project.messages, vm) as guest,
+        one_off(guest, program, replaces_entrypoint=entrypoint is not None, is_detached=detach, mounts=mounts) as launcher,
+    ):
+        status = run_program(project.cli, vm["vm_id"], launcher, with_input=not detach)
+    if detach and not status:
+        project.cli.out.line(name or vm["spec"]["name"])
+    return status
+
+
+def _prepare(project: Project, service: str, options: dict[str, Any], *, no_deps: bool, yes: bool) -> int:
+    """Start a service's dependencies, and bring its VM up to date without starting it."""
+    app = project.definition([service])
+    if no_deps:
+        app = _without(app, set(project.model([service]).section("services")) - {service})
+    if all(map(has_ended, project.vms([service]))):
+        plan = project.apps.plan(app, stopped=[service], **options)
+    else:
+        plan = project.apps.plan(app, **options)
+        if changed := next((each for each in plan.plan.services if each.name == service and each.action.is_update), None):
+            # The command would silently get the old image or settings, as when it is the migration before an upgrade.
+            raise ConflictError(
+                f"{service} is running with other settings than it now has ({', '.join(changed.changes) or 'image'})",
+                hint=f"stop it first: formation compose stop {service}",
+            )
+        if len(app.services) == 1:
+            return 0
+        plan = project.apps.plan(_without(app, {service}), **options) if plan.has_changes else plan
+    if not plan.has_changes:
+        plan.check()
+        return 0
+    return apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=None)
+
+
+def _without(app: AppDefinition, names: set[str]) -> AppDefinition:
+    services = tuple(each for each in app.services if each.name not in names)
+    return replace(app, services=services, inactive_services=tuple(sorted({*app.inactive_services, *names})))
+
+
+def _program(arguments: Sequence[str], variables: Sequence[str], *, user: str, folder: str, has_tty: bool) -> Program:
+    from formation.cli.vm.guest.exec import terminal_size
+    from formation.core.model.guest_exec import Program
+
+    has_tty = has_tty and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))
+    return Program(
+        arguments=tuple(arguments[1:] if arguments[:1] == ["--"] else arguments),
+        variables=(*("TERM=xterm",) * has_tty, *variables),
+        folder=folder,
+        user=user,
+        terminal=terminal_size() if has_tty else None,
+    )
+
+
+def _variables(project: Project, given: Sequence[str]) -> list[str]:
+    """Resolve `-e NAME` from the environment and the project's `.env`. One that neither has is left out."""
+    if unnamed := [text for text in given if not text.partition("=")[0]]:
+        raise UsageError(f"-e {unnamed[0][:40]!r} has no name", hint="write -e NAME=value")
+    known = dict(os.environ)
+    if any("=" not in text and text not in known for text in given):
+        # With -p, there may be no project.
+        with suppress(FormationError):
+            known |= project.model().environment
+    return [text if "=" in text else f"{text}={known[text]}" for text in given if "=" in text or text in known]
+
+
+def _file_variables(paths: Sequence[Path]) -> list[str]:
+    """Read files of variables. As in Docker, the first file that has a variable decides."""
+    from formation.compose.definition import Location
+    from formation.compose.load.env_file import read_env_file
+    from formation.compose.load.model import Report
+
+    report, found = Report(), dict[str, str]()
+    for path in paths:
+        nodes = read_env_file(path, {}, report, named_at=Location(path, 0), earlier=found)
+        found = {name: node.value for name, node in nodes.items() if isinstance(node.value, str)} | found
+    report.raise_errors()
+    return [f"{name}={value}" for name, value in found.items()]
+
+
+def _split_entrypoint(text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as exc:
+        raise UsageError(f"--entrypoint {text[:80]!r}: {str(exc).lower()}", hint="quote it as for a shell") from exc
