@@ -15,7 +15,7 @@ from formation.core.codec import decode, encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
 from formation.core.crypto.keys import KeyPair, key_text
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
-from formation.core.errors import DeniedError, UsageError
+from formation.core.errors import DecodeError, DeniedError, UsageError
 from formation.core.event import InvitationRedeemed
 from formation.core.ids import public_key_of_account, public_key_of_node
 from formation.core.manifest import Founding, Manifest, Predecessor, SuccessorGenesis, TrustedCommittee, Voter, parse_manifest
@@ -38,6 +38,7 @@ from formation.p2p.libp2p.gossipsub_control import bounded_control
 from formation.p2p.libp2p.setup import parse_address
 from formation.p2p.wire.multiaddrs import parse_circuit
 from formation.state.lineage import Question, Report
+from formation.vmm.devices.folders.events import take_requests
 from tests.fuzz.documents import Take, refusing, struct_of
 
 KEY = KeyPair(b"f" * 32)
@@ -153,6 +154,10 @@ _JOIN = JoinRequest(
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "HAProxy's statistics": (refusing(_take_statistics, ValueError), (_STATISTICS,)),
     "ingress stream": (struct_of(GuestPort), (encode(GuestPort("vm-a", 80)),)),
+    "watch requests": (
+        refusing(lambda data: list(take_requests(bytearray(data))), DecodeError),
+        (b"\1\0\0\0\3" + bytes(19) + b"a/b",),
+    ),
     "yamux": (_take_yamux, (b"".join(_FRAMES),)),
     "gossip's control": (refusing(_take_gossip, ProtobufError), (bytes((len(_RPC),)) + _RPC,)),
     "tunnels' probe": (read_probe, (write_probe(Probe(kind=Kind.PING, number=1), b"k"),)),

@@ -101,6 +101,7 @@ def plan_new_vm(
         f"volume {each} is a new volume with the point's data, not the named volume, which may have newer data"
         for each in stored.named_volumes
     ]
+    # No node offers a host folder without an account, so a copy never mounts its original's.
     shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
     changes += [f"share {share.name} is not mounted: {nowhere}" for share in stored.shares if share not in shares]
     require = {key: value for key, value in stored.require.items() if any(_has_label(node, key, value) for node in nodes)}

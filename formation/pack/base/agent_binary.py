@@ -18,6 +18,7 @@ from formation.pack.host_tools import run_tool
 
 AGENT_SOURCES = (
     *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c"),
+    *("setup/shares.c", "setup/watches.h", "setup/watches.c", "setup/stand_ins.c"),
     *("supervisor.c", "service.c", "ready.c", "setup/prepare.c", "mesh.c", "button.c"),
     *("setup/volumes.c", "setup/volume_fill.c", "setup/template.c", "setup/cache.c"),
     *("net/connect.c", "net/listeners.c", "net/dns.h", "net/resolver.c", "net/answers.c", "net/redirect.c"),

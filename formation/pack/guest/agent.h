@@ -136,6 +136,13 @@ const char *fill_shared_volume(const char *root, const char *source);
 /* Run an applet, and return whether it succeeded. */
 bool run_busybox(char *const *arguments);
 
+/* ---- setup/watches.c */
+
+/* If the VM has host folders, give their events to the inotify watches of this process's descendants. */
+void redirect_watches(void);
+/* `agent watches`: connect the host to those watches, until it ends this program. */
+int connect_watches(void);
+
 /* ---- net/nfs_client.c */
 
 /* Mount `SERVER:VOLUME[/SUBPATH]`. `mode` is `ro`, `rw`, or `copied`, which is writable but not filled. Returns NULL, or why not. */
@@ -157,6 +164,8 @@ int await_ready(void);
 int prepare_root(void);
 /* setup/copied.c: `agent copied HOME VERB` mounts the files that were copied from the owner's machine. */
 int manage_copied(const char *verb);
+/* setup/shares.c: `agent shares HOME` mounts the host's directories. */
+int mount_shares(void);
 /* setup/options.c: `agent options HOME early|late` applies the options that come before or after the volumes. */
 int apply_options(const char *stage);
 /* net/relay.c: start the relay of published ports in the background, if the VM has one. */

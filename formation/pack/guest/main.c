@@ -7,6 +7,7 @@ int main(int count, char **arguments) {
     if (count < 2) return 2;
     const char *command = arguments[1];
     home = RUNTIME "/formation";
+    if (!strcmp(command, "watches")) return connect_watches();
     if (!strcmp(command, "use")) return print_use();
     if (!strcmp(command, "button")) return watch_power_button();
     if (!strcmp(command, "export")) return serve_exports();
@@ -19,6 +20,7 @@ int main(int count, char **arguments) {
         if (!strcmp(command, "template")) return wait_as_template();
         if (!strcmp(command, "prepare")) return prepare_root();
         if (!strcmp(command, "copied")) return count > 3 ? manage_copied(arguments[3]) : 2;
+        if (!strcmp(command, "shares")) return mount_shares();
         if (!strcmp(command, "options")) return count > 3 ? apply_options(arguments[3]) : 2;
         if (!strcmp(command, "network")) return configure_network();
         if (!strcmp(command, "ports")) return count > 4 ? answer_ports(arguments + 3) : 2;

@@ -236,6 +236,7 @@ int supervise(void) {
     struct stat command;
     /* The supervisor powers the machine off, so it must run only as a guest's PID 1. */
     if (getpid() != 1) return 2;
+    redirect_watches();
     open_descriptors();
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);

@@ -18,6 +18,7 @@ from formation.core.share import is_folder
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
+from formation.vmm.devices.folders.events import forward_events
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
@@ -183,6 +184,7 @@ class ProcessSupervisor:
         if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
             return
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(forward_events, vm, partial(folders.resolve, record.owner, specs))
             while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):
                 with trio.move_on_after(OWNER_POLL_S):
                     await folders.changed.wait()

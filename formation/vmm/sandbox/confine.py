@@ -254,7 +254,7 @@ def _build_root(sandbox: Sandbox) -> None:
     if sandbox.user < 0:
         seen += [(path, clone(path, NO_SUID | NO_PROGRAMS)) for path in sandbox.device]
     # The uplink's helper finds the hypervisor in /proc.
-    begin_root(sandbox.folder, seen, proc_flags=0 if sandbox.uplink else None)
+    begin_root(sandbox.folder, seen, has_proc=bool(sandbox.uplink))
     if sandbox.user >= 0:
         for path in sandbox.device:
             _make_device(path, sandbox.user)

@@ -28,12 +28,8 @@ def clone(path: str, attributes: int) -> int:
     return fd
 
 
-def begin_root(place: str, clones: list[tuple[str, int]], *, proc_flags: int | None) -> None:
-    """Mount a new root with these clones at `place`, and change to it.
-
-    Args:
-      proc_flags: further mount flags for a /proc of this pid namespace; None: the root has none.
-    """
+def begin_root(place: str, clones: list[tuple[str, int]], *, has_proc: bool) -> None:
+    """Mount a new root with these clones at `place`, and change to it. Its /proc shows this pid namespace."""
     os.umask(0o022)
     # The clones keep the old tree reachable, and the mount namespace is private, so the new root can cover this path.
     call("mount", b"tmpfs", os.fsencode(place), b"tmpfs", MS_NOSUID | MS_NOEXEC, _ROOT_OPTIONS)
@@ -42,9 +38,9 @@ def begin_root(place: str, clones: list[tuple[str, int]], *, proc_flags: int | N
         # Programs find their loader through these links into /usr.
         if os.path.islink(f"/{link}"):
             os.symlink(os.readlink(f"/{link}"), link)
-    if proc_flags is not None:
+    if has_proc:
         os.mkdir("proc")
-        call("mount", b"proc", b"proc", b"proc", MS_NOSUID | MS_NODEV | MS_NOEXEC | proc_flags, None)
+        call("mount", b"proc", b"proc", b"proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, None)
     for path, fd in sorted(clones):
         _make_mount_point(path[1:], is_folder=os.fstat(fd).st_mode & _FORMAT == _FOLDER)
         syscall(_SYS_MOVE_MOUNT, fd, b"", _AT_FDCWD, os.fsencode(path[1:]), _MOVE_MOUNT_F_EMPTY_PATH, path)

@@ -4,8 +4,8 @@
 cgroup, with only that directory and no network, so the hypervisor never sees the directory. Its parent is pid 1 there: it stays
 the node's user, so that the guard can kill it, and it exits with the server.
 
-virtiofsd must be root to chroot and to change its ids. Unless root has offered the directory, that is root of a user namespace,
-whose maps decide which files it can reach and who owns new ones.
+virtiofsd must be root to chroot and to change its ids. It is root of a user namespace, whose maps decide which files it can
+reach and who owns new ones. Even if they map every id, a write from there clears a file's setuid and setgid bits.
 
 Two programs have that name, with different options: the one in C that QEMU included up to 7.2, and its successor in Rust.
 
@@ -40,9 +40,11 @@ _SOCKET_FD = 3
 _FAILED_STATUS = 127
 _SYS_CLONE = {"x86_64": 56, "aarch64": 220}
 _NAMESPACES = syscalls.CLONE_NEWPID | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET | syscalls.CLONE_NEWIPC
-# CHOWN, DAC_OVERRIDE, FOWNER, SETGID and SETUID; SETPCAP and SYS_CHROOT, which virtiofsd drops once it has started.
-_CAPABILITIES = frozenset({0, 1, 3, 6, 7, 8, 18})
-_DROPPED = "modcaps=-FSETID:-MKNOD:-SETFCAP"
+# MS_REMOUNT, MS_BIND, MS_RDONLY, MS_NOSUID, MS_NODEV and MS_NOEXEC.
+_READ_ONLY_PROC = 0x102F
+# CHOWN, DAC_OVERRIDE, FOWNER, FSETID, SETGID and SETUID; SETPCAP and SYS_CHROOT, which virtiofsd drops once it has started.
+_CAPABILITIES = frozenset({0, 1, 3, 4, 6, 7, 8, 18})
+_DROPPED = "modcaps=-MKNOD:-SETFCAP"
 _PR_SET_SECUREBITS, _SECBIT_NO_SETUID_FIXUP = 28, 4
 # LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM; of those, REMOVE_DIR, REMOVE_FILE, MAKE_DIR and MAKE_REG; REFER, since version 2.
 _LANDLOCK_NAMES, _LANDLOCK_FILES, _LANDLOCK_MOVES = 0x1FF0, 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8, 1 << 13
@@ -115,6 +117,9 @@ class _Server:
         if pid and has_own_users:
             self._write_map(pid, "uid", self._uid_map)
             self._write_map(pid, "gid", self._gid_map)
+        if pid and not namespaces:
+            # A server with the id of the host's root could otherwise change the kernel's settings.
+            call("mount", None, b"/proc", None, _READ_ONLY_PROC, None)
         if pid:
             os.write(go_fd, b"+")
         os.close(go_fd)
@@ -142,8 +147,7 @@ class _Server:
         clones = [(path, mounts.clone(path, inert | mounts.READ_ONLY)) for path in read]
         clones.append((_PLACE, mounts.clone(f"/proc/self/fd/{fd}", attributes)))
         os.close(fd)
-        # The host's root could otherwise change the kernel's settings.
-        mounts.begin_root("/usr", clones, proc_flags=0 if self._uid_map else syscalls.MS_READ_ONLY)
+        mounts.begin_root("/usr", clones, has_proc=True)
         mounts.finish_root()
         if self.is_root:
             os.setgroups(self._groups)
@@ -152,7 +156,7 @@ class _Server:
     def run(self, socket_fd: int, failed_fd: int) -> None:
         """Start virtiofsd, and return when it has exited."""
         modes_fd = file_modes.restrict() if self._is_folder else -1
-        pid = self.fork(0, has_own_users=self.is_root and bool(self._uid_map))
+        pid = self.fork(0, has_own_users=self.is_root)
         if pid == 0:
             self._become_server(socket_fd)
         ended_fd, events = syscalls.pidfd_open(pid), select.poll()
@@ -180,6 +184,9 @@ class _Server:
         os.execve(PROGRAM, server_arguments(PROGRAM, _PLACE), {})
 
     def _write_map(self, pid: int, kind: str, lines: str) -> None:
+        if not lines:
+            with open(f"/proc/self/{kind}_map") as file:
+                lines = ",".join(f"{first} {first} {count}" for first, _, count in map(str.split, file))
         if not self.is_root and "," in lines:
             helper = f"new{kind}map"
             if os.waitpid(os.posix_spawnp(helper, [helper, str(pid), *lines.replace(",", " ").split()], os.environ), 0)[1]:

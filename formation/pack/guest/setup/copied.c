@@ -66,7 +66,7 @@ static int find_inner(const char *directory, char **paths) {
     return count;
 }
 
-static const char *cover(const char *path, const char *source, bool is_file) {
+const char *cover(const char *path, const char *source, bool is_file) {
     char real[PATH_MAX], link[32], *inner[INNER_COUNT_MAX];
     int fds[INNER_COUNT_MAX];
     struct stat status;

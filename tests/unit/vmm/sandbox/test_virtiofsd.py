@@ -10,5 +10,5 @@ def test_each_program_gets_the_options_that_it_accepts() -> None:
     assert {"--shared-dir=/shares/media", "--sandbox=chroot", "--log-level=error"} <= set(rust)
     assert server_arguments("/usr/lib/qemu/virtiofsd", "/shares/media")[-2:] == [
         "-o",
-        "source=/shares/media,sandbox=chroot,cache=auto,log_level=err,modcaps=-FSETID:-MKNOD:-SETFCAP",
+        "source=/shares/media,sandbox=chroot,cache=auto,log_level=err,modcaps=-MKNOD:-SETFCAP",
     ]
