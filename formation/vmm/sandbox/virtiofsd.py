@@ -138,7 +138,7 @@ class _Server:
         except ValueError:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         call("mount", None, b"/", None, syscalls.MS_REC | syscalls.MS_PRIVATE, None)
-        with syscalls.reaching_as(self._user, self._groups or (0,)):
+        with syscalls.reaching_as(self._user if self.is_root else 0, self._groups):
             fd = syscalls.open_directory(self._path)
         # A change of ids clears this.
         syscalls.die_with_parent()
