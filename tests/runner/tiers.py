@@ -12,7 +12,20 @@ import pytest
 FULL_ONLY_DIRECTORIES = ("tests/bench/", "tests/e2e/", "tests/interop/", "tests/packaging/", "tests/web/")
 FULL_ONLY_MARKERS = frozenset({"processes", "slow", "vm"})
 TIERS = ("quick", "full", "deep")
-DEEP_PARTS = ("seeds", "faults", "apps", "backups", "guests", "vms", "clusters", "network", "bench", "packaging", "qemu")
+DEEP_PARTS = (
+    "seeds",
+    "faults",
+    "apps",
+    "backups",
+    "guests",
+    "vms",
+    "clusters",
+    "network",
+    "bench",
+    "packaging",
+    "qemu",
+    "docker",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
