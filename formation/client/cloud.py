@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from formation.client.apps.api import Apps
 from formation.client.backups.api import Backups
+from formation.client.backups.volume_files.api import VolumesWithFiles
 from formation.client.facts import Event, Finished, VmFacts, vm_fields
 from formation.client.images.api import Images as Images
 from formation.client.node import Client, segment
 from formation.client.vms.condition import start_failure
-from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, NotFoundError, QuorumError, UsageError
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Cloud:
         self.vms = Vms(self)
         self.images = Images(self)
         self.backups = Backups(api, find_signer)
-        self.volumes = Volumes(api, find_signer)
+        self.volumes = VolumesWithFiles(api, find_signer)
         self.apps = Apps(api, find_signer, self.images.session)
 
     def __enter__(self) -> Cloud:

@@ -20,6 +20,7 @@ from formation.client import cloud, volumes
 from formation.client.apps import api as apps
 from formation.client.backups import api as backups
 from formation.client.backups import targets
+from formation.client.backups.volume_files.api import VolumesWithFiles
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.facts import Event, VmFacts
 
@@ -129,7 +130,7 @@ class Apps:
 class Volumes:
     """The cluster's volumes."""
 
-    sync: volumes.Volumes
+    sync: VolumesWithFiles
 
     list = _awaited(volumes.Volumes.list)
     get = _awaited(volumes.Volumes.get)
@@ -142,6 +143,10 @@ class Volumes:
     recover = _awaited(volumes.Volumes.recover)
     recover_empty = _awaited(volumes.Volumes.recover_empty)
     remove = _awaited(volumes.Volumes.remove)
+    content = _awaited(VolumesWithFiles.content)
+    import_files = _awaited(VolumesWithFiles.import_files)
+    abort_import = _awaited(VolumesWithFiles.abort_import)
+    export_files = _awaited(VolumesWithFiles.export_files)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -20,6 +20,8 @@ RELEASE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.2
 # The node asks all others for their disks.
 LIST_TIMEOUT_S = 60.0
+TRANSFER_NAME = "volume-transfer"
+"""Of the image that mounts a detached volume for an import or export. Its VM is `volume-transfer-VOLUME`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

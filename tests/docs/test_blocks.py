@@ -33,6 +33,7 @@ _NOT_TYPED = {
     "docs/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
     "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
     "docs/container-images.md: formation vm": "it needs a registry; e2e/test_apps.py runs an image like it",
+    "docs/volumes.md: docker compose": "it needs Docker; e2e/test_volume_files.py imports such a volume before the first up",
     "docs/devices.md: formation vm": "it needs two GPUs",
     "examples/guestbook/README.md: formation image": "minutes, for two Debian images",
 }

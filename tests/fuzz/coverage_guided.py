@@ -29,6 +29,7 @@ with atheris.instrument_imports(include=["formation", "acme", "josepy", "httpx"]
     from tests.fuzz.folds import live
     from tests.fuzz.replicas import honest_frames, play
     from tests.fuzz.servers import SERVERS
+    from tests.fuzz.trees import TREES
     from tests.fuzz.wires import WIRES
 
 GROUPS = {
@@ -36,6 +37,7 @@ GROUPS = {
     "decoders": tuple(name for name in DECODERS if name not in WITH_SEEDS),
     "documents": tuple(DOCUMENTS),
     "files": tuple(FILES),
+    "trees": tuple(TREES),
     "servers": tuple(SERVERS),
     "wires": tuple(WIRES),
 }

@@ -84,10 +84,11 @@ from tests.fuzz.backup_formats import BACKUP_FORMATS
 from tests.fuzz.documents import DOCUMENTS
 from tests.fuzz.files import FILES
 from tests.fuzz.servers import SERVERS
+from tests.fuzz.trees import TREES
 from tests.fuzz.wires import WIRES
 from tests.wire.state_values import ACCOUNT_ID, COMMITTEE, ENTRY, HLC, LANES, MANIFEST, NETWORK_ID, OFFER, SOURCE, TREE, VALUES
 
-WITH_SEEDS = {**DOCUMENTS, **FILES, **BACKUP_FORMATS, **SERVERS, **WIRES}
+WITH_SEEDS = {**DOCUMENTS, **FILES, **BACKUP_FORMATS, **SERVERS, **TREES, **WIRES}
 ROOT = TREE.root()
 DNS_ZONE = Zone(Names(founders={}), suffix="zone")
 MDNS_SERVICE = service_name(NETWORK_ID)

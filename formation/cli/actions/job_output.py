@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import signal
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,6 +16,7 @@ from formation.cli.actions.signing import make_intent, make_permit
 from formation.cli.actions.tracker import Goal, IntentTracker
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
+from formation.cli.framework.termination import interrupted_by_termination
 from formation.client.intents import submit_with_retry
 from formation.client.vm_request import desire_of
 from formation.client.vms.jobs import Record, RunOutput, await_start
@@ -78,7 +75,7 @@ def run_and_remove(cli: Cli, request: VmRequested, *, aliases: tuple[str, ...], 
     """Create a job, attach to its run, and delete it whatever happens."""
     made, is_submitted = make_intent(cli, request), False
     try:
-        with _interrupted_by_termination():
+        with interrupted_by_termination():
             put_aliases(cli, made.object_id, aliases, networks=request.networks)
             submit_with_retry(cli.client, made.intent)
             is_submitted = True
@@ -114,17 +111,3 @@ def _remove(cli: Cli, vm_id: str, name: str) -> None:
     stop = desire_of(vm, "stopped")
     take_last_point(cli, vm, stop=partial(submit, stop, Goal.STOPPED, stop.generation))
     submit(VmDeleted(), Goal.GONE, vm["spec"]["generation"])
-
-
-@contextmanager
-def _interrupted_by_termination() -> Iterator[None]:
-    """Treat `kill` and a closed terminal like Ctrl-C, unless the signal is ignored, as under nohup."""
-    is_main = threading.current_thread() is threading.main_thread()
-    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if is_main and signal.getsignal(number) is signal.SIG_DFL]
-    for number in numbers:
-        signal.signal(number, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_DFL)

@@ -64,7 +64,7 @@ SECTIONS = {
             "Manage backups and their targets.",
             "storage.backup storage.backup_restore storage.backup_files storage.backup_target storage.backup_browse",
         ),
-        "volume": _entry("Manage volumes that outlive VMs.", "storage.volume"),
+        "volume": _entry("Manage volumes that outlive VMs.", "storage.volume storage.volume_files"),
         "folder": _entry("Offer this machine's directories to apps.", "storage.folder"),
         "disk": _entry("Manage retained disks.", "vm.disk"),
         "net": _entry(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,8 @@ from formation.client.apps.planning.observed import Observed, ObservedRoute, Obs
 from formation.client.apps.records import get_app
 from formation.client.intents import build_signed_intent, network_id_of, put_value, sign_and_submit, sign_permit
 from formation.client.vms.copy_policy import nodes_older_than
+from formation.client.volumes import TRANSFER_NAME
+from formation.core.errors import NotFoundError
 from formation.core.event import Event, event_body
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
@@ -63,7 +66,7 @@ class Session:
             name=self.name,
             app=app,
             vms=self.vms(),
-            volumes={row["name"]: _volume_of(row) for row in self.volumes()},
+            volumes={row["name"]: _volume_of(row | {"is_imported": self._is_imported(row)}) for row in self.volumes()},
             networks={
                 row["name"]: {each["target"]: tuple(each["names"]) for each in row.get("aliases", ())}
                 for row in self.networks()
@@ -90,6 +93,14 @@ class Session:
     def volumes(self) -> list[dict[str, Any]]:
         """Return the API's records of the account's named volumes."""
         return [row for row in self.api.rows("/v1/volumes", "volumes") if row["owner"] == self.owner and row["is_named"]]
+
+    def _is_imported(self, volume: dict[str, Any]) -> bool:
+        """An import's temporary VM leaves the newest point of a detached volume."""
+        if volume["vm_id"] or not volume.get("copy"):
+            return False
+        with suppress(NotFoundError):
+            return bool(self.api.get(f"/v1/backups/{volume['copy']['set_id']}")["name"] == f"{TRANSFER_NAME}-{volume['name']}")
+        return False
 
     def networks(self) -> list[dict[str, Any]]:
         """Return the API's records of the account's networks."""

@@ -31,7 +31,7 @@ CHUNK_SIZE_BYTES = 128 * 1024
 OUTGOING_COUNT_MAX = 8
 INCOMING_COUNT_MAX = 64
 # The guest's error numbers, which need not be this machine's.
-_EAGAIN, _ENOSPC, _EROFS, _EDQUOT = 11, 28, 30, 122
+_EAGAIN, _ENOSPC, _EROFS, _EDQUOT, _ENOMEDIUM = 11, 28, 30, 122, 123
 
 Connect = Callable[[bool], AbstractContextManager[Session]]
 """Starts the guest's program. The argument says whether it may write."""
@@ -39,6 +39,10 @@ Connect = Callable[[bool], AbstractContextManager[Session]]
 
 class OldRuntimeError(ConflictError):
     """The guest was booted by a node older than 0.3.0."""
+
+
+class NotMountedError(ConflictError):
+    """The guest does not have the volume at its path."""
 
 
 def connector(api: Client, signer: Signer, vm_id: str, volume_path: str) -> Connect:
@@ -175,6 +179,8 @@ def _error_of(failure: Message) -> FormationError:
         )
     if number == _EAGAIN:
         return ConflictError("another command is writing files to the volume", hint="wait until it has finished")
+    if number == _ENOMEDIUM:
+        return NotMountedError(f"the guest has not mounted the volume at {name}", hint="formation vm show VM says why")
     if number == _EROFS:
         return ConflictError("cannot write to the volume: it is mounted read-only", hint="formation volume detach NAME")
     return HostError(f"cannot access {name} in the volume: {reason}", hint="formation logs VM shows the guest's state")

@@ -10,6 +10,7 @@ import msgspec
 
 ROOT = b""
 NO_TIME = -(2**63)
+TIME_MAX_NS = 2**63 - 1
 # A tree's description is in memory, at about 300 bytes per entry and side.
 ENTRY_COUNT_MAX = 10_000_000
 

@@ -44,7 +44,7 @@ from formation.client.trees.record import (
     record_name,
     stamp_name,
 )
-from formation.client.trees.staging import Staging, is_importing
+from formation.client.trees.staging import Staging, check_not_importing, is_importing
 from formation.client.trees.undo import decode_undo, previous_name, replaced_name, undo_name, undo_of
 from formation.core.errors import ConflictError, UsageError
 from formation.core.units import format_names
@@ -170,7 +170,7 @@ class GuestTree:
         if local.unreadable:
             raise denied_error(local.path_of(min(local.unreadable)))
         with open_channel(self._connect, Meter(on_progress, "comparing"), may_write=True) as channel:
-            _check_not_importing(channel)
+            check_not_importing(channel)
             record = read_record(channel, self._subpath)
             guest = record.recognise(self._list(channel, local, None), is_guest=True)
             if not guest:
@@ -228,7 +228,7 @@ class GuestTree:
 
     def _compare(self, channel: Channel, local: LocalTree, prefer: Prefer | None) -> _Comparison | None:
         """Return None if there is nothing to do."""
-        _check_not_importing(channel)
+        check_not_importing(channel)
         is_first = stat_path(channel, self._subpath) is None
         if not is_first and (not local.exists or read_stamp(channel, self._subpath) == local.digest):
             return None
@@ -321,13 +321,6 @@ class GuestTree:
                 entries[path] = replace(entry, digest=guest[path].digest)
         data = encode_record(record.after(entries, guest, identity=local.identity))
         Staging(channel, self._subpath).commit(files={record_name(self._subpath): data, stamp_name(self._subpath): b""})
-
-
-def _check_not_importing(channel: Channel) -> None:
-    if is_importing(channel):
-        raise ConflictError(
-            "an import into the volume is incomplete", hint="run `formation volume import` again, or end it with --abort"
-        )
 
 
 def _side(prefer: Prefer | None, *, source: Prefer) -> Side | None:

@@ -13,12 +13,22 @@ from functools import cached_property
 from pathlib import Path
 
 from formation.client.trees.databases import find_databases
-from formation.client.trees.entries import ENTRY_COUNT_MAX, ROOT, Entry, Tree, all_shown, ancestors, encode_path, join, shown
+from formation.client.trees.entries import (
+    ENTRY_COUNT_MAX,
+    ROOT,
+    TIME_MAX_NS,
+    Entry,
+    Tree,
+    all_shown,
+    ancestors,
+    encode_path,
+    join,
+    shown,
+)
 from formation.client.trees.progress import Meter, OnProgress
 from formation.client.trees.wire import BLOCK_SIZE_BYTES, add_block
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UsageError
 
-_TIME_MAX_NS = 2**63 - 1
 _ZEROS = bytes(BLOCK_SIZE_BYTES)
 
 
@@ -227,7 +237,7 @@ def _children(directory: bytes, meter: Meter) -> Iterator[tuple[bytes, Entry]]:
 def _entry_of(status: os.stat_result, target: bytes = b"") -> Entry:
     is_file = stat.S_ISREG(status.st_mode)
     inode = hash((status.st_dev, status.st_ino)) % 2**63 or 1 if is_file and status.st_nlink > 1 else 0
-    time_ns = max(-_TIME_MAX_NS, min(status.st_mtime_ns, _TIME_MAX_NS))
+    time_ns = max(-TIME_MAX_NS, min(status.st_mtime_ns, TIME_MAX_NS))
     return Entry(status.st_mode, status.st_uid, status.st_gid, status.st_size * is_file, time_ns, target, inode)
 
 

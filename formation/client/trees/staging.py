@@ -39,7 +39,7 @@ from formation.client.trees.entries import (
 )
 from formation.client.trees.reading import STATE_DIRECTORY, Blocks, list_tree, read_bytes, stat_path
 from formation.client.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Op, add_block, encode
-from formation.core.errors import UsageError
+from formation.core.errors import ConflictError, UsageError
 
 _WORK = join(STATE_DIRECTORY, b"work")
 _NEW, _OLD, _LOG, _IMPORTING = (join(_WORK, name) for name in (b"new", b"old", b"log", b"importing"))
@@ -70,6 +70,19 @@ def is_importing(channel: Channel) -> bool:
     return stat_path(channel, _IMPORTING) is not None
 
 
+def check_not_importing(channel: Channel) -> None:
+    """Raise `ConflictError` if an import has begun and not finished."""
+    if is_importing(channel):
+        raise ConflictError(
+            "an import into the volume is incomplete", hint="run `formation volume import` again, or end it with --abort"
+        )
+
+
+def read_import_note(channel: Channel) -> bytes:
+    """Return what an incomplete import has noted."""
+    return read_bytes(channel, _IMPORTING, BLOCK_SIZE_BYTES)
+
+
 def discard_work(channel: Channel) -> None:
     """Remove what an interrupted transfer has left."""
     for message in (encode(Op.REMOVE, _WORK), encode(Op.COMMIT), encode(Op.SYNC)):
@@ -80,7 +93,7 @@ def discard_work(channel: Channel) -> None:
 class Staging:
     """One transaction on the tree at `subpath`. Add a directory before its content, and then commit."""
 
-    def __init__(self, channel: Channel, subpath: bytes, *, is_import: bool = False) -> None:
+    def __init__(self, channel: Channel, subpath: bytes, *, import_note: bytes | None = None) -> None:
         self._channel, self._subpath = channel, subpath
         self.added: dict[bytes, Entry] = {}
         """With the digests of the files."""
@@ -90,8 +103,8 @@ class Staging:
         self._unlogged: dict[bytes, _Arrived] = {}
         self._unlogged_bytes, self._checkpoint_s = 0, time.monotonic()
         self._make_directories([STATE_DIRECTORY, _WORK], _PRIVATE)
-        if is_import:
-            self._write_file(_IMPORTING, ())
+        if import_note is not None:
+            self._write_file(_IMPORTING, [import_note])
             self._send(Op.SYNC)
             channel.wait()
 

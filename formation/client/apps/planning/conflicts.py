@@ -68,7 +68,7 @@ def _volumes(service: ServiceRelease, target: Target, observed: Observed) -> Ite
             continue
         user = observed.vm_by_id(volume.vm_id)
         is_in_app = user is not None and user in observed.members()
-        if name in target.volumes and not (is_in_app or name in own or volume.is_recreated):
+        if name in target.volumes and not (is_in_app or name in own or volume.is_recreated or volume.is_imported):
             yield Problem(
                 f"the volume {name} exists, and this app did not create it",
                 f"to use its data, declare it with external: true and name: {name}; otherwise {_RENAME}",

@@ -121,6 +121,8 @@ class ObservedVolume:
     used_mib: int = 0
     written_ms: int = 0
     is_growing: bool = False
+    is_imported: bool = False
+    """Whether the last thing written to it was an import, while it was detached."""
 
     @property
     def is_recreated(self) -> bool:

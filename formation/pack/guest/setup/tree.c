@@ -147,6 +147,15 @@ static int lock_volume(void) {
     return root;
 }
 
+/* Outside a guest, any directory will do. */
+static bool is_volume(const char *root) {
+    struct stat own, parent;
+    int fd = open(root, O_PATH | O_CLOEXEC);
+    bool is_mounted = !fstat(fd, &own) && !fstatat(fd, "..", &parent, 0) && own.st_dev != parent.st_dev;
+    close(fd);
+    return is_mounted || access(AGENT, F_OK);
+}
+
 int serve_tree(const char *root, bool may_write) {
     static struct message request;
     static char input[BUFFER_SIZE], output[BUFFER_SIZE], opened[PATH_MAX];
@@ -154,6 +163,7 @@ int serve_tree(const char *root, bool may_write) {
     setvbuf(stdout, output, _IOFBF, sizeof output);
     fcntl(0, F_SETPIPE_SZ, BUFFER_SIZE);
     umask(0);
+    if (!is_volume(root)) errno = ENOMEDIUM, fail(root);
     if (chdir(root)) fail(root);
     isolate();
     if (may_write) lock_volume();

@@ -46,6 +46,7 @@ enum {
 };
 
 #define LIST "/run/formation/formation/vm/volumes"
+#define MAINTENANCE "/run/formation/formation/vm/maintenance"
 /* A new volume is filled here, before it covers the directory that it is filled from. */
 #define STAGING "/run/formation/formation/staging"
 /* That directory without the mounts inside it, so that no private file is copied to a disk. */
@@ -110,9 +111,13 @@ static int add(const char *name, const char *path, const char *mode) {
     if (is_mounted(device, path)) return 0;
     make_directories(path);
     if (hides_runtime(path)) return refuse(name, "its path is a link to a directory of the guest's system");
-    if (!strcmp(mode, "ro"))
-        return mount(device, path, "ext4", MS_NOATIME | MS_NODEV | MS_RDONLY, NULL) ? refuse(name, strerror(errno)) : 0;
-    const char *failure = mount_writable(device, path);
+    const char *failure = NULL;
+    if (strcmp(mode, "ro")) failure = mount_writable(device, path);
+    else if (mount(device, path, "ext4", MS_NOATIME | MS_NODEV | MS_RDONLY, NULL)) failure = strerror(errno);
+    if (!failure && is_tree_unfinished(path) && access(MAINTENANCE, F_OK)) {
+        umount2(path, MNT_DETACH);
+        failure = "an import is incomplete; run `formation volume import` again, or with --abort";
+    }
     return failure ? refuse(name, failure) : 0;
 }
 

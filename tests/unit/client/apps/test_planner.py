@@ -172,6 +172,12 @@ def test_what_belongs_to_something_else_is_a_problem():
     assert not plan_removal(world.observed).steps
 
 
+def test_a_volume_that_an_import_has_filled_is_taken():
+    world = World()
+    world.volumes["data"] = ObservedVolume(size_gib=1, is_imported=True)
+    assert not world.plan(service("db", volumes=DATA)).problems
+
+
 def test_a_shorter_retention_is_a_loss_except_on_the_way_back():
     world = World(service("db", volumes=DATA))
     world.up(target(service("db", volumes=DATA, copies=CopyPolicy(daily=30))))

@@ -44,7 +44,7 @@ class PipeSession:
 class Volume:
     def __init__(self, root: Path, subpath: str = "files") -> None:
         root.mkdir(exist_ok=True)
-        self.root, self.content = root, root / subpath
+        self.root, self.content, self.subpath = root, root / subpath, subpath.encode()
         self.sent_bytes, self.cut_after_bytes = 0, None
         self.tree = GuestTree(None, None, "", str(root), subpath, connect=self.connect)
 

@@ -1,0 +1,1 @@
+"""Imports files into a volume and exports them, whatever VM has it."""
