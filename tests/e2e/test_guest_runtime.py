@@ -38,6 +38,10 @@ echo "ok dev-stderr" 1<>/dev/stderr
 check dev-shm touch /dev/shm/file
 check run touch /run/app/pid /run/pid
 check open-files test "$(ulimit -n)" = 1048576
+check processes test "$(ulimit -u)" = unlimited
+check marker test -f /.dockerenv -a -r /sys/fs/cgroup/cpu.max
+check mtab grep -q " /data " /etc/mtab
+check cgroup test "$(cat /proc/self/cgroup /sys/fs/cgroup/memory.max | xargs)" = "0::/ max"
 check volume test "$(stat -c '%u %a' /data /data/seed | xargs) $(ls -A /data | xargs)" = "700 750 700 644 seed"
 check hosts grep -q "192.0.2.9 db" /etc/hosts
 check hidden-options test -z "$(env | grep ^FORMATION_)"
@@ -138,6 +142,7 @@ def test_a_container_image_gets_a_container_like_environment(formation: Commands
     formation("vm", "create", "contract", "app", *flags, *variables, "--", "given")
 
     log = log_of(formation, "app").decode()
+    assert "not fully configured" not in log
     assert set(re.findall(r"^ok (\S+)$", log, re.MULTILINE)) == CONTAINER_CHECKS, log
     for environment in (("cat", "/proc/1/environ"), ("busybox", "env", "-0")):
         assert "a.b=two\nlines" in formation("vm", "exec", "app", "--", *environment).stdout.split("\0")

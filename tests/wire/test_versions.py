@@ -19,7 +19,7 @@ from formation.core.spec import VmSpec, definition_of
 
 FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "425238158810c85a"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
-LATER_FIELDS = ("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount")
+LATER_FIELDS = ("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount", "ulimits")
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 
 
@@ -54,6 +54,11 @@ def test_a_later_guest_option_needs_its_release() -> None:
         each = msgspec.structs.replace(spec, guest=GuestOptions(hostname="web", bound=bound))
         for event in (request_like(each), VmRedefined(definition=definition_of(each))):
             assert (event.needed_release, b"bound" in event_body(event)) == (release, release == "0.3.0")
+
+
+def test_ulimits_need_their_release() -> None:
+    spec = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="", vcpus=1, memory_mib=256, disk_gib=1)
+    assert request_like(msgspec.structs.replace(spec, guest=GuestOptions(ulimits=(("core", 0, 0),)))).needed_release == "0.3.0"
 
 
 def test_digest_detects_an_added_field_with_a_default() -> None:

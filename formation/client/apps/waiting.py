@@ -15,11 +15,11 @@ from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
 from formation.client.vms.updates import reverted_log
 from formation.core.errors import FormationError
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
 
-# An emulated guest boots in under a minute. The rest is for fetching its image.
+# An emulated guest boots in under a minute. The time starts again while an image keeps arriving.
 START_TIMEOUT_S = 300.0
 # A migration of a large database takes longer than any start.
 JOB_TIMEOUT_S = 3600.0
@@ -60,10 +60,18 @@ class Waiter:
         """The VMs whose revert would be that of this deployment's definition."""
         self._starting_s = 0.0
         """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
+        self._fetched_s = -math.inf
+        """When more of an image was last seen to have arrived. Other VMs may depend on the one that fetches it."""
 
     def poll(self) -> None:
         """Read the VMs again."""
-        self.vms = self._session.vms()
+        before, self.vms = {vm.record.status.reason for vm in self.vms.values()}, self._session.vms()
+        if any(map(reports_fetching, {vm.record.status.reason for vm in self.vms.values()} - before)):
+            self._fetched_s = time.monotonic()
+
+    def _waited_s(self, started_s: float) -> float:
+        """Return how much of a wait counts. A timeout that the user gave includes the fetching."""
+        return time.monotonic() - (max(started_s, self._fetched_s) if self._timeout_s is None else started_s)
 
     def timeout_s(self, spec: VmSpec) -> float:
         """Return how long a VM may take to become healthy, or a job to finish."""
@@ -127,7 +135,7 @@ class Waiter:
             if is_failing and not (is_patient or vm.is_on_trial) and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
                 raise self.failure(vm, f"does not stay up: {vm.reason}")
             # The node ends a trial by itself, and its verdict says more than a timeout.
-            if now_s - started_s > limit_s + VERDICT_WAIT_S * vm.is_on_trial:
+            if self._waited_s(started_s) > limit_s + VERDICT_WAIT_S * vm.is_on_trial:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             yield f"{spec.name} ({_state_of(vm)})"
@@ -145,7 +153,7 @@ class Waiter:
                 break
             if failed and len(vms) - len(failed) < count:
                 raise self.failure(failed[0], f"failed: {failed[0].reason}")
-            if time.monotonic() - started_s > self.timeout_s(spec):
+            if self._waited_s(started_s) > self.timeout_s(spec):
                 late = next((vm for vm in vms if vm not in running), None) or self._checked(spec)
                 raise self.failure(late, f"is not ready in time: {_state_of(late)}", is_late=True)
             yield f"{count} replicas of {target_of(spec)} ({len(running)} run)"

@@ -79,7 +79,7 @@ ROWS = (
         ("cap_drop security_opt userns_mode uts cgroup isolation device_cgroup_rules", HARMLESS, "the VM is the sandbox"),
         ("blkio_config cgroup_parent cpu_percent cpu_shares cpu_rt_period cpu_rt_runtime cpuset", HARMLESS, _MANAGED),
         ("mem_swappiness memswap_limit oom_kill_disable oom_score_adj pids_limit storage_opt", HARMLESS, _MANAGED),
-        ("ulimits", HARMLESS, "a service may open 1,048,576 files"),
+        ("ulimits", FULL, "`nofile` is at most 1,048,576"),
         ("mac_address dns_opt pull_refresh_after", HARMLESS, ""),
         ("privileged", IGNORED, "the service is root only in its own VM, and sees no device of the host"),
         (

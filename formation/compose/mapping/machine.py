@@ -106,6 +106,8 @@ def map_guest(draft: Draft) -> None:
         "is_root_read_only": value("read_only", default=False),
         "has_init": value("init", default=False),
     }
+    if limits := value("ulimits", default={}):
+        draft.guest["ulimits"] = tuple((name, each["soft"], each["hard"]) for name, each in sorted(limits.items()))
 
 
 def map_placement(draft: Draft) -> None:

@@ -11,7 +11,12 @@ from formation.core.model.workload.sizing import SIZING_SINCE
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
 # Each field that version 0.3.0 has added, with an older one that identifies its record among the keys that users choose.
-_LATER_FIELDS = {"sizing": "memory_mib", "bound": "service_restart", "bind_mounts": "may_start_first"}
+_LATER_FIELDS = {
+    "sizing": "memory_mib",
+    "bound": "service_restart",
+    "ulimits": "service_restart",
+    "bind_mounts": "may_start_first",
+}
 
 
 def is_older_client(version: str) -> bool:

@@ -26,7 +26,7 @@ AGENT_SOURCES = (
     *("net/nfs.h", "net/nfs_modules.c", "net/nfs_client.c", "net/nfs_server.c", "net/interfaces.c"),
     *("setup/tree.h", "setup/tree.c", "setup/tree_change.c", "setup/sha256.c"),
     *("net/backlog.c", "net/bpf.h", "net/handshake.c", "setup/bound.c"),
-    *("setup/one_off.c", "setup/one_off_root.c"),
+    *("setup/one_off.c", "setup/one_off_root.c", "setup/container.c"),
 )
 # The output does not depend on the build directory or the time.
 _FLAGS = ("-std=gnu11", "-Os", "-static", "-s")

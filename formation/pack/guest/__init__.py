@@ -8,6 +8,7 @@
 | `setup/cache.c` | `agent cache`: gives unused page cache back to the host; see also `memory` |
 | `setup/template.c` | `agent template`: waits to be saved as a template; gives a clone its randomness and configuration |
 | `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
+| `setup/container.c` | resource limits; /.dockerenv and /sys/fs/cgroup if the file `/formation/image/container` exists |
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |
 | `setup/bound.c` | finds or creates the part of a volume that `agent copied` mounts at another path |
@@ -46,7 +47,7 @@ unpacks later:
 | `/formation/vm/{cpu_max,trims_cache}` | per VM | the service's CPU quota, as for a cgroup; whether `agent cache` runs |
 | `/formation/vm/{job,service_restart}` | per VM | a job's timeout in seconds, or 0; `on-failure` or `never` |
 | `/run/secrets/NAME`, `/formation/vm/secret_env` | per VM | secrets, as files of the service's user and as variables |
-| `/formation/vm/{hosts,groups,options,files,relay}`, `/formation/private/N` | per VM | see `options` |
+| `/formation/vm/{hosts,groups,limits,options,files,relay}`, `/formation/private/N` | per VM | see `options` |
 | `/run/systemd`, `/formation/vm/seed` | per VM | for an image with its own init; see `own_init` |
 
 Each file holds one value or a list of NUL-terminated strings. No shell evaluates them, so nothing needs quoting.
@@ -90,7 +91,7 @@ from formation.pack.fs.cpio import CpioEntry, directory, regular_file, with_pare
 from formation.pack.guest import own_init
 from formation.pack.guest.options import apply_options, file_entries, option_values
 from formation.pack.manifest import BUSYBOX, ImageConfig, ImageManifest
-from formation.pack.service_options import apply_process
+from formation.pack.service_options import apply_process, options_of
 
 AGENT_PROGRAM = "/run/formation/formation/agent"
 """The agent's path in a guest. The host also runs it, as `agent volumes`."""
@@ -216,6 +217,9 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
         values |= {"vm/maintenance": encode_list(effective.entrypoint), "vm/expose": b""}
         effective = msgspec.structs.replace(effective, entrypoint=())
     values = _image_values(effective, layer_count=len(image.layers)) | values
+    # systemd would take /.dockerenv to mean that it does not own the machine.
+    if options_of(image.config).is_pid_1 and "image/own_init" not in values:
+        values["image/container"] = b""
     values |= option_values(options, mounts=[path for _, path, _ in (*config.volumes, *config.shares)], files=config.files)
     entries = [regular_file(f"formation/{name}", data, 0o600) for name, data in values.items()]
     entries += file_entries(config.files) + copied_entries

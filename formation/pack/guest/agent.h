@@ -111,6 +111,19 @@ struct reaper_report {
  * reaper between the two, and the pipe `reports` gets a report when the child begins and when it ends. */
 pid_t fork_beside_service(int reports);
 
+/* ---- setup/container.c */
+
+/* The cgroup of the service, below `home`. */
+#define SERVICE_CGROUP "cgroup/service"
+
+/* Give a container image /.dockerenv, and the service's cgroup at /sys/fs/cgroup. */
+void prepare_container(void);
+/* Mount the cgroups below `home`, and create the service's. Idempotent. */
+void mount_cgroups(void);
+bool enter_service_cgroup(void);
+/* Give this process the default resource limits, and those in `vm/limits`. Call it before dropping privileges. */
+void apply_limits(void);
+
 /* ---- setup/files.c */
 
 /* Mount the private files that are below `directory`. Returns 0, or prints the reason and returns 1. */

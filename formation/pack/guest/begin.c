@@ -169,6 +169,8 @@ void begin_program(char *data, size_t size) {
     char *own_folder = prepare(&who);
     /* Opening /dev/stdout checks the owner of the pipe or terminal behind it. */
     for (int fd = 0; fd < 3; fd++) fchown(fd, who.id, -1);
+    /* The host's own programs must work whatever limits the service has. */
+    if (strncmp(arguments[0], RUNTIME "/", strlen(RUNTIME "/"))) apply_limits();
     become(&who);
     for (; item < end; item += strlen(item) + 1) set_variable(item);
     if (*folder && chdir(folder)) fail(126, "cannot enter", folder);
@@ -216,6 +218,7 @@ int begin_service(void) {
     give_secrets(&who);
     own_private_files(who.id, who.groups[0]);
     if (folder) make_directories(folder);
+    apply_limits();
     become(&who);
     if (!count || !folder || chdir(folder)) fail(126, "cannot enter", folder ? folder : "nothing");
     environ = environment;

@@ -7,6 +7,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
@@ -14,8 +15,10 @@
 #include "agent.h"
 
 enum {
-    /* The largest file has the VM's variables; see formation/core/model/workload/private.py. */
-    FILE_SIZE_MAX = 256 * 1024,
+    /* The largest file has the image's variables; see formation/pack/manifest.py. */
+    FILE_SIZE_MAX = 2 * 1024 * 1024,
+    /* The kernel's files do not report their size. */
+    BUFFER_SIZE_MIN = 256 * 1024,
     /* Below PIPE_BUF, so that the messages of two processes never mix. */
     MESSAGE_SIZE_MAX = 256,
 };
@@ -33,9 +36,11 @@ char *read_file(const char *directory, const char *name, size_t *size) {
     snprintf(path, sizeof path, "%s%s", directory, name);
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0) return NULL;
-    char *data = malloc(FILE_SIZE_MAX + 1);
+    struct stat status;
+    size_t capacity = fstat(fd, &status) ? BUFFER_SIZE_MIN : MIN(MAX(status.st_size, BUFFER_SIZE_MIN), FILE_SIZE_MAX);
+    char *data = malloc(capacity + 1);
     *size = 0;
-    for (ssize_t got; data && *size < FILE_SIZE_MAX && (got = read(fd, data + *size, FILE_SIZE_MAX - *size)) > 0;) *size += got;
+    for (ssize_t got; data && *size < capacity && (got = read(fd, data + *size, capacity - *size)) > 0;) *size += got;
     close(fd);
     if (data) data[*size] = 0;
     return data;

@@ -5,6 +5,7 @@
 | `vm/hostname` | replaces the VM's name | `init` |
 | `vm/hosts` | further lines for /etc/hosts | `setup/prepare.c` |
 | `vm/groups` | supplementary groups | `begin.c` |
+| `vm/limits` | lines: a resource's number, and its soft and hard limit | `setup/container.c` |
 | `vm/options` | for each step: its stage, its kind and two arguments | `setup/options.c` |
 | `vm/files` | for each private file: its path, uid and gid; an empty id is the service's | `setup/files.c` |
 | `private/N` | the content of file number N | `setup/files.c` |
@@ -17,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from formation.core.model.guest_path import is_at_or_below
-from formation.core.model.workload.guest import GuestOptions, check_guest_options
+from formation.core.model.workload.guest import ULIMIT_NAMES, GuestOptions, check_guest_options
 from formation.core.model.workload.private import PrivateFile
 from formation.pack.fs.cpio import CpioEntry, regular_file
 from formation.pack.manifest import ImageConfig
@@ -48,6 +49,7 @@ def option_values(options: GuestOptions, *, mounts: Sequence[str], files: Sequen
         "vm/hostname": options.hostname and f"{options.hostname}\n",
         "vm/hosts": _join(f"{address}\t{name}" for name, address in options.extra_hosts),
         "vm/groups": _join(options.groups),
+        "vm/limits": "".join(f"{ULIMIT_NAMES.index(name)} {soft} {hard}\n" for name, soft, hard in options.ulimits or ()),
         "vm/options": _join(text for step in steps for text in step),
         "vm/files": _join(text for file in files for text in (file.path, _id_text(file.uid), _id_text(file.gid))),
     }

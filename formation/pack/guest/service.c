@@ -31,8 +31,6 @@ enum {
     SYS_CLOSE_RANGE = 436,
 };
 
-#define CGROUP "cgroup/service"
-
 static const char *const INIT_PROGRAMS[] = {
     "init", "tini", "tini-static", "dumb-init", "catatonit", "docker-init", "s6-svscan", "my_init", "runit", "runit-init",
 };
@@ -60,12 +58,10 @@ static void prepare_once(void) {
     if (is_prepared) return;
     is_prepared = true;
     is_pid_1 = needs_pid_1(read_file(home, "/image/entrypoint", &(size_t){0}));
-    /* Not in /sys/fs/cgroup, which stays free for a service that manages cgroups itself. */
-    mkdir(in_home("cgroup"), 0700);
-    mount("cgroup2", in_home("cgroup"), "cgroup2", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
-    mkdir(in_home(CGROUP), 0755);
+    mount_cgroups();
     const char *cpu_max = read_file(home, "/vm/cpu_max", &(size_t){0});
-    if (cpu_max && !(write_text(in_home("cgroup/cgroup.subtree_control"), "+cpu") && write_text(in_home(CGROUP "/cpu.max"), cpu_max)))
+    if (cpu_max
+        && !(write_text(in_home("cgroup/cgroup.subtree_control"), "+cpu") && write_text(in_home(SERVICE_CGROUP "/cpu.max"), cpu_max)))
         report("note the service runs without its CPU limit: %s", strerror(errno));
     /* A volume that is added later must appear in the service's mount namespace too. */
     if (is_pid_1) mount(NULL, "/", NULL, MS_REC | MS_SHARED, NULL);
@@ -95,7 +91,7 @@ pid_t start_service(int output) {
     dup2(open("/dev/null", O_RDWR | O_CLOEXEC), 0);
     dup2(output, 1);
     dup2(output, 2);
-    if (write_text(in_home(CGROUP "/cgroup.procs"), "0") && (!is_pid_1 || enter_namespaces())) _exit(begin_service());
+    if (enter_service_cgroup() && (!is_pid_1 || enter_namespaces())) _exit(begin_service());
     dprintf(2, "formation: cannot isolate the service: %s\n", strerror(errno));
     _exit(126);
 }
@@ -123,12 +119,12 @@ void signal_service(pid_t service, int number) { kill(service, is_pid_1 && would
 
 void kill_service(void) {
     unlink(in_home("namespaces"));
-    write_text(in_home(CGROUP "/cgroup.kill"), "1");
+    write_text(in_home(SERVICE_CGROUP "/cgroup.kill"), "1");
     int64_t until_ms = now_ms() + KILL_TIMEOUT_MS;
-    while (read_field(in_home(CGROUP "/cgroup.events"), "populated ", 10) && now_ms() < until_ms) usleep(POLL_US);
+    while (read_field(in_home(SERVICE_CGROUP "/cgroup.events"), "populated ", 10) && now_ms() < until_ms) usleep(POLL_US);
 }
 
-int64_t service_cpu_us(void) { return read_field(in_home(CGROUP "/cpu.stat"), "usage_usec ", 10); }
+int64_t service_cpu_us(void) { return read_field(in_home(SERVICE_CGROUP "/cpu.stat"), "usage_usec ", 10); }
 
 /* Return in a child, and stay behind to adopt its orphans until all have ended.
  *

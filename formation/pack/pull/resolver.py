@@ -97,6 +97,8 @@ class Resolver:
         self._p2p, self._store, self._images, self._collector = p2p, store, images, collector
         self._cache_dir, self._line, self._hold, self._forget = cache_dir, line, hold, forget
         self._locks: dict[Digest, trio.Lock] = {}
+        self._watchers: list[tuple[Digest, Callable[[PullProgress], None]]] = []
+        """One for each call of `resolve`. A caller that waits for another's pull gets the progress of that one."""
         self.pulled_bytes = 0
         """Bytes received since startup."""
 
@@ -104,8 +106,12 @@ class Resolver:
         self, digest: Digest, *, holders: Sequence[NodeId], progress: Callable[[PullProgress], None]
     ) -> LocalImage:
         """See `PackService.resolve_image`."""
-        async with self.lock_digest(digest):
-            return await self._resolve(digest, holders, progress)
+        self._watchers.append((digest, progress))
+        try:
+            async with self.lock_digest(digest):
+                return await self._resolve(digest, holders)
+        finally:
+            self._watchers.remove((digest, progress))
 
     async def verify(self, digest: Digest, *, holders: Sequence[NodeId] | None) -> VerifyResult:
         """See `PackService.verify_image`. The image must be local."""
@@ -140,13 +146,15 @@ class Resolver:
             if not lock.locked() and not lock.statistics().tasks_waiting:
                 self._locks.pop(digest, None)
 
-    async def _resolve(self, digest: Digest, holders: Sequence[NodeId], progress: Callable[[PullProgress], None]) -> LocalImage:
+    async def _resolve(self, digest: Digest, holders: Sequence[NodeId]) -> LocalImage:
         total_bytes = done_bytes = 0
 
         def on_bytes(count: int) -> None:
             nonlocal done_bytes
             done_bytes += count
-            progress(PullProgress(done_bytes=done_bytes, total_bytes=max(total_bytes, done_bytes)))
+            for watched, progress in self._watchers:
+                if watched == digest:
+                    progress(PullProgress(done_bytes=done_bytes, total_bytes=max(total_bytes, done_bytes)))
 
         async def find_holders() -> tuple[NodeId, ...]:
             return await self._p2p.find_providers(image_key(digest), count_max=HOLDER_COUNT_MAX)

@@ -22,6 +22,7 @@ from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.units import MIB
 from formation.pack.guest.own_init import has_own_init
+from formation.pack.pull.resolver import PullProgress
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
@@ -45,8 +46,10 @@ from formation.vmm.runtime_state import Setback
 
 log = structlog.get_logger(__name__)
 
-# 100 MB at 2 Mbit/s. A retry resumes from what was already pulled.
+# Without progress; verifying a large blob reports none. A retry resumes from what was already pulled.
 FETCH_DEADLINE_S = 600.0
+# Every status is replicated to all nodes. A client keeps waiting while these change.
+FETCH_REPORT_INTERVAL_S = 30.0
 
 
 class InvalidRequestError(FormationError):
@@ -98,7 +101,7 @@ class Provisioner:
         """Get the image, secrets and memory of a new definition. If that fails in a trial, the old guest keeps running."""
         runtime, spec = self._observer.runtime(record.vm_id), record.spec
         try:
-            await self.resolve_image(record)
+            await self.resolve_image(record, is_shown=True)
             if spec.secrets:
                 await self._find_secrets(record)
             previous = spec.previous if spec.trial is not None else None
@@ -114,27 +117,39 @@ class Provisioner:
                 raise
         runtime.provisions.prepared = boot_digest(spec)
 
-    async def resolve_image(self, record: VmRecord) -> Image:
-        """Return the VM's image, pulling it if necessary."""
+    async def resolve_image(self, record: VmRecord, *, is_shown: bool = False) -> Image:
+        """Return the VM's image, pulling it if necessary. With `is_shown`, the VM's status has the progress of a long pull."""
         known = self._state.view.image(record.spec.image)
         holders = [NodeId(node_id) for node_id in (known.holders if known is not None else ()) if node_id != self._node_id]
         image: Image | None = None
-        with trio.move_on_after(FETCH_DEADLINE_S):
-            image = await self._pack.resolve_image(
-                Digest(record.spec.image),
-                holders=holders,
-                progress=lambda progress: log.debug("vm.fetching", vm_id=record.vm_id, progress=str(progress)),
-            )
+        patience = trio.move_on_after(FETCH_DEADLINE_S)
+        started_s = reported_s = trio.current_time()
+
+        def on_progress(progress: PullProgress) -> None:
+            nonlocal reported_s
+            patience.deadline = trio.current_time() + FETCH_DEADLINE_S
+            if is_shown and trio.current_time() - reported_s >= FETCH_REPORT_INTERVAL_S:
+                reported_s = trio.current_time()
+                with suppress(ReportError):
+                    self._reporter.report_fetching(record, f"{progress.done_bytes // MIB} of {progress.total_bytes // MIB} MiB")
+
+        try:
+            with patience:
+                image = await self._pack.resolve_image(Digest(record.spec.image), holders=holders, progress=on_progress)
+        finally:
+            if reported_s > started_s and self._observer.runtime(record.vm_id).vm is not None:
+                with suppress(ReportError):
+                    self._reporter.report_fetching(record, "")
         if image is None:
             raise _StepTimeoutError(
-                f"could not fetch the image within {FETCH_DEADLINE_S:.0f} s",
+                f"could not fetch the image: no progress for {FETCH_DEADLINE_S:.0f} s",
                 hint="check that a node with the image is reachable",
             )
         return image
 
     async def fetch(self, record: VmRecord) -> None:
         """Fetch the VM's image."""
-        image = await self.resolve_image(record)
+        image = await self.resolve_image(record, is_shown=True)
         event = ImageReady(
             **status_fields(record),
             digest=record.spec.image,

@@ -26,7 +26,7 @@ from formation.core.event import (
     VmStopping,
 )
 from formation.core.ids import NodeId
-from formation.core.model.workload.reasons import LAPSED_REASON
+from formation.core.model.workload.reasons import FETCHING, LAPSED_REASON, reports_fetching
 from formation.core.spec import Desired, Resources, VmPhase, VmRecord
 from formation.net.service import NetService
 from formation.state.change_feed import Level
@@ -94,6 +94,20 @@ class StatusReporter:
         status = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         kept = {name: getattr(status, name) for name in ("generation", "reason", "revision", "rest", "snapshots", "unkept")}
         self.report_nowait(VmFitted(**kept, trace_id=record.trace_id, has=has), record.vm_id)
+
+    def report_fetching(self, record: VmRecord, progress: str) -> None:
+        """Show how far a VM's image has arrived, or with no progress stop showing it. Raises `ReportError`."""
+        status = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        text = progress and FETCHING + progress
+        if self._observer.runtime(record.vm_id).vm is None:
+            self.report_nowait(VmScheduled(**status_fields(record), node_id=self._node_id, reason=text), record.vm_id)
+        elif status.phase in (VmPhase.RUNNING, VmPhase.BOOTING):
+            # The guest of the previous definition still runs, and keeps its status.
+            parts = (*(part for part in status.reason.split("; ") if not reports_fetching(part)), text)
+            kept = {name: getattr(status, name) for name in ("generation", "address", "ports")}
+            kept |= {"trace_id": record.trace_id, "reason": "; ".join(filter(None, parts))}
+            is_up = status.phase is VmPhase.RUNNING
+            self.report_nowait(VmReady(**kept, boot_ms=status.boot_ms or 0) if is_up else NetLeased(**kept), record.vm_id)
 
     def report_local_ports(self, record: VmRecord) -> None:
         """Report the VM's ports on the loopback address, if they have changed. Raises `ReportError`."""

@@ -64,7 +64,7 @@ OFFER_COUNT_MAX = 64
 CHANNEL_COUNT_MAX = 32
 # The first frame is sent as soon as a stream opens.
 FRAME_TIMEOUT_S = 10.0
-# How long the source waits for this node to fetch the image.
+# How long the source waits while the download of the image makes no progress.
 FETCH_S_MAX = 600.0
 # A node whose state lags by more than this is partitioned, and should not receive a VM.
 VIEW_WAIT_S = 5.0
@@ -363,12 +363,16 @@ class MigrationTarget:
         await self._ledger.add(vm_id, held)
         known = self._state.view.image(record.spec.image)
         holders = [NodeId(node_id) for node_id in (known.holders if known is not None else ()) if node_id != self._node_id]
+
+        def on_progress(_: object) -> None:
+            patience.deadline = trio.current_time() + FETCH_S_MAX
+
         try:
-            with trio.fail_after(FETCH_S_MAX):
-                image = await self._pack.resolve_image(Digest(record.spec.image), holders=holders, progress=lambda _: None)
+            with trio.fail_after(FETCH_S_MAX) as patience:
+                image = await self._pack.resolve_image(Digest(record.spec.image), holders=holders, progress=on_progress)
         except trio.TooSlowError as exc:
             raise UnavailableError(
-                f"the target node could not fetch the image within {FETCH_S_MAX:.0f} s", hint="try again"
+                f"the target node could not fetch the image: no progress for {FETCH_S_MAX:.0f} s", hint="try again"
             ) from exc
         nic = await self._net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports)
         ceiling = ceiling_of(record.spec, record.owner, self._state.view.sharing(self._node_id).policy, offer=None)

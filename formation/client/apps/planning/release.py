@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -18,8 +19,9 @@ from formation.core.errors import UsageError
 from formation.core.event import VmRequested, VmSubmitted
 from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, HealthCheck
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.guest import CopiedMount, GuestOptions
-from formation.core.spec import VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
+from formation.core.spec import PUBLISH_COUNT_MAX, VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
 from formation.core.units import GIB
 
 if TYPE_CHECKING:
@@ -58,12 +60,13 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
     if service.publishes_exposed_ports:
         numbers = {(port.guest_port, port.transport) for port in published}
         same = (PortMap(port, kind, port) for port, kind in exposed if (port, kind) not in numbers)  # type: ignore[arg-type]
-        published = (*(replace(port, host_port=port.host_port or port.guest_port) for port in published), *same)
+        room = max(0, PUBLISH_COUNT_MAX - len(published) - len(fields.get("local_ports", ())))
+        published = (*(replace(port, host_port=port.host_port or port.guest_port) for port in published), *islice(same, room))
     added = tuple(_image_volumes(service, image.get("volumes") or (), resolved.mounts))
     fields |= {
         "image_name": service.image or service.name,
         "publish": published,
-        "expose": tuple(sorted({*exposed, *map(tuple, fields.get("expose", ()))})),
+        "expose": tuple(sorted(list(dict.fromkeys((*map(tuple, fields.get("expose", ())), *exposed)))[:PUBLISH_COUNT_MAX])),
         "volumes": (*fields.get("volumes", ()), *added),
         "named_volumes": (*fields.get("named_volumes", ()), *(volume.name for volume in added)),
         "secrets": resolved.secrets,
@@ -127,6 +130,11 @@ def _inherited_health(own: HealthCheck | None, of_image: HealthCheck) -> HealthC
     return replace(of_image, command=own.command, port=0, path="", timeout_s=timeout_s)
 
 
+def _is_in_memory(path: str) -> bool:
+    """Whether a path belongs to the guest's system, as /run and /sys/fs/cgroup do, which images with an init declare."""
+    return path == "/run" or any(is_at_or_below(path, each) for each in ("/dev", "/proc", "/sys", "/run/secrets"))
+
+
 def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Sequence[CopiedMount]) -> Iterator[VolumeSpec]:
     """Yield a volume for each path that the image declares as one, because each release discards the root disk.
 
@@ -141,7 +149,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     covered = [each.path for each in mounts]
     count = len(fields.get("volumes", ()))
     for path in sorted({path.rstrip("/") for path in paths} - {""}):
-        if any(f"{path}/".startswith(f"{other.rstrip('/')}/") for other in covered):
+        if _is_in_memory(path) or any(f"{path}/".startswith(f"{other.rstrip('/')}/") for other in covered):
             continue
         if (count := count + 1) > VOLUME_COUNT_MAX:
             raise UsageError(

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.observed import Observed
 from formation.core.app import ServiceRelease
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.sizing import FIXED, SIZING_SINCE
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.units import format_names
@@ -35,6 +36,10 @@ def with_usable_sizes(
             for name in service.spec.growing_disks
             if name not in written.spec.growing_disks
         ]
+        if observed.nodes_without_sizing and (guest := service.spec.guest) and guest.ulimits:
+            guest = replace(guest, ulimits=UNSET)
+            service = replace(service, spec=replace(service.spec, guest=None if guest == GuestOptions() else guest))
+            notes.append(f"the ulimits of {written.name} do not apply until all nodes run version {SIZING_SINCE}")
         kept = None if has is None else _with_fixed_size(service.spec, has)
         if observed.nodes_without_sizing:
             had_mib = has.memory_mib if has is not None and service.spec.has_memory_ceiling else 0

@@ -23,6 +23,12 @@ BOUND_COUNT_MAX = 64
 # Far above the memory of any VM.
 SIZE_MIB_MAX = 1024 * 1024
 _SIGNAL_MAX = 64
+ULIMIT_NAMES = (
+    *("cpu", "fsize", "data", "stack", "core", "rss", "nproc", "nofile", "memlock", "as"),
+    *("locks", "sigpending", "msgqueue", "nice", "rtprio", "rttime"),
+)
+"""In the order of Linux's numbers for them."""
+_UNLIMITED, _ULIMIT_MAX = -1, 2**63 - 1
 EXPORTS_DIRECTORY = "/.formation-exports"
 """An app's file server exports the volumes that are mounted in this directory, which must be a tmpfs."""
 NFS_VARIABLE = "FORMATION_NFS"
@@ -110,6 +116,8 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     copied: tuple[CopiedMount, ...] = ()
     shared: tuple[SharedMount, ...] = ()
     bound: tuple[BoundMount, ...] | msgspec.UnsetType = msgspec.UNSET
+    ulimits: tuple[tuple[str, int, int], ...] | msgspec.UnsetType = msgspec.UNSET
+    """(name, soft limit, hard limit) for the service and for commands; -1: unlimited."""
 
     @property
     def writes_to_shared(self) -> bool:
@@ -124,7 +132,7 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     @property
     def later_fields(self) -> tuple[object, ...]:
         """The values of the fields that version 0.3.0 has added."""
-        return (self.bound,)
+        return (self.bound, self.ulimits)
 
 
 def check_guest_options(options: GuestOptions) -> None:
@@ -140,6 +148,7 @@ def check_guest_options(options: GuestOptions) -> None:
         ("groups", len(options.groups), GROUP_COUNT_MAX),
         ("copied", len(options.copied), COPIED_COUNT_MAX),
         ("shared", len(options.shared), SHARED_COUNT_MAX),
+        ("ulimits", len(options.ulimits or ()), len(ULIMIT_NAMES)),
         ("bound", len(options.bound or ()), BOUND_COUNT_MAX),
     ):
         if count > count_max:
@@ -164,6 +173,8 @@ def check_guest_options(options: GuestOptions) -> None:
     for bound in options.bound or ():
         check_guest_file(bound.path, what="bound")
         check_guest_file(f"{bound.source}/{bound.subpath}".removesuffix("/"), what="bound")
+    for limit in options.ulimits or ():
+        _check_ulimit(*limit)
     _check_size(options.shm_size_mib, what="shm_size")
     if not 0 <= options.stop_signal <= _SIGNAL_MAX:
         raise UsageError(f"stop_signal: {options.stop_signal} is not a signal", hint=f"give 1 to {_SIGNAL_MAX}")
@@ -185,6 +196,15 @@ def _check_host(name: str, address: str) -> None:
             f"extra_hosts: {address[:80]!r} is not an IP address",
             hint="a guest cannot reach its host; run that service in a VM" if is_gateway else "write one such as 192.0.2.1",
         ) from exc
+
+
+def _check_ulimit(name: str, soft: int, hard: int) -> None:
+    if name not in ULIMIT_NAMES:
+        raise UsageError(f"ulimits: {name[:80]!r} is not a resource", hint=f"use one of {', '.join(sorted(ULIMIT_NAMES))}")
+    if not (_UNLIMITED <= soft <= _ULIMIT_MAX and _UNLIMITED <= hard <= _ULIMIT_MAX):
+        raise UsageError(f"ulimits: {name} is out of range", hint="give a number from 0, or -1 for no limit")
+    if hard != _UNLIMITED and not 0 <= soft <= hard:
+        raise UsageError(f"ulimits: the soft limit of {name} is above its hard limit", hint="lower soft, or raise hard")
 
 
 def _check_shared(mount: SharedMount) -> None:

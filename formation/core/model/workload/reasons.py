@@ -25,6 +25,7 @@ SPARE_REASON = "its service does not need it now"
 EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
 OVER_RESERVATION = "over its reservation: "
+FETCHING = "fetching its image: "
 IN_MAINTENANCE = "in maintenance: the service is not running"
 
 
@@ -110,6 +111,11 @@ def reports_unusable_disk(text: str) -> bool:
 def reports_kill_for_memory(text: str) -> bool:
     """Whether any part of a status reason says that the VM's node has killed something in it to free memory."""
     return OVER_RESERVATION in text
+
+
+def reports_fetching(text: str) -> bool:
+    """Whether any part of a status reason gives the progress of the image's download."""
+    return FETCHING in text
 
 
 def reports_arrival(text: str) -> bool:

@@ -17,7 +17,8 @@ enum { OPERATION = 0, REPLY = 4, LOCAL_IP4 = 28, IS_FULL_SOCKET = 72 };
 /* TCP_RTO_MAX, at the 250 Hz of Debian's kernels. */
 enum { TIMEOUT_JIFFIES = 120 * 250 };
 
-#define CGROUPS "/sys/fs/cgroup"
+/* Any unused directory. /sys/fs/cgroup may be the service's. */
+#define CGROUPS "/sys/fs/bpf"
 
 bool send_syn_ack_once(uint32_t address) {
     const struct instruction program[] = {

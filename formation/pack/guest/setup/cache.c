@@ -10,7 +10,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mount.h>
 #include <sys/param.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -78,8 +77,7 @@ static void reclaim(long pages) {
 }
 
 int trim_cache(void) {
-    mkdir(in_home("cgroup"), 0700);
-    if (access(in_home("cgroup/cgroup.procs"), F_OK)) mount("cgroup2", in_home("cgroup"), "cgroup2", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
+    mount_cgroups();
     if (access(in_home("cgroup/memory.reclaim"), F_OK) || mkfifo(in_home("reclaim"), 0600)) return 1;
     struct pollfd requests = {open(in_home("reclaim"), O_RDWR | O_NONBLOCK | O_CLOEXEC), POLLIN, 0};
     write_text("/proc/self/oom_score_adj", "-1000");

@@ -28,13 +28,15 @@ static const char *const LINKS[][2] = {
     {"/proc/self/fd/0", "/dev/stdin"},
     {"/proc/self/fd/1", "/dev/stdout"},
     {"/proc/self/fd/2", "/dev/stderr"},
+    {"/proc/mounts", "/etc/mtab"},
 };
 
-/* The first two are Docker's. The kernel derives the third from the memory size, far below one process's limit. */
+/* The first two are Docker's. The kernel derives the others from the memory size, far below one process's limits. */
 static const char *const SETTINGS[][2] = {
     {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
     {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
     {"/proc/sys/fs/file-max", "9223372036854775807"},
+    {"/proc/sys/kernel/threads-max", "4194304"},
 };
 
 static const char *first_line(const char *directory, const char *name, const char *fallback) {
@@ -80,6 +82,7 @@ int prepare_root(void) {
     mount("mqueue", "/dev/mqueue", "mqueue", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
     const char *name = first_line(home, "/vm/hostname", "guest");
     write_hosts(first_line(home, "/vm/address", NO_NETWORK_ADDRESS), name, first_line("/etc/", "hostname", name));
+    prepare_container();
     start_resolver();
     return 0;
 }

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.capacity import Candidate, amounts_of, estimate
 from formation.client.apps.planning.sizes import with_usable_sizes
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.sizing import Sizing
 from tests.unit.client.apps.model import World, service
 
@@ -35,6 +36,15 @@ def test_a_recreated_or_resized_service_follows_its_file():
     assert planned(World(service("web", memory_mib=640)), wanted) == (wanted, "")
     assert planned(World(service("web", sizing=Sizing())), wanted) == (wanted, "")
     assert "size 1 vCPU, 512MiB -> CPU and memory as needed" in World(service("web")).plan(wanted).services[0].changes[0]
+
+
+def test_ulimits_wait_while_a_member_is_older():
+    wanted = service("web", guest=GuestOptions(ulimits=(("memlock", -1, -1),)))
+    assert planned(World(), wanted) == (wanted, "")
+    assert planned(World(), wanted, older=("attic",)) == (
+        service("web"),
+        "the ulimits of web do not apply until all nodes run version 0.3.0",
+    )
 
 
 def test_sizes_are_fixed_while_a_member_is_older():
