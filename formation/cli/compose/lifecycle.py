@@ -8,7 +8,9 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import live_progress
+from formation.cli.apps.applying import Yes, live_progress
+from formation.cli.apps.up import Prefer
+from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services, service_of
 from formation.cli.compose.states import has_ended, is_file_server
@@ -43,7 +45,14 @@ def stop_services(project: Project, services: Services = None, timeout: StopTime
 
 
 @verb("start", examples=("formation compose start", "formation compose start --wait web"), has_dry_run=True)
-def start_services(project: Project, services: Services = None, wait: Wait = False, wait_timeout: WaitTimeout = 0) -> None:
+def start_services(
+    project: Project,
+    services: Services = None,
+    wait: Wait = False,
+    wait_timeout: WaitTimeout = 0,
+    prefer: Prefer = None,
+    yes: Yes = False,
+) -> None:
     """Start stopped services.
 
     Also starts their dependencies. Edits of mounted files arrive; other changes of the Compose file need up.
@@ -55,6 +64,7 @@ def start_services(project: Project, services: Services = None, wait: Wait = Fal
         return
     # As in Docker, a job that a named service depends on runs again.
     names = sorted(reachable(services, dependencies_of(project.session.observe()))) if services else []
+    deliver_edits(project, {service_of(vm) for vm in project.vms(names) if has_ended(vm)}, prefer=prefer, yes=yes)
     with live_progress(project.messages, project.name) as on_progress:
         project.apps.start(project.name, names, must_run=wait, timeout_s=wait_timeout or None, on_progress=on_progress)
 
@@ -65,15 +75,26 @@ def restart_services(
     services: Services = None,
     timeout: StopTimeout = None,
     no_deps: Annotated[bool, typer.Option("--no-deps", help="Leave the dependents that have restart: true alone.")] = False,
+    prefer: Prefer = None,
+    yes: Yes = False,
 ) -> None:
     """Restart services.
 
     Edits of mounted files arrive; other changes of the Compose file need up.
     """
-    if names := _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart"):
-        with live_progress(project.messages, project.name) as on_progress:
-            seconds = stop_timeout_of(timeout)
-            project.apps.restart(project.name, names, stop_timeout_s=seconds, must_run=False, on_progress=on_progress)
+    from formation.client.apps.progress import Reporter
+    from formation.client.apps.services.lifecycle import stopping_within
+
+    names = _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart")
+    if not names:
+        return
+    with (
+        live_progress(project.messages, project.name) as on_progress,
+        stopping_within(project.session, names, stop_timeout_of(timeout), Reporter(on_progress)),
+    ):
+        restarted = deliver_edits(project, names, prefer=prefer, yes=yes)
+        if names := [name for name in names if name not in restarted]:
+            project.apps.restart(project.name, names, must_run=False, on_progress=on_progress)
 
 
 @verb("kill", examples=("formation compose kill", "formation compose kill -s HUP proxy"), has_dry_run=True)

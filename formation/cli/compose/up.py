@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from formation.cli.apps.applying import IgnoreBackupFailure, Yes, apply_plan, live_progress, print_plan
-from formation.cli.apps.up import Build, NoDeps, Recreate
+from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate
 from formation.cli.compose.attached import Attachment, run_attached
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeout_of
@@ -53,6 +53,7 @@ class _Request:
     recreates_deps: bool = False
     no_start: bool = False
     aborts: bool = False
+    prefer: Literal["local", "service"] | None = None
 
 
 @verb(
@@ -99,6 +100,7 @@ def bring_up(
     no_color: NoColor = False,
     no_log_prefix: NoPrefix = False,
     ignore_backup_failure: IgnoreBackupFailure = False,
+    prefer: Prefer = None,
     yes: Yes = False,
     ignored: Ignored = False,
 ) -> int:
@@ -130,6 +132,7 @@ def bring_up(
         recreates_deps=recreate_deps,
         no_start=no_start,
         aborts=aborts,
+        prefer=prefer,
     )
     model = project.model(request.services)
     own = [name for name in model.section("services") if not (no_deps and services) or name in request.services]
@@ -175,6 +178,7 @@ def create_services(
     no_recreate: NoRecreate = False,
     remove_orphans: RemoveOrphans = False,
     scale: Scale = None,
+    prefer: Prefer = None,
     yes: Yes = False,
     ignored: Ignored = False,
 ) -> int:
@@ -189,6 +193,7 @@ def create_services(
         no_recreate=no_recreate,
         remove_orphans=remove_orphans,
         scale=scale,
+        prefer=prefer,
         yes=yes,
         no_start=True,
     )
@@ -221,14 +226,14 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     app = _without(app, {*kept, *(() if removes else orphans), *(existing if request.no_recreate else ())})
     # A service that ends while it is being deployed would fail the release, so these start afterwards.
     stopped = wanted if request.no_start else [name for name in wanted if request.aborts and name not in running]
-    options: dict[str, Any] = {"stopped": stopped} if stopped else {}
     plan = project.apps.plan(
         app,
         build=request.build or request.pull == "build",
         pull=None if request.pull in ("policy", "build") else request.pull,  # type: ignore[arg-type]
         force_recreate=[name for name in wanted if (request.force_recreate if name in named else request.recreates_deps)],
         remove_orphans=removes,
-        **options,
+        stopped=stopped,
+        prefer=request.prefer,
     )
     for name, source in plan.sources.by_service.items() if plan.sources and request.no_build else ():
         if source.work == "build" and name in declared:
@@ -290,5 +295,5 @@ def _command(project: Project, request: _Request) -> str:
     flags = {"--no-deps": request.no_deps, "--remove-orphans": request.remove_orphans, "--build": request.build}
     flags |= {"--force-recreate": request.force_recreate, "--no-start": request.no_start, "--no-build": request.no_build}
     words += ["up", "-d", *(flag for flag, is_set in flags.items() if is_set), *(f"--scale={each}" for each in request.scale)]
-    words += [f"--pull={request.pull}"] * (request.pull != "policy")
+    words += [f"--pull={request.pull}"] * (request.pull != "policy") + [f"--prefer={request.prefer}"] * bool(request.prefer)
     return shlex.join([*words, *request.services]).encode(errors="replace").decode()

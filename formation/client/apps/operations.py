@@ -63,7 +63,7 @@ def plan_files(
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
     if app.is_selection and not may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
-    sources = Sources(session, images, app, observed, build=build, pull=pull)
+    sources = Sources(session, images, app, observed, build=build, pull=pull, keeps_images=request.files_only is not None)
     if request.files_only is not None:
         sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
     wanted = wanted_by(session, app, sources, observed, request)

@@ -24,7 +24,7 @@ from formation.client.images.staged import StagedImages
 from formation.client.node import segment
 from formation.client.vms.private import encode_private, private_digest
 from formation.client.vms.restriction import resolve_only_on
-from formation.core.app import ServiceRelease
+from formation.core.app import ServiceRelease, release_in_use
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 
 if TYPE_CHECKING:
@@ -80,11 +80,24 @@ class Source:
 
 
 class Sources:
-    """The sources of an app's services. Creating this object changes nothing."""
+    """The sources of an app's services. Creating this object changes nothing.
+
+    With `keeps_images`, a deployed service has the image that it runs, whatever its files say or has been pulled since.
+    """
 
     def __init__(
-        self, session: Session, images: ImageSession, app: AppDefinition, observed: Observed, *, build: bool, pull: Pull | None
+        self,
+        session: Session,
+        images: ImageSession,
+        app: AppDefinition,
+        observed: Observed,
+        *,
+        build: bool,
+        pull: Pull | None,
+        keeps_images: bool = False,
     ) -> None:
+        deployed = release_in_use(observed.releases).services if keeps_images and observed.releases else ()
+        self._kept = {service.name: service for service in deployed}
         self._session, self._images, self._app, self._observed = session, images, app, observed
         self._described: dict[str, Image | None] = {}
         self._staged = StagedImages(session.api, session.signer, app.name).by_source
@@ -136,6 +149,10 @@ class Sources:
             )
         except (UsageError, NotFoundError, ConflictError) as exc:
             raise type(exc)(f"{service.location}: service {service.name}: {exc.message}", hint=exc.hint) from exc
+        if (kept := self._kept.get(service.name)) is not None:
+            source.digest, source.base = kept.source, self._describe(kept.base_image or kept.spec.image)
+            self._find_layer(source)
+            return source
         is_forced = (build or service.pull == "build") if recipe else policy == "always"
         if recipe is None and (built := self._built_by_inactive(service, source.digest)):
             source.digest, is_forced = built, False

@@ -128,3 +128,31 @@ async def test_a_stopped_schedule_does_not_run_and_replicas_return(project, auto
         me.boots.clear()
         await compose("restart web")
         assert [name for name in me.boots if "web" in name] == ["shop-web-1", "shop-web-2"]
+
+
+async def test_restart_and_start_deliver_an_edited_file_and_nothing_else(project, autojump_clock, monkeypatch):
+    async with project({"db": shop()["db"]}) as (me, compose):
+        web = {"image": "web:1", "volumes": ["./site.conf:/etc/site.conf:ro"]}
+        (me.directory / "site.conf").write_text("one")
+        me.write({"db": shop()["db"], "web": web})
+        await compose("create")
+        assert me.boots == []
+        await compose("start")
+        monkeypatch.setattr(sources, "pull_image", lambda *_, **__: {"digest": digest_of("web:2")})
+        await compose("pull web")
+        me.write({"db": shop(db={"image": "db:2"})["db"], "web": web | {"working_dir": "/other"}})
+        seen = {me.vms["shop-web"].spec.secrets}
+        for text, lines in (("two", ["restart"]), ("three", ["stop web", "start"])):
+            (me.directory / "site.conf").write_text(text)
+            me.boots.clear()
+            for line in lines:
+                await compose(line)
+            spec = me.vms["shop-web"].spec
+            assert spec.secrets not in seen
+            seen.add(spec.secrets)
+            assert (me.boots.count("shop-web"), spec.image, spec.process) == (1, digest_of("web:1"), None)
+        assert me.images()["shop-db"] == "db:1"
+        other = me.write({"web": web}, me.directory / "other")
+        (other / "site.conf").write_text("another project's")
+        await compose(f"--project-directory {other} -p shop restart web")
+        assert me.vms["shop-web"].spec.secrets in seen
