@@ -187,7 +187,9 @@ def _with_options(function: Callable[..., Any], options: Sequence[tuple[str, Any
 
     @wraps(function)
     def call(**values: Any) -> Any:
-        given = {name: values.pop(name, None) for name, _, _ in (*_FORWARDED, *_CONTEXT, *_COMMON, *_OUTPUT)}
+        given = dict.fromkeys(name for name, _, _ in (*_FORWARDED, *_CONTEXT, *_COMMON, *_OUTPUT))
+        # A command without the output options may have a `quiet` of its own.
+        given |= {name: values.pop(name, None) for name, _, _ in options}
         return function(_cli_of(given), **values)
 
     del call.__dict__["__wrapped__"]

@@ -45,6 +45,7 @@ def project(user, home, monkeypatch, capsys):  # noqa: F811
 async def test_services_stop_and_start_in_order_also_without_a_usable_file(project, autojump_clock):
     async with project(shop(web={"ports": ["8080:80"]})) as (me, compose):
         assert await compose("port web 80") == "127.0.0.1:8080\n"
+        assert await compose("ps -q db") == me.vms["shop-db"].vm_id + "\n"
         assert await compose("ps --services") == "db\nweb\n"
         assert await compose("ls --format json") == '[{"Name":"shop","Status":"running(2)"}]\n'
         me.write(shop(web={"volumes_from": ["db"]}))

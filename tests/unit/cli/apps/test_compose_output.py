@@ -35,6 +35,7 @@ def test_config_prints_a_model_that_loads_again_as_itself(run, home, monkeypatch
     shown = json.loads(run("compose", "config", "--format", "json").out)
     assert (shown["services"]["web"]["stop_grace_period"], shown["volumes"]) == ("1m30s", {"data": {"name": "shop_data"}})
     assert "correct-horse" not in text
+    assert run("compose", "config", "-q").out == ""
     assert run("compose", "--profile", "tools", "config", "--images").out == "shop-debug\nnginx:1\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
     assert run("compose", "-f", "-", "config").out == text
