@@ -114,7 +114,7 @@ def test_a_bad_edit_is_taken_back_and_down_keeps_the_data(shop):
     shop.up(yes=True)
     assert shop.sh("web", "cat /etc/app.conf /data/note; ls /data") == ["better", "kept", "b", "note"]
     shop.cli("backup", "create", "shop-web")
-    assert shop.cli("backup", "cat", "shop-web", "latest", "/data/note").stdout == "kept\n"
+    assert shop.cli("backup", "cp", "shop-web:/data/note", "-").stdout == "kept\n"
 
 
 @pytest.mark.deep("apps")
