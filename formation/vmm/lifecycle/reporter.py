@@ -107,7 +107,7 @@ class StatusReporter:
             kept = {name: getattr(status, name) for name in ("generation", "address", "ports")}
             kept |= {"trace_id": record.trace_id, "reason": "; ".join(filter(None, parts))}
             is_up = status.phase is VmPhase.RUNNING
-            self.report_nowait(VmReady(**kept, boot_ms=status.boot_ms or 0) if is_up else NetLeased(**kept), record.vm_id)
+            self.report_nowait(VmReady(**kept, boot_ms=status.boot_ms) if is_up else NetLeased(**kept), record.vm_id)
 
     def report_local_ports(self, record: VmRecord) -> None:
         """Report the VM's ports on the loopback address, if they have changed. Raises `ReportError`."""
