@@ -166,5 +166,8 @@ def test_a_mount_of_version_0_2_0_becomes_data_and_then_a_host_folder(shop, tmp_
     shop.cli("up", "--yes", "-f", str(shop.directory / "compose.yaml"), timeout_s=300)
     shop.sh("web", "echo live >/config/live")
     assert {each.name: each.read_text().strip() for each in (shop.directory / "config").iterdir()} == {
-        "settings": "new", "state": "1", "own": "own", "live": "live"
+        "settings": "new",
+        "state": "1",
+        "own": "own",
+        "live": "live",
     }

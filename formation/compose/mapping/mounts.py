@@ -8,15 +8,15 @@ from collections.abc import Sequence
 from formation.compose import names
 from formation.compose.history import History
 from formation.compose.load.model import Node, Project
-from formation.compose.mapping.bind_kinds import DATA_ACTIONS, Bind, BindKinds
-from formation.compose.mapping.binds import Binds
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import VOLUME_OPTIONS, read_options
 from formation.compose.mapping.host_paths import Content, content_of, host_path
 from formation.compose.mapping.key_check import EXTENSION, Findings
-from formation.compose.mapping.mount import Mount, add_tmpfs, normalised, read_mounts, tmpfs_size
-from formation.compose.mapping.system_mounts import map_system_mount
-from formation.compose.mapping.volume_uses import Uses
+from formation.compose.mapping.storage.bind_kinds import DATA_ACTIONS, Bind, BindKinds
+from formation.compose.mapping.storage.binds import Binds
+from formation.compose.mapping.storage.mount import Mount, add_tmpfs, normalised, read_mounts, tmpfs_size
+from formation.compose.mapping.storage.system_mounts import map_system_mount
+from formation.compose.mapping.storage.volume_uses import Uses
 from formation.core.share import ShareSpec, check_shares
 
 

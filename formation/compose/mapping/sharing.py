@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from formation.compose.definition import CopiedPath
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.known_images import is_database
-from formation.compose.mapping.volume_uses import Use, add_bound
+from formation.compose.mapping.storage.volume_uses import Use, add_bound
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, BoundMount, SharedMount
 

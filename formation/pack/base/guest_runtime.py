@@ -23,7 +23,7 @@ from formation.pack.base.agent_binary import AGENT_SOURCES, agent_key, compile_a
 from formation.pack.fs.cpio import CpioEntry, read_cpio, regular_file, write_cpio
 
 # Increment this when existing images should get a runtime change. Version 1 (Formation 0.1.0) has no version file.
-RUNTIME_VERSION = 9
+RUNTIME_VERSION = 10
 SCRIPTS = ("init", "mounts", "mounts.early")
 # A base initramfs has 5 MiB. A much larger one was not made by Formation, and is not read into memory.
 INITRAMFS_SIZE_MAX_BYTES = 64 * MIB

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.client.apps.planning.steps import FetchData, SendData
@@ -72,7 +73,7 @@ class DataSteps:
         vm = self._waiter.vms[step.name]
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
-            tree.fetch(step.destination, excluded=step.excluded, prefer=step.prefer, on_progress=on_progress)
+            tree.fetch(Path(step.destination), excluded=step.excluded, prefer=step.prefer, on_progress=on_progress)
         self._report("done", service_of(vm.spec), f"wrote its changes to {source}", since_s=started_s)
 
     def _open(self, name: str) -> Wait:

@@ -130,7 +130,7 @@ def _plan_fetch(transfers: Transfers, old: BindMount, path: Path, excluded: tupl
     """Without a VM that has the volume, the user is asked instead."""
     if (vm := observed.vm_by_id(observed.volumes[old.volume].vm_id)) is not None and vm in observed.members():
         transfers.fetches.append(
-            FetchData(name=vm.spec.name, mount=old, destination=path, excluded=excluded, prefer=transfers.prefer)
+            FetchData(name=vm.spec.name, mount=old, destination=str(path), excluded=excluded, prefer=transfers.prefer)
         )
         transfers.moved.add(old.volume)
         transfers.questions.append(f"{old.source} becomes a host folder, and gets the changes that its services have made")

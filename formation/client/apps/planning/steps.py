@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.core.app import BindMount, ServiceRelease
@@ -99,7 +98,7 @@ class FetchData:
 
     name: str
     mount: BindMount
-    destination: Path
+    destination: str
     excluded: tuple[str, ...] = ()
     prefer: Prefer | None = None
 

@@ -8,7 +8,7 @@ import pytest
 
 from formation.client.apps.data import losses
 from formation.compose.load.model import ComposeError
-from formation.compose.mapping.bind_kinds import BindKinds
+from formation.compose.mapping.storage.bind_kinds import BindKinds
 from tests.runner.tiers import sweep
 from tests.unit.client.apps.data.project import Project
 

@@ -20,7 +20,7 @@ from formation.compose.history import History
 from formation.compose.mapping.host_paths import Content, HostPath, is_data_file, resolved
 from formation.compose.mapping.known_images import is_database
 from formation.compose.mapping.lifecycle import replica_range
-from formation.compose.mapping.mount import Mount
+from formation.compose.mapping.storage.mount import Mount
 from formation.core.app import BindMount, MountKind
 from formation.core.model.workload.copied import DATA_DIRECTORY, SINGLE_FILE
 from formation.core.spec import VOLUME_COUNT_MAX

@@ -6,8 +6,8 @@ import re
 
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
-from formation.compose.mapping.mount import Mount, add_tmpfs
-from formation.compose.mapping.volume_uses import Use, Uses
+from formation.compose.mapping.storage.mount import Mount, add_tmpfs
+from formation.compose.mapping.storage.volume_uses import Use, Uses
 from formation.core.model.workload.private import PrivateFile
 
 _SCRATCH = re.compile(r"/tmp|/dev/shm(/.*)?")  # noqa: S108 - it only recognises them

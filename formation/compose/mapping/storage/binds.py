@@ -10,10 +10,10 @@ from pathlib import Path
 
 from formation.compose import names
 from formation.compose.definition import CopiedPath, HostFolder
-from formation.compose.mapping.bind_kinds import Bind, BindKinds
 from formation.compose.mapping.host_paths import Content
-from formation.compose.mapping.mount import Mount
-from formation.compose.mapping.volume_uses import Use, Uses, add_bound
+from formation.compose.mapping.storage.bind_kinds import Bind, BindKinds
+from formation.compose.mapping.storage.mount import Mount
+from formation.compose.mapping.storage.volume_uses import Use, Uses, add_bound
 from formation.core.app import BindMount, MountKind
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import BoundMount

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from formation.compose import names
 from formation.compose.definition import VOLUME_GIB_DEFAULT, VolumeDefinition
 from formation.compose.history import History
-from formation.compose.mapping.mount import Mount
+from formation.compose.mapping.storage.mount import Mount
 from formation.core.app import MountKind
 from formation.core.model.workload.copied import DATA_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import BoundMount
