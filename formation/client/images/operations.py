@@ -20,6 +20,7 @@ from formation.client.images.upload import describe_files, send_context
 from formation.client.node import segment
 from formation.core.errors import FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.files.text_file import decode_text
+from formation.core.files.user_file import open_user_file
 from formation.core.ids import check_label
 from formation.core.model.build_context import ContextItem
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, with_build
@@ -135,9 +136,9 @@ def _describe_directory(directory: Path, formfile: str, on_line: OnLine) -> tupl
 def _base_of(formfile: Path) -> str:
     """Return what follows FROM; empty if there is none."""
     try:
-        with formfile.open("rb") as file:
+        with open_user_file(formfile, hint="") as file:
             found = _FROM.search(decode_text(file.read(_FORMFILE_START_BYTES), errors="replace"))
-    except OSError:
+    except UsageError:
         return ""
     return found[1] if found else ""
 
