@@ -4,7 +4,7 @@ import importlib
 import math
 import pkgutil
 import time
-from functools import cache
+from functools import cache, partial
 
 import httpx
 import trio
@@ -12,9 +12,12 @@ import trio
 import formation.client
 from formation.client import node
 from formation.client.apps import copied, operations, sources
+from formation.client.apps.data import guest_trees
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
 from formation.client.keystore import Signer
+from formation.client.trees.guest import Merge
+from formation.client.vms.updates import spec_of
 from tests.sim.nodes.system import RUNNING_AS
 from tests.sim.nodes.world import IMAGE
 from tests.unit.node.nodes import USER
@@ -33,6 +36,25 @@ def _modules_with_time():
     return [module for module in map(importlib.import_module, names) if getattr(module, "time", None) is time]
 
 
+class Tree:
+    """A bind mount's data in a guest, of which only the digest of the last send is simulated."""
+
+    def __init__(self, digests, api, _signer, vm_id, *place):
+        self._digests, self._api, self._vm_id, self._place = digests, api, vm_id, place
+
+    def compare(self, local, **_):
+        sent = self._digests.get(self._place)
+        return Merge(source=local.source, is_first=sent is None, has_changes=sent != local.digest)
+
+    def send(self, local, **_):
+        assert spec_of(self._api.get(f"/v1/vms/{self._vm_id}")).is_in_maintenance, "the service could write meanwhile"
+        merge, self._digests[self._place] = self.compare(local), local.digest
+        return merge
+
+    def undo(self, _digest):
+        self._digests[self._place] = b""
+
+
 class Terminal:
     """Runs one command at a time on a machine. It serves as the client's transport and as its `time` module."""
 
@@ -48,6 +70,8 @@ class Terminal:
         patch.setattr(sources, "describe_image", lambda _, digest: {"digest": digest})
         patch.setattr(operations, "origin_of", lambda _: "0" * 32)
         patch.setattr(copied, "run_program", self._run_program)
+        patch.setattr(guest_trees, "run_program", self._run_program)
+        patch.setattr(guest_trees, "GuestTree", partial(Tree, {}))
 
     async def run(self, command, index, *, intent_count_max=math.inf):
         """Call `command` with a `Cloud`."""
