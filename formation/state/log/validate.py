@@ -93,6 +93,7 @@ class _Rule:
         "is_ordered",
         "is_value",
         "keys",
+        "later_keys",
         "list_type",
         "op_class",
         "topic",
@@ -102,6 +103,8 @@ class _Rule:
         self.cls = cls
         self.list_type: Any = list[cls]  # type: ignore[valid-type] # made at run time: mypy sees no type in it
         self.keys = tuple(sorted(cls.__struct_fields__, key=lambda name: (len(name), name)))
+        # A field that a later release has added is encoded only if it is set.
+        self.later_keys = frozenset(each.name for each in msgspec.structs.fields(cls) if each.default is msgspec.UNSET)
         """Field names in deterministic CBOR order (shorter first). `convert` decides which are optional."""
         self.op_class = cls.op_class.value
         self.is_ordered = cls.op_class is OpClass.ORDERED
@@ -224,7 +227,7 @@ def _validate(
         if rule is None:
             raise DecodeError(f"unknown verb {verb[:40]!r}")
         if intent is None:
-            if body is None or tuple(body) != rule.keys:
+            if body is None or tuple(body) != tuple(key for key in rule.keys if key in body or key not in rule.later_keys):
                 raise DecodeError(f"{verb}: fields are missing or not in deterministic order")
             event = (
                 convert(body, rule.cls, what=verb)
