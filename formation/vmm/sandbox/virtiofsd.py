@@ -170,7 +170,7 @@ class _Server:
     def _become_server(self, socket_fd: int) -> None:
         os.setresgid(0, 0, 0)
         os.setresuid(0, 0, 0)
-        if not os.access(_PLACE, os.R_OK | os.X_OK):
+        if self._is_folder and not os.access(_PLACE, os.R_OK | os.X_OK):
             raise OSError(0, "its server may not read it")
         if self._is_folder:
             # The guest checks permissions. It does not send a process's supplementary groups, so the host must not check again.
