@@ -58,6 +58,7 @@ static void *own(void *memory) { return owned[owned_count++] = memory; }
 
 #include <home.c>
 #include <begin.c>
+void apply_limits(void) {}
 #include <log.c>
 
 void own_private_files(uid_t user, gid_t group) {}

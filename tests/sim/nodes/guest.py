@@ -29,6 +29,7 @@ class Guest(msgspec.Struct, kw_only=True):
 
     env: dict[str, str]
     is_job: bool
+    has_service: bool = True
     now_s: float = 0.0
     started_s: float = KERNEL_S
     backoff_s: int = 1
@@ -52,7 +53,7 @@ class Guest(msgspec.Struct, kw_only=True):
     def boot(cls, request):
         files = {entry.name: entry.data for entry in read_cpio(request.config_cpio)}
         env = dict(each.split("=", 1) for each in files["formation/vm/env"].decode().split("\0") if each)
-        return cls(env=env, is_job="formation/vm/job" in files)
+        return cls(env=env, is_job="formation/vm/job" in files, has_service="formation/vm/maintenance" not in files)
 
     @property
     def service(self):
@@ -63,6 +64,10 @@ class Guest(msgspec.Struct, kw_only=True):
         self.now_s += elapsed_s
         ran_s = self.now_s - self.started_s
         if ran_s < 0 or self.exit_status is not None:
+            return
+        if not self.has_service:
+            was_ready, self.is_ready = self.is_ready, True
+            yield from () if was_ready else ("ready",)
             return
         defects = {self.env.get("DEFECT"), None if has_db else self.env.get("WITHOUT_DB")}
         must_exit, has_started = is_crashing or "exits" in defects, ran_s >= float(self.env["START_S"]) and not is_slow
