@@ -221,9 +221,7 @@ class Deployer:
                 return self._stop(step.name)
             case steps.StartVm():
                 vm = self._vm(step.name)
-                is_idle = vm.is_standby or (vm.spec.job is not None and bool(vm.spec.job.schedule))
-                is_off = vm.spec.desired is not Desired.RUNNING or vm.spec.is_in_maintenance
-                if step.is_restart or is_off or (vm.has_ended and not is_idle):
+                if step.is_restart or vm.needs_start:
                     self._desire(vm, Desired.RUNNING, is_restart=step.is_restart)
             case steps.AwaitVm():
                 return self._waiter.ready(

@@ -73,8 +73,7 @@ def selected(observed: Observed, services: Collection[str]) -> set[str]:
 
 def is_off(vm: ObservedVm) -> bool:
     """Whether a VM does not run, and will not until it is started."""
-    is_idle = vm.is_standby or _is_scheduled(vm.spec)
-    return vm.spec.desired is Desired.STOPPED or (vm.has_ended and not is_idle)
+    return vm.spec.desired is Desired.STOPPED or (vm.has_ended and not vm.is_idle)
 
 
 def plan_stop(observed: Observed, services: Collection[str]) -> Plan:
@@ -139,13 +138,12 @@ def _start(vms: list[ObservedVm], *, is_restart: bool) -> Iterator[Step]:
     """Replicas restart one at a time. The standby ones start last, or they would take the place of the others."""
     first = vms[0].spec
     for vm in sorted(vms, key=lambda vm: vm.is_standby):
-        is_idle = vm.is_standby or _is_scheduled(vm.spec)
-        if is_restart and not (is_idle or is_off(vm)):
+        if is_restart and not (vm.is_idle or is_off(vm)):
             yield from (StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))
-        elif is_off(vm) or vm.spec.desired is not Desired.RUNNING:
+        elif vm.needs_start:
             yield StartVm(vm.spec.name)
             yield from [AwaitVm(vm.spec)] * (first.scaling is None)
-        elif not (is_idle or vm.is_up or first.scaling):
+        elif not (vm.is_idle or vm.is_up or first.scaling):
             yield AwaitVm(vm.spec)
     if first.scaling is not None and sum(vm.is_up and not is_off(vm) for vm in vms) < first.scaling.replicas_min:
         yield AwaitReplicas(first)

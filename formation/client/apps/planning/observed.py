@@ -85,6 +85,16 @@ class ObservedVm:
         return self.spec.scaling is not None and self.record.placement is None
 
     @property
+    def is_idle(self) -> bool:
+        """Whether it may be off although it is to run: it is on standby, or a job with a schedule."""
+        return self.is_standby or (self.spec.job is not None and bool(self.spec.job.schedule))
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether its service will not run until someone starts it."""
+        return self.spec.desired is not Desired.RUNNING or self.spec.is_in_maintenance or (self.has_ended and not self.is_idle)
+
+    @property
     def is_finished(self) -> bool:
         """Whether it has done its work: it is a job, or a service that nothing connects to, and ended with status 0."""
         spec = self.spec

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.capacity import Candidate, amounts_of, estimate
+from formation.client.apps.planning.lifecycle import plan_start
 from formation.client.apps.planning.observed import ObservedRoute, ObservedVolume
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.release import replicas_of
@@ -170,6 +171,13 @@ def test_what_belongs_to_something_else_is_a_problem():
         "the volume data exists, and this app did not create it",
     ]
     assert not plan_removal(world.observed).steps
+
+
+def test_start_and_up_end_a_maintenance_that_a_client_has_left():
+    world = World(service("web"))
+    spec = world.vms["shop-web"].spec
+    world.set("shop-web", replace(spec, maintenance_generation=spec.generation), phase=VmPhase.BOOTING, is_serving=False)
+    assert kinds(plan_start(world.observed, {"web"})) == kinds(world.plan(service("web"))) == ["StartVm", "AwaitVm"]
 
 
 def test_a_volume_that_an_import_has_filled_is_taken():
