@@ -134,7 +134,7 @@ class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = ()) -> AppRelease:
     """Return the newest release that was not reverted. If it is unfinished, a service that runs an earlier version has that."""
-    kept = [release for release in releases if not _was_reverted(release)] or releases
+    kept = [release for release in releases if not was_reverted(release)] or releases
     if kept[-1].outcome not in (Outcome.APPLYING, Outcome.FAILED):
         return kept[-1]
     versions = set(map(_version_of, running))
@@ -161,7 +161,8 @@ def succeeded_jobs(
     return tuple(each.name for each in jobs if has_succeeded(each.spec))
 
 
-def _was_reverted(release: AppRelease) -> bool:
+def was_reverted(release: AppRelease) -> bool:
+    """Whether the previous release ran again in its place, also if the app has been taken down since."""
     if release.outcome is Outcome.REMOVED:
         return bool(release.reason) and not release.reason.endswith(NOT_REVERTED)
     return release.outcome is Outcome.REVERTED

@@ -9,18 +9,18 @@ from collections.abc import Collection
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.client.apps.planning.observed import Observed, has_failed
+from formation.client.apps.planning.observed import Observed
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
-from formation.core.app import AppRelease, Outcome
+from formation.core.app import AppRelease, was_reverted
 
 _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
 
 
 def has_run(release: AppRelease) -> bool:
     """Whether services may have been left running as a release defines them."""
-    return release.outcome is not Outcome.REVERTED and not (release.outcome is Outcome.REMOVED and has_failed(release))
+    return not was_reverted(release)
 
 
 def history_of(observed: Observed) -> History:

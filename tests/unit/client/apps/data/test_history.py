@@ -15,6 +15,7 @@ from formation.client.apps.planning.targets import needs_release
 from formation.compose.app import load_app
 from formation.compose.load.model import ComposeError
 from formation.compose.names import path_volume_name
+from formation.core.app import NOT_REVERTED
 from formation.core.spec.mounts import lacks_bound_mounts
 from tests.unit.client.apps.data.project import Project
 
@@ -112,6 +113,16 @@ def test_a_mount_may_move_but_not_be_covered_or_replaced(tmp_path, mounts, quest
     project.up()
     project.services["web"] = mounts
     assert [question in each for each in project.questions()] == [True] * bool(question)
+
+
+def test_a_first_release_that_failed_but_kept_running_still_has_data_after_down(tmp_path):
+    project = Project(tmp_path, web=["./data:/data"])
+    project.up()
+    project.down()
+    app = project.world.app
+    project.world.app = replace(app, releases=(replace(app.releases[-1], reason=f"not ready in time{NOT_REVERTED}"),))
+    project.services["web"] = ["./other:/data"]
+    assert "without the data that web has at /data" in "".join(project.questions())
 
 
 def test_the_hint_of_a_question_brings_the_data_back(tmp_path):
