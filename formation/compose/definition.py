@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -154,3 +154,8 @@ class AppDefinition:
     has_name_from_file: bool = False
     with_history: Callable[[History], AppDefinition] | None = field(default=None, repr=False, compare=False)
     """Maps the same files for an app that has been deployed before."""
+
+    def without(self, names: Collection[str]) -> AppDefinition:
+        """Return the app with these services left as they are."""
+        services = tuple(each for each in self.services if each.name not in names)
+        return replace(self, services=services, inactive_services=tuple(sorted({*self.inactive_services, *names})))

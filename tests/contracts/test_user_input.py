@@ -40,7 +40,6 @@ MAY_WRITE = {
     "cli/events.py": "coloured events, through printable",
     "cli/apps/applying.py": "a coloured plan, through printable",
     "cli/apps/logs.py": "coloured prefixes, and lines through printable_lines",
-    "cli/compose/logs.py": "lines through the printer of cli/apps/logs.py",
     "cli/compose/group.py": "the version, and help",
     "cli/compose/copy.py": "a tar archive, never to a terminal",
     "cli/storage/volume_files.py": "a tar archive, never to a terminal",

@@ -194,9 +194,7 @@ def _plan(
     prefer: Literal["local", "service"] | None,
 ) -> AppPlan:
     if no_deps and services:
-        others = tuple(service.name for service in app.services if service.name not in services)
-        named = tuple(service for service in app.services if service.name in services)
-        app = replace(app, services=named, inactive_services=(*app.inactive_services, *others))
+        app = app.without([service.name for service in app.services if service.name not in services])
     return apps_of(cli).plan(
         app, build=build, pull=pull, force_recreate=recreate and (services or True), remove_orphans=orphans, prefer=prefer
     )

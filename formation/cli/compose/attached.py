@@ -77,7 +77,7 @@ class _Watcher:
         ):
             self._since_ms = max(self._since_ms, line.time_ms + 1)
             if line.service in shown:
-                printer.print(line)
+                printer.show(line)
 
     def stop(self) -> None:
         project = self._project

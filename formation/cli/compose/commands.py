@@ -21,7 +21,6 @@ from formation.cli.compose.states import has_ended, state_of
 from formation.core.errors import ConflictError, FormationError, UsageError
 
 if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition
     from formation.core.model.guest_exec import Program
 
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run the command in the background.")]
@@ -151,7 +150,7 @@ def _prepare(project: Project, service: str, options: dict[str, Any], *, no_deps
     """Start a service's dependencies, and bring its VM up to date without starting it."""
     app = project.definition([service])
     if no_deps:
-        app = _without(app, set(project.model([service]).section("services")) - {service})
+        app = app.without(set(project.model([service]).section("services")) - {service})
     if all(map(has_ended, project.vms([service]))):
         plan = project.apps.plan(app, stopped=[service], **options)
     else:
@@ -164,16 +163,11 @@ def _prepare(project: Project, service: str, options: dict[str, Any], *, no_deps
             )
         if len(app.services) == 1:
             return 0
-        plan = project.apps.plan(_without(app, {service}), **options) if plan.has_changes else plan
+        plan = project.apps.plan(app.without({service}), **options) if plan.has_changes else plan
     if not plan.has_changes:
         plan.check()
         return 0
     return apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=None)
-
-
-def _without(app: AppDefinition, names: set[str]) -> AppDefinition:
-    services = tuple(each for each in app.services if each.name not in names)
-    return replace(app, services=services, inactive_services=tuple(sorted({*app.inactive_services, *names})))
 
 
 def _program(arguments: Sequence[str], variables: Sequence[str], *, user: str, folder: str, has_tty: bool) -> Program:

@@ -42,7 +42,8 @@ def take_down(
 ) -> int:
     """Stop and remove services."""
     from formation.cli.image.session import image_session
-    from formation.client.apps.planning.lifecycle import dependencies_of, reachable, reversed_edges
+    from formation.client.apps.planning.lifecycle import dependencies_of, reversed_edges
+    from formation.client.apps.planning.planner import reachable
     from formation.client.apps.progress import Reporter
     from formation.client.apps.removal import prepare_removal, remove
     from formation.client.apps.services.lifecycle import stopping_within

@@ -46,7 +46,7 @@ class LogPrinter:
         colour, width = COLOURS[list(self._labels).index(vm_name) % len(COLOURS)], max(map(len, self._labels.values()))
         return paint(f"{label:<{width}}  | ", colour, color=self._has_color) if self._has_prefix else ""
 
-    def print(self, line: LogLine) -> None:
+    def show(self, line: LogLine) -> None:
         """Print a line, or a warning that a log is unavailable."""
         if line.is_notice:
             self._cli.out.warn(f"no log of {line.service}: {line.text}")
@@ -101,7 +101,7 @@ def show_logs(
         if is_late and follow:
             break
         if not is_late and (not index or line.vm == vms[0]["spec"]["name"]):
-            printer.print(line)
+            printer.show(line)
             status |= line.is_notice
     return status
 

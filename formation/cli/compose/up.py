@@ -6,7 +6,7 @@ import json
 import os
 import shlex
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -223,7 +223,7 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     named = request.services or [each.name for each in app.services if each.name in declared]
     wanted = [each.name for each in app.services if each.name in declared and (each.name in named or not request.no_deps)]
     kept = {*declared} - {*wanted} if request.no_deps and request.services else set()
-    app = _without(app, {*kept, *(() if removes else orphans), *(existing if request.no_recreate else ())})
+    app = app.without({*kept, *(() if removes else orphans), *(existing if request.no_recreate else ())})
     # A service that ends while it is being deployed would fail the release, so these start afterwards.
     stopped = wanted if request.no_start else [name for name in wanted if request.aborts and name not in running]
     plan = project.apps.plan(
@@ -276,11 +276,6 @@ def _definition(project: Project, model: Model, request: _Request) -> AppDefinit
     if request.no_build:
         app = replace(app, services=tuple(replace(each, build=None) if each.image else each for each in app.services))
     return app
-
-
-def _without(app: AppDefinition, untouched: Collection[str]) -> AppDefinition:
-    services = tuple(each for each in app.services if each.name not in untouched)
-    return replace(app, services=services, inactive_services=tuple(sorted({*app.inactive_services, *untouched})))
 
 
 def _is_set(model: Model, variable: str) -> bool:

@@ -57,7 +57,7 @@ def plan_files(
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(), origin_of(app.directory)
     loaded, app = app, as_deployed(app, observed)
-    folders = plan_folders(session, app)
+    folders = plan_folders(session, app, observed)
     if request.files_only is not None:
         folders = FolderPlan(app=folders.app)
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]

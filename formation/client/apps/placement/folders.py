@@ -46,7 +46,7 @@ class FolderPlan:
         return frozenset(folder_share_name(each.source) for service in self.app.services for each in service.folders)
 
 
-def plan_folders(session: Session, app: AppDefinition) -> FolderPlan:
+def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> FolderPlan:
     """Choose the nodes of an app's host folders, and check the offers that are needed. Nothing is changed."""
     if not any(service.folders for service in app.services):
         return FolderPlan(app=app)
@@ -55,7 +55,7 @@ def plan_folders(session: Session, app: AppDefinition) -> FolderPlan:
     except NotFoundError:
         problem = Problem("host folders need version 0.3.0 on the connected node", f"upgrade it, {_ALTERNATIVE}")
         return FolderPlan(app=app, problems=(problem,))
-    planner = _Planner(session, shown)
+    planner = _Planner(session, observed, shown)
     services = tuple(planner.tie(service) if service.folders else service for service in app.services)
     offers = tuple(planner.check_offers())
     return FolderPlan(
@@ -74,8 +74,8 @@ def offer_folders(session: Session, plan: FolderPlan) -> None:
 
 
 class _Planner:
-    def __init__(self, session: Session, shown: Mapping[str, Any]) -> None:
-        self._session, self._observed = session, session.observe()
+    def __init__(self, session: Session, observed: Observed, shown: Mapping[str, Any]) -> None:
+        self._session, self._observed = session, observed
         self._here: str = shown["node_id"]
         self._may_offer: bool = shown["may_offer"]
         self._missing = {row["share"]: row["missing"] for row in shown["folders"] if row["account"] == session.owner}

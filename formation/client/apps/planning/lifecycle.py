@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 import msgspec
 
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
-from formation.client.apps.planning.planner import plan_removal, removal_order
+from formation.client.apps.planning.planner import plan_removal, reachable, removal_order
 from formation.client.apps.planning.steps import (
     Action,
     AwaitReplicas,
@@ -24,16 +24,10 @@ from formation.client.apps.planning.steps import (
 from formation.client.vm_request import desire_of
 from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.member import Condition
 from formation.core.spec import Desired, VmPhase, VmSpec
 
 Edges = Mapping[str, Collection[str]]
-
-
-def is_file_server(spec: VmSpec) -> bool:
-    """Whether a VM serves its app's shared volumes, and is therefore in no Compose file."""
-    return any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes)
 
 
 def dependencies_of(observed: Observed) -> dict[str, set[str]]:
@@ -46,15 +40,6 @@ def dependencies_of(observed: Observed) -> dict[str, set[str]]:
 def reversed_edges(edges: Edges) -> dict[str, set[str]]:
     """Return the services that lead to each service."""
     return {name: {other for other in edges if name in edges[other]} for name in edges}
-
-
-def reachable(names: Iterable[str], edges: Edges) -> set[str]:
-    """Return these services, and all that the edges lead to from them."""
-    found, todo = set(names), list(names)
-    while todo:
-        todo += (new := set(edges.get(todo.pop(), ())) - found)
-        found |= new
-    return found
 
 
 def selected(observed: Observed, services: Collection[str]) -> set[str]:

@@ -9,6 +9,7 @@ from formation.client.vms.condition import is_failing
 from formation.core.app import AppRecord, AppRelease, Outcome
 from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 
@@ -201,6 +202,11 @@ class Observed:
 def has_failed(release: AppRelease) -> bool:
     """Whether a release failed or was reverted. `down` replaces that outcome, but keeps the reason."""
     return release.outcome in (Outcome.REVERTED, Outcome.FAILED) or bool(release.reason)
+
+
+def is_file_server(spec: VmSpec) -> bool:
+    """Whether a VM serves its app's shared volumes, and is therefore in no Compose file."""
+    return any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes)
 
 
 def service_of(spec: VmSpec) -> str:

@@ -7,7 +7,7 @@ deployment resumes, drift is repaired, and a failed release is reverted.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -241,12 +241,12 @@ def _in_order(
         edges = [(name, other) for name, others in after.items() for other in others]
         after = {name: others & down for name, others in after.items()}
         for user, needed in edges:
-            if needed not in down and not _reaches(after, user, needed):
+            if needed not in down and needed not in reachable([user], after):
                 after[needed].add(user)
     for service in services:
         for other in services:
             leaving = {port for vm in observed.members(other.name) for port in fixed_ports(vm.spec)} - fixed_ports(other.spec)
-            if leaving & fixed_ports(service.spec) and not _reaches(after, other.name, service.name):
+            if leaving & fixed_ports(service.spec) and service.name not in reachable([other.name], after):
                 after[service.name].add(other.name)
     waiting, done = list(services), set[str]()
     while waiting:
@@ -261,12 +261,13 @@ def _is_up(vms: Sequence[ObservedVm]) -> bool:
     return any(vm.is_finished or vm.is_up for vm in vms if not vm.spec.stands_in_for)
 
 
-def _reaches(edges: Mapping[str, Collection[str]], start: str, goal: str) -> bool:
-    seen, todo = {start}, [start]
+def reachable(names: Iterable[str], edges: Mapping[str, Collection[str]]) -> set[str]:
+    """Return these services, and all that the edges lead to from them."""
+    found, todo = set(names), list(names)
     while todo:
-        todo += (new := set(edges[todo.pop()]) - seen)
-        seen |= new
-    return goal in seen
+        todo += (new := set(edges.get(todo.pop(), ())) - found)
+        found |= new
+    return found
 
 
 def _removed_routes(target: Target, observed: Observed) -> Iterator[Step]:

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from formation.client.apps.planning import changes
-from formation.client.apps.planning.observed import Observed, ObservedVm, target_of
+from formation.client.apps.planning.observed import Observed, ObservedVm, is_file_server, target_of
 from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import (
     Action,
@@ -42,7 +42,7 @@ from formation.core.event import NetworkDetached, VmFailoverSet, VmScaled, VmSle
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.ingress import Publication
 from formation.core.model.restriction import permits
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec
 from formation.core.spec.mounts import seen_at
 
@@ -343,7 +343,7 @@ class ServicePlanner:
         spec = self._specs[0]
         if spec.job is not None:
             return "it is a job"
-        if any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes):
+        if is_file_server(spec):
             return "it is the file server, so the services that share its volumes wait meanwhile"
         if why := self._why_other_data():
             return why

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from signal import Signals
 
 from formation.client.apps.deployer import Deployer
-from formation.client.apps.planning.lifecycle import is_file_server, plan_start, plan_stop, selected
-from formation.client.apps.planning.observed import ObservedVm, service_of
+from formation.client.apps.planning.lifecycle import plan_start, plan_stop, selected
+from formation.client.apps.planning.observed import ObservedVm, is_file_server, service_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.session import run_program
