@@ -74,6 +74,7 @@ def test_two_services_share_a_volume_and_survive_its_server(remote: Remote, tmp_
     for name, text in (files | {f"seed/{number}": f"{number}\n" for number in range(20)}).items():
         (project / name).parent.mkdir(parents=True, exist_ok=True)
         (project / name).write_text(text)
+    os.chown(project / "config/app.conf", 33, 34)
     subprocess.run(["musl-gcc", "-static", "-o", project / "flock", "-xc", "-"], input=FLOCK, text=True, check=True)
     cli("image", "build", str(project))
     assert "network file system" in cli("up", "-f", str(project / "compose.yaml"), timeout_s=PATIENCE_S).stderr

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from formation.compose.history import History
 from formation.core.share import ShareSpec
 from tests.unit.compose.mapping.apps import errors, load, one, text_of, web
 
@@ -123,6 +124,38 @@ def test_two_services_can_read_one_copy_or_use_one_share(tmp_path: Path) -> None
     assert "different nodes" in text_of(load(tmp_path, text).warnings)
     app = load(tmp_path, text + "x-formation: {only_on: attic}")
     assert (app.volumes, {each.message.partition(": ")[2][:23] for each in app.warnings}) == ((), {"./absent does not exist"})
+
+
+def beside_an_older_member(directory: Path, text: str, **environ: str):
+    """Return the app with the mapping of version 0.2.0, which deployed apps keep too."""
+    return load(directory, text, **environ).with_history(History(older_nodes=("old",)))
+
+
+def test_a_plain_volume_stays_when_its_directory_gains_content_or_its_variable_changes(tmp_path: Path) -> None:
+    def mapped(source: str, **environ: str):
+        return beside_an_older_member(tmp_path, one(f'volumes: ["{source}:/x"]'), **environ).services[0]
+
+    found = [mapped("${DATA}/etc", **env) for env in ({}, {"DATA": "/absent"}, {"DATA": "./here"})] + [mapped("$DATA/etc")]
+    assert len({service.fields["volumes"] for service in found}) == 1
+    assert not any(service.copied for service in found)
+    absent = mapped("./data")
+    write(tmp_path / "data/seed")
+    filled = mapped("./x/../data/")
+    assert absent.fields["volumes"] == filled.fields["volumes"]
+    assert [(each.source, each.volume) for each in filled.copied] == [(tmp_path / "data", absent.fields["volumes"][0].name)]
+
+
+def test_only_a_copied_file_with_data_gets_a_volume(tmp_path: Path) -> None:
+    for name, content in (("empty", ""), ("store", "SQLite format 3\0"), ("app.conf", "a=1")):
+        write(tmp_path / name, content)
+    app = beside_an_older_member(tmp_path, one('volumes: ["./empty:/a", "./store:/b", "./app.conf:/c"]'))
+    assert [bool(each.volume) for each in app.services[0].copied] == [True, True, False]
+    assert "app.conf is copied" in text_of(app.warnings)
+
+
+def test_each_reader_of_an_absent_path_has_its_own_plain_volume(tmp_path: Path) -> None:
+    absent = 'volumes: ["./certs:/certs:ro", "./app.conf:/app.conf"]'
+    assert len(beside_an_older_member(tmp_path, one(absent, f"  worker: {{image: app, {absent}}}")).volumes) == 4
 
 
 def test_time_zone_replaces_the_mount_of_the_hosts(tmp_path: Path) -> None:

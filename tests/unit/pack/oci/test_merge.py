@@ -130,6 +130,10 @@ def test_other_devices_are_skipped_with_their_links_and_hide_lower_files(tmp_pat
     assert unpack(tmp_path, make_tar(member("disk", "old")), upper, merged=True) == [{"spool": "/"}]
 
 
+def test_a_whiteout_of_overlayfs_is_never_created(tmp_path: Path) -> None:
+    assert unpack(tmp_path, make_tar(member("x", type=tarfile.CHRTYPE))) == [{}]
+
+
 HOSTILE = {
     "a way up": [member("a/../../../escaped")],
     "a name that is the folder above": [member("..")],
