@@ -23,7 +23,7 @@ from formation.client.session import run_program
 from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.user_file import open_user_file
-from formation.core.model.guest_exec import Program
+from formation.core.model.guest_exec import BUSYBOX, Program
 from formation.core.model.workload import copied as archive
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
@@ -46,7 +46,6 @@ _SECRET_NAME = re.compile(
     rb"(^|/)(\.env[^/]*|\.htpasswd|\.netrc|id_[^/.]+|[^/]*\.(env|key|pem|p12|pfx)|\.git/config)$|(^|/)secrets?[/.]"
 )
 _TOO_LARGE_HINT = "mount only what the service needs, or use a named volume and fill it with formation vm cp"
-_BUSYBOX = "/run/formation/base/bin/busybox"
 _SHOWN_NOTE_COUNT_MAX = 64
 
 
@@ -174,7 +173,7 @@ def add_layer(images: ImageSession, image: Mapping[str, Any], prepared: Prepared
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
     """Return a warning for each path that the guest left as it was, to protect the service's data. The text is untrusted."""
     try:
-        output = _run(api, signer, vm_id, _BUSYBOX, "head", "-c", "32768", f"{archive.GUEST_HOME}/notes").output
+        output = _run(api, signer, vm_id, BUSYBOX, "head", "-c", "32768", f"{archive.GUEST_HOME}/notes").output
     except FormationError:
         return ()
     lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]

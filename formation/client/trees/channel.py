@@ -18,13 +18,12 @@ from formation.client.trees.entries import shown
 from formation.client.trees.progress import REPORT_INTERVAL_S, Meter
 from formation.client.trees.wire import Decoder, Message, Op, encode
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, UnavailableError
-from formation.core.model.guest_exec import Kind, Program
+from formation.core.model.guest_exec import AGENT, Kind, Program
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.client.node import Client
 
-_AGENT = "/run/formation/formation/agent"
 _UNKNOWN_COMMAND_STATUS = 2
 # Small requests are joined to about this size. When a queue is full, its writer waits.
 CHUNK_SIZE_BYTES = 128 * 1024
@@ -49,7 +48,7 @@ def connector(api: Client, signer: Signer, vm_id: str, volume_path: str) -> Conn
     """Return what connects to the volume that a running guest has at `volume_path`."""
 
     def connect(may_write: bool) -> AbstractContextManager[Session]:
-        program = Program(arguments=(_AGENT, "volumes", "tree", volume_path, "write" if may_write else "read"), folder="/")
+        program = Program(arguments=(AGENT, "volumes", "tree", volume_path, "write" if may_write else "read"), folder="/")
         return open_session(api, vm_id, program, permit=sign_permit(signer, network_id_of(api), "vm.exec", vm_id))
 
     return connect

@@ -15,7 +15,8 @@ from pathlib import Path
 from formation.client.vms.copy import CopyRules, as_sent, fetch
 from formation.client.vms.guest import Guest
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
-from formation.core.model.guest_exec import BUSYBOX, NO_ONE_OFF_PROGRAM, RUNTIME_HOME, Program
+from formation.core.model.guest_exec import AGENT, BUSYBOX, NO_ONE_OFF_PROGRAM, Program
+from formation.core.model.workload.copied import GUEST_HOME
 from formation.core.units import GIB, format_size
 
 # The first runtime with `agent run`.
@@ -24,7 +25,7 @@ ONE_OFF_RUNTIME_VERSION = 9
 MOUNT_SIZE_MAX_BYTES = GIB
 PIPE_HINT = "use a smaller directory, or a pipe: formation compose run --rm -T SERVICE tar -cz /data >data.tar.gz"
 _RUNS = "/run/formation/disk/runs"
-_DESCRIBE = f"cd {RUNTIME_HOME}; cat runtime_version 2>/dev/null; printf '\\0'; cat image/user vm/secret_env 2>/dev/null; true"
+_DESCRIBE = f"cd {GUEST_HOME}; cat runtime_version 2>/dev/null; printf '\\0'; cat image/user vm/secret_env 2>/dev/null; true"
 # A guest whose image has no shell falls back to the runtime's.
 _DETACH = """command -v "$1" >/dev/null || { echo "formation: cannot run $1: not found" >&2; exit 127; }
 "$@" </dev/null >/dev/null 2>&1 &"""
@@ -100,7 +101,7 @@ def one_off(
         for mount, directory in zip(mounts, staged, strict=True):
             _send(guest, mount, directory)
         yield Program(
-            arguments=(f"{RUNTIME_HOME}/agent", "run", *head, *listed, *program.arguments),
+            arguments=(AGENT, "run", *head, *listed, *program.arguments),
             variables=tuple(f"+{variable}" for variable in program.variables),
             terminal=program.terminal,
         )

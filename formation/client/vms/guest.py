@@ -8,16 +8,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
-from formation.client.intents import network_id_of, sign_permit
-from formation.client.session import Session, open_session
+from formation.client.session import Session
 from formation.core.errors import HostError
 from formation.core.model.guest_exec import BUSYBOX, Kind, Program
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 PIECE_SIZE_BYTES = 256 * 1024
 # Only the end of a tool's output is kept. The longest is a VM's secret variables, which must fit into one frame anyway.
@@ -96,16 +91,6 @@ class Guest:
 
     def _start(self, *arguments: str) -> AbstractContextManager[Session]:
         return self.connect(Program(arguments=(BUSYBOX, *arguments), user=self.user))
-
-
-def guest_of(api: Client, signer: Signer, vm_id: str, *, note: Callable[[str], None] = lambda _text: None) -> Guest:
-    """Return the guest of a VM on any node."""
-    network_id = network_id_of(api)
-
-    def connect(program: Program) -> AbstractContextManager[Session]:
-        return open_session(api, vm_id, program, permit=sign_permit(signer, network_id, "vm.exec", vm_id))
-
-    return Guest(connect=connect, note=note)
 
 
 class _Writer(io.RawIOBase):

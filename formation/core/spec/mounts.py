@@ -7,6 +7,13 @@ from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.spec.records import VmSpec, VolumeSpec
 
 
+def mounted_at(spec: VmSpec, name: str) -> str:
+    """Return where a VM's guest has the whole of a volume."""
+    if spec.guest is not None and any(each.volume == name for each in spec.guest.copied):
+        return hidden_path(name)
+    return next((each.path for each in spec.volumes if each.name == name), hidden_path(name))
+
+
 def seen_at(spec: VmSpec, volume: VolumeSpec) -> str:
     """Return the paths at which a VM's service finds a volume's files, for display."""
     bound = spec.guest.bound or () if spec.guest and volume.path == hidden_path(volume.name) else ()

@@ -103,9 +103,9 @@ class _Rule:
         self.cls = cls
         self.list_type: Any = list[cls]  # type: ignore[valid-type] # made at run time: mypy sees no type in it
         self.keys = tuple(sorted(cls.__struct_fields__, key=lambda name: (len(name), name)))
+        """Field names in deterministic CBOR order (shorter first). `convert` decides which are optional."""
         # A field that a later release has added is encoded only if it is set.
         self.later_keys = frozenset(each.name for each in msgspec.structs.fields(cls) if each.default is msgspec.UNSET)
-        """Field names in deterministic CBOR order (shorter first). `convert` decides which are optional."""
         self.op_class = cls.op_class.value
         self.is_ordered = cls.op_class is OpClass.ORDERED
         self.topic = cls.topic.value

@@ -16,12 +16,13 @@ from formation.client.session import run_program
 from formation.client.trees.guest import GuestTree
 from formation.client.vms import maintenance
 from formation.core.errors import ConflictError
-from formation.core.model.guest_exec import Program
-from formation.core.model.workload.copied import GUEST_HOME, hidden_path
+from formation.core.model.guest_exec import AGENT, Program
+from formation.core.model.workload.copied import GUEST_HOME
 from formation.core.spec import VmPhase
+from formation.core.spec.mounts import mounted_at
 from formation.core.units import format_count, format_size
 
-_RELEASE_MOUNTS = Program(arguments=(f"{GUEST_HOME}/agent", "copied", GUEST_HOME, "release"))
+_RELEASE_MOUNTS = Program(arguments=(AGENT, "copied", GUEST_HOME, "release"))
 
 
 def running_tree(session: Session, volume: str, subpath: str, observed: Observed) -> GuestTree | None:
@@ -33,9 +34,7 @@ def running_tree(session: Session, volume: str, subpath: str, observed: Observed
 
 
 def _tree(session: Session, vm: ObservedVm, volume: str, subpath: str) -> GuestTree:
-    is_copied = vm.spec.guest is not None and any(each.volume == volume for each in vm.spec.guest.copied)
-    path = hidden_path(volume) if is_copied else next(each.path for each in vm.spec.volumes if each.name == volume)
-    return GuestTree(session.api, session.signer, vm.record.vm_id, path, subpath)
+    return GuestTree(session.api, session.signer, vm.record.vm_id, mounted_at(vm.spec, volume), subpath)
 
 
 class DataSteps:

@@ -14,16 +14,15 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.session import run_program
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
-from formation.core.model.guest_exec import Program
+from formation.core.model.guest_exec import BUSYBOX, Program
 from formation.core.model.process import stop_timeout_s
+from formation.core.model.workload.copied import GUEST_HOME
 from formation.core.spec import Desired, VmPhase
 
-_BUSYBOX = "/run/formation/base/bin/busybox"
-_HOME = "/run/formation/formation"
 # The guest reads this file when it is asked to stop.
-_SET_TIMEOUT = f'echo "$1" >{_HOME}/vm/stop_timeout_s'
+_SET_TIMEOUT = f'echo "$1" >{GUEST_HOME}/vm/stop_timeout_s'
 # The main process is the first to have joined the service's cgroup.
-_SIGNAL = f'read -r pid <{_HOME}/cgroup/service/cgroup.procs && kill -s "$1" "$pid"'
+_SIGNAL = f'read -r pid <{GUEST_HOME}/cgroup/service/cgroup.procs && kill -s "$1" "$pid"'
 
 
 def stop_services(session: Session, services: Collection[str], report: Reporter) -> tuple[str, ...]:
@@ -109,7 +108,7 @@ def _running(session: Session, services: Collection[str], *, wakes: bool) -> lis
 
 
 def _run_script(session: Session, vm: ObservedVm, script: str, argument: str) -> None:
-    vm_id, program = vm.record.vm_id, Program(arguments=(_BUSYBOX, "sh", "-c", script, "sh", argument))
+    vm_id, program = vm.record.vm_id, Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", argument))
     done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     if done.status:
         cause = done.errors.decode(errors="replace").strip()[:200] or "its service is not running"

@@ -25,8 +25,8 @@ from formation.client.volumes import POLL_INTERVAL_S, TRANSFER_NAME, Volume, Vol
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.event import Event, VmDeleted
 from formation.core.model.copies import CopyPolicy
-from formation.core.model.workload.copied import hidden_path
 from formation.core.spec import Desired, VmPhase
+from formation.core.spec.mounts import mounted_at
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -166,12 +166,7 @@ class Access:
 
     def _mount_path(self) -> str:
         """Return where the guest has the whole volume. The volume's record says only where the service sees its files."""
-        if self.vm is None:
-            return _MOUNT_PATH
-        spec, name = spec_of(self.vm), self._volume.name
-        if spec.guest is not None and any(each.volume == name for each in spec.guest.copied):
-            return hidden_path(name)
-        return next((each.path for each in spec.volumes if each.name == name), hidden_path(name))
+        return _MOUNT_PATH if self.vm is None else mounted_at(spec_of(self.vm), self._volume.name)
 
     def _read(self, vm_id: str) -> Row:
         return dict(self._api.get(f"/v1/vms/{segment(vm_id)}"))
