@@ -62,6 +62,11 @@ def has_volume_inside(shares: Sequence[ShareSpec], volume_paths: Iterable[str]) 
     return any(path.startswith(f"{share.path}/") for path in volume_paths for share in shares)
 
 
+def hides_volume(shares: Sequence[ShareSpec], path: str) -> bool:
+    """Whether a VM with these shares cannot have a volume at `path`."""
+    return any(path == share.path or (has_volume_inside((share,), (path,)) and not is_folder(share)) for share in shares)
+
+
 def check_share_name(name: str, *, what: str) -> str:
     """Return `name`, or raise UsageError if it is not a valid share name."""
     check_label(name, what=what)
@@ -81,7 +86,7 @@ def check_shares(shares: tuple[ShareSpec, ...], *, volume_paths: Iterable[str]) 
         if len(set(values)) != len(values):
             raise UsageError(f"shares: duplicate {what}", hint=f"give each share a unique {what}")
     for path in volume_paths:
-        if any(path == share.path or (has_volume_inside((share,), (path,)) and not is_folder(share)) for share in shares):
+        if hides_volume(shares, path):
             raise UsageError(
                 f"a share would hide the volume at {path}", hint="mount the share at a path that does not contain the volume"
             )

@@ -171,3 +171,8 @@ def test_a_mount_of_version_0_2_0_becomes_data_and_then_a_host_folder(shop, tmp_
         "own": "own",
         "live": "live",
     }
+
+    shop.define(web={"volumes": ["/config"]})
+    shop.up(yes=True)
+    assert shop.sh("web", "touch /config/in-volume; ls /config") == ["in-volume"]
+    assert sorted(each.name for each in (shop.directory / "config").iterdir()) == ["live", "own", "settings", "state"]

@@ -19,6 +19,7 @@ from formation.core.event import (
 )
 from formation.core.failover import policy_of
 from formation.core.model.copies import CopyPolicy
+from formation.core.share import hides_volume
 from formation.core.spec import PortMap, VmSpec, VolumeSpec, definition_of
 from formation.core.spec.size_text import describe_size
 from formation.core.units import MIB, format_size
@@ -59,7 +60,9 @@ def needs_restart(has: VmSpec, wanted: VmSpec) -> bool:
 
 def fixed_changes(has: VmSpec, wanted: VmSpec) -> list[str]:
     """Describe the differences that need a new VM."""
-    return [_describe(name, has, wanted) for name in _FIXED_FIELDS if _differs(name, has, wanted)]
+    fields = [_describe(name, has, wanted) for name in _FIXED_FIELDS if _differs(name, has, wanted)]
+    # A volume is attached to the old definition, to which a failed trial also returns.
+    return fields + [f"the mount at {each.path}" for each in wanted.volumes if hides_volume(has.shares, each.path)]
 
 
 def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:

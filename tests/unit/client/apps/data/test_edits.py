@@ -166,3 +166,16 @@ def test_the_checks_notice_a_missing_question_and_a_missing_nested_volume(tmp_pa
     for run in (run_any_edits, run_bind_edits):
         with pytest.raises(AssertionError):
             [run(tmp_path_factory.mktemp("edits"), seed) for seed in range(40)]
+
+
+def test_a_volume_can_take_the_place_of_a_host_folder(tmp_path):
+    project = Project(tmp_path / "project", one=["v:/kept", "./media:/media"])
+    (project.directory / "media").mkdir()
+    project.settings = {"one": {"x-formation": {"mounts": {"/media": "host"}}}}
+    project.up()
+    assert project.write("one", "/kept/file")
+    project.services, project.settings = {"one": ["v:/kept", "w:/media"]}, {}
+    assert len(project.up()) == 1
+    assert not project.spec("one").shares
+    assert {volume.path for volume in project.spec("one").volumes} == {"/kept", "/media"}
+    assert project.sees("one", "/kept/file")
