@@ -10,6 +10,7 @@ from collections.abc import Generator, Iterator
 from formation.client.apps.copied import unapplied_edits
 from formation.client.apps.planning.changes import definition_changes
 from formation.client.apps.planning.observed import ObservedVm, service_of, target_of
+from formation.client.apps.ports import port_warnings
 from formation.client.apps.progress import Reporter
 from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
@@ -103,8 +104,8 @@ class Waiter:
         elif not vm.is_standby:
             if vm.is_serving and (must_serve or spec.publish):
                 yield from self.routed(vm)
-            elif spec.publish and not vm.is_serving:
-                self._report("warning", service, "it has not opened its published port, or listens only on 127.0.0.1")
+            for line in port_warnings(self._session, vm):
+                self._report("warning", service, line)
             if spec.guest and any(mount.volume for mount in spec.guest.copied):
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
                     self._report("warning", service, line)

@@ -60,6 +60,8 @@ class Bridge:
             monkeypatch.setattr(module, "time", _VirtualTime)
 
     def handle_request(self, request):
+        if request.url.path.endswith("/exec"):
+            raise ConnectionRefusedError("the bridge carries no sessions")
         # Heartbeats are no steps.
         is_intent = request.url.path == "/v1/intents" and KEY_PREFIX.encode() not in request.read()
         if is_intent:
