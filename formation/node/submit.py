@@ -256,8 +256,12 @@ class IntentSubmitter:
             return
         # A VM whose desired state is not running may be started in any phase, even if it was never placed.
         # So may one that its node keeps retrying, which ends the backoff.
-        if verb is not Verb.START or (vm.spec.desired is Desired.RUNNING and not is_retrying(vm.status)):
-            check_verb(verb, VmPhase(self._reads.vm(vm)["phase"]), name=vm.spec.name)
+        phase, is_to_run = VmPhase(self._reads.vm(vm)["phase"]), vm.spec.desired is Desired.RUNNING
+        may_start = verb is Verb.START and (not is_to_run or is_retrying(vm.status))
+        # One whose service has ended may be stopped, so that it does not boot again at its next change.
+        may_stop = verb is Verb.STOP and is_to_run and phase is VmPhase.STOPPED
+        if not (may_start or may_stop):
+            check_verb(verb, phase, name=vm.spec.name)
         if event.desired is Desired.RUNNING:
             check_start(self._reads, vm)
         if verb is Verb.PAUSE and vm.status.generation < vm.spec.generation:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import msgspec
 from msgspec import UNSET
@@ -274,8 +274,10 @@ class Deployer:
             # A node rejects a stop in this phase, even if the VM is only restarting.
             yield from self._waiter.stopped(name, is_restart_enough=True)
         vm = self._waiter.vms.get(name)
-        if vm is not None and vm.spec.desired is not Desired.STOPPED and vm.phase is not VmPhase.STOPPED:
-            self._desire(self._vm(name), Desired.STOPPED)
+        if vm is not None and vm.spec.desired is not Desired.STOPPED:
+            # One that is off by itself would boot again at its next change. A node of version 0.2.0 rejects its stop.
+            with suppress(ConflictError) if vm.phase is VmPhase.STOPPED else nullcontext():
+                self._desire(self._vm(name), Desired.STOPPED)
             self._poll()
         yield from self._waiter.stopped(name)
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping
 
-import msgspec
-
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.apps.planning.planner import plan_removal, reachable, removal_order
@@ -14,18 +12,16 @@ from formation.client.apps.planning.steps import (
     Action,
     AwaitReplicas,
     AwaitVm,
-    ChangeVm,
     Plan,
     ServicePlan,
     StartVm,
     Step,
     StopVm,
 )
-from formation.client.vm_request import desire_of
 from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.member import Condition
-from formation.core.spec import Desired, VmPhase, VmSpec
+from formation.core.spec import Desired, VmPhase
 
 Edges = Mapping[str, Collection[str]]
 
@@ -66,7 +62,7 @@ def plan_stop(observed: Observed, services: Collection[str]) -> Plan:
     users, plans = reversed_edges(dependencies_of(observed)), []
     for name in reversed(users):
         vms = removal_order(observed.members(name)) if name in services else []
-        steps = tuple(step for vm in vms for step in _stop(vm))
+        steps = tuple(StopVm(vm.spec.name) for vm in vms if _needs_stop(vm))
         # Services without steps are listed too, because they pass the order on.
         plans.append(ServicePlan(name=name, action=Action.CHANGE, steps=steps, after=frozenset(users[name])))
     return Plan(services=tuple(plans))
@@ -107,16 +103,9 @@ def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
     return Plan(services=part.services, losses=part.losses)
 
 
-def _is_scheduled(spec: VmSpec) -> bool:
-    return spec.job is not None and bool(spec.job.schedule)
-
-
-def _stop(vm: ObservedVm) -> Iterator[Step]:
-    if _is_scheduled(vm.spec) and vm.phase is VmPhase.STOPPED and vm.spec.desired is not Desired.STOPPED:
-        # It is off already, but would run again at its next time.
-        yield ChangeVm(vm.spec.name, desire_of(msgspec.to_builtins(vm.record), Desired.STOPPED))
-    elif not (vm.has_ended and vm.phase is VmPhase.STOPPED):
-        yield StopVm(vm.spec.name)
+def _needs_stop(vm: ObservedVm) -> bool:
+    """A service that has ended keeps its exit status. A job with a schedule would run again at its next time."""
+    return not (vm.has_ended and vm.phase is VmPhase.STOPPED and is_off(vm))
 
 
 def _start(vms: list[ObservedVm], *, is_restart: bool) -> Iterator[Step]:

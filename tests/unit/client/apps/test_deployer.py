@@ -450,3 +450,19 @@ async def test_a_killed_rolling_update_leaves_the_minimum_and_its_second_replica
         assert me.vms["shop-web-1"].spec.scaling.replicas_min == 1
         await trio.sleep(400)
         assert me.vms["shop-web-2"].placement is None
+
+
+async def test_a_service_that_has_ended_does_not_boot_in_the_middle_of_its_update(user, autojump_clock):
+    async with user() as me:
+        await me.up({"task": {"image": "migrate:1", "working_dir": "/exit-0"}})
+        changed = {"task": {"image": "migrate:2", "working_dir": "/exit-0", "volumes": ["data:/data"]}}
+        for intent_count in range(1, 10):
+            with suppress(Killed):
+                await me.up(changed, killed_after=intent_count)
+            if me.images() == {"shop-task": "migrate:2"}:
+                break
+        # Here its files would be sent.
+        await trio.sleep(60)
+        assert (me.images(), me.boots) == ({"shop-task": "migrate:2"}, ["shop-task"])
+        await me.up(changed)
+        assert me.boots == ["shop-task"] * 2
