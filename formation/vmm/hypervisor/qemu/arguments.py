@@ -117,6 +117,8 @@ class Machine:
     is_taken_over: bool = False
     """Whether the guest's state comes from a snapshot or a migration."""
     kernel_arguments: str = KERNEL_ARGUMENTS
+    needless_mitigations: tuple[str, ...] = ()
+    """Further kernel arguments under KVM; see `mitigations`."""
 
 
 def accelerator_arguments(accelerator: str, *, hides_nesting: bool = True) -> tuple[str, ...]:
@@ -185,7 +187,7 @@ def _main_devices(machine: Machine) -> tuple[str, ...]:
 
 
 def _kernel_command_line(machine: Machine) -> str:
-    shortcuts = () if machine.accelerator == "kvm" else (_EMULATION_SHORTCUTS,)
+    shortcuts = machine.needless_mitigations if machine.accelerator == "kvm" else (_EMULATION_SHORTCUTS,)
     return " ".join((machine.kernel_arguments, _NO_PROBES, *shortcuts))
 
 

@@ -43,6 +43,7 @@ from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_argum
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
 from formation.vmm.hypervisor.qemu.memory.base import MAPPED_FILE, check_mapped, link_base
 from formation.vmm.hypervisor.qemu.migrate_in import QemuArrival, await_guest
+from formation.vmm.hypervisor.qemu.mitigations import needless_mitigations
 from formation.vmm.hypervisor.qemu.sleep import buffer_traffic, track_changes
 from formation.vmm.hypervisor.qemu.snapshot import load_memory, read_snapshot_shape
 from formation.vmm.hypervisor.qemu.templates.handoff import hand_off
@@ -335,6 +336,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 # A GPU would keep writing to the pages that the balloon has returned.
                 extras=shape.extras if shape else () if request.gpus or request.suits_older_nodes else (BALLOON,),
                 is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
+                needless_mitigations=needless_mitigations(),
             )
         )
 

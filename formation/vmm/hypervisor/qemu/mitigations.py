@@ -1,0 +1,29 @@
+"""Tells a guest on KVM which processor flaws it need not work around.
+
+QEMU's guests do not see the register in which an Intel processor lists the flaws that it lacks, because some hosts offer it and
+then reject it. So their kernels assume all of them, and would slow every system call for nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+VULNERABILITIES = Path("/sys/devices/system/cpu/vulnerabilities")
+# Linux's name for a flaw, and the kernel argument that turns its mitigation off.
+_SWITCHES = {
+    "meltdown": "nopti",
+    "mds": "mds=off",
+    "tsx_async_abort": "tsx_async_abort=off",
+    "mmio_stale_data": "mmio_stale_data=off",
+}
+
+
+def needless_mitigations(directory: Path = VULNERABILITIES) -> tuple[str, ...]:
+    """Return the kernel arguments for the flaws that the host's kernel has ruled out."""
+    found = []
+    for flaw, switch in _SWITCHES.items():
+        with suppress(OSError):
+            if (directory / flaw).read_text().strip() == "Not affected":
+                found.append(switch)
+    return tuple(found)
