@@ -35,6 +35,8 @@ static bool mount_file(const char *source, const char *path) {
         if (fd < 0) return false;
         close(fd);
     }
+    /* The initramfs dates it 1970, so a browser would keep a page that has changed. */
+    utimensat(AT_FDCWD, source, NULL, 0);
     return !mount(source, path, NULL, MS_BIND, NULL);
 }
 
