@@ -21,6 +21,10 @@ _DURATIONS = (
     *("healthcheck.start_interval", "deploy.restart_policy.delay", "deploy.restart_policy.window"),
     *(f"deploy.{config}.{key}" for config in ("update_config", "rollback_config") for key in ("delay", "monitor")),
 )
+_SIZES = (
+    *("mem_limit", "mem_reservation", "memswap_limit", "shm_size"),
+    *("deploy.resources.limits.memory", "deploy.resources.reservations.memory"),
+)
 
 
 def _only(option: str, what: str) -> Any:
@@ -110,17 +114,26 @@ def _resource(project: str, name: str, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _service(service: dict[str, Any]) -> dict[str, Any]:
-    for path in _DURATIONS:
+    for path in (*_DURATIONS, *_SIZES):
         *parents, key = path.split(".")
         holder = service
         for parent in parents:
             holder = holder.get(parent, {})
         if key in holder:
-            minutes, seconds = divmod(holder[key], 60)
-            hours, minutes = divmod(int(minutes), 60)
-            holder[key] = f"{hours}h" * bool(hours) + f"{minutes}m" * bool(hours or minutes) + f"{round(seconds, 3):g}s"
+            holder[key] = str(holder[key]) if path in _SIZES else _duration(holder[key])
+    for port in service.get("ports", ()):
+        port.setdefault("mode", "ingress")
+    for mount in service.get("volumes", ()):
+        if mount["type"] == "volume":
+            mount.setdefault("volume", {})
     if "networks" in service:
         service["networks"] = {name: options or None for name, options in service["networks"].items()}
     if "extra_hosts" in service:
         service["extra_hosts"] = [f"{name}={each}" for name, addresses in service["extra_hosts"].items() for each in addresses]
     return dict(json.loads(json.dumps(service, sort_keys=True)))
+
+
+def _duration(duration_s: float) -> str:
+    minutes, seconds = divmod(duration_s, 60)
+    hours, minutes = divmod(int(minutes), 60)
+    return f"{hours}h" * bool(hours) + f"{minutes}m" * bool(hours or minutes) + f"{round(seconds, 3):g}s"
