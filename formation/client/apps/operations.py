@@ -6,7 +6,7 @@ import dataclasses
 import hashlib
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator, Set
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,6 +29,7 @@ from formation.client.apps.sources import Pull, Sources
 from formation.client.images.session import ImageSession
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
+from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, UsageError
 
 if TYPE_CHECKING:
@@ -40,6 +41,14 @@ def origin_of(directory: Path | None) -> str:
     if directory is None:
         return ""
     return hashlib.sha256(os.fsencode(f"{socket.gethostname()}:{directory.resolve()}")).hexdigest()[:32]
+
+
+def former_origins(directory: Path, services: Set[str], apps: Iterable[AppRecord]) -> Iterator[str]:
+    """Yield the origins that a directory would have had before it was renamed: an app's directory beside it, which is gone."""
+    for app in (each for each in apps if any(service.name in services for service in each.releases[-1].services)):
+        for name in {app.name, app.name.replace("-", "_")}:
+            if not (sibling := directory.resolve().parent / name).exists():
+                yield origin_of(sibling)
 
 
 def plan_files(
@@ -76,8 +85,10 @@ def plan_files(
     signs = list(
         targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=may_remove_all)
     )
-    if observed.app is None and (app.has_default_name or app.has_name_from_file):
-        signs += renaming_questions(observed, list_apps(session.api, session.owner), origin=origin)
+    if observed.app is None and app.directory is not None and (app.has_default_name or app.has_name_from_file):
+        others = list_apps(session.api, session.owner)
+        origins = {origin, *former_origins(app.directory, {each.name for each in app.services}, others)}
+        signs += renaming_questions(observed, others, origins=origins)
     return AppPlan(
         name=app.name,
         questions=(

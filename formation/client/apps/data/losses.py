@@ -66,10 +66,14 @@ def data_questions(target: Target, observed: Observed, *, moved: Collection[str]
                 yield _question(new.name, old, path, files, observed, is_hidden=path not in _view(old.spec))
 
 
-def renaming_questions(observed: Observed, apps: Sequence[AppRecord], *, origin: str) -> Iterator[str]:
-    """Yield a question if a new app may be one with data that has merely got another `name`."""
-    for other in apps if observed.app is None and origin else ():
-        if other.releases[-1].origin == origin and any(name in observed.volumes for name in other.volumes):
+def renaming_questions(observed: Observed, apps: Sequence[AppRecord], *, origins: Collection[str]) -> Iterator[str]:
+    """Yield a question if a new app may be one with data that has merely got another name.
+
+    Args:
+      origins: those of the project's directory, under its present name and its possible former ones.
+    """
+    for other in apps if observed.app is None else ():
+        if other.releases[-1].origin in origins and any(name in observed.volumes for name in other.volumes):
             yield (
                 f"this directory was deployed as the app {other.name}, and {observed.name} would start without its data "
                 f"(to keep using it, name the app {other.name} again)"

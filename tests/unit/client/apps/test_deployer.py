@@ -211,6 +211,18 @@ async def test_the_commands_ask_only_before_a_loss(user, autojump_clock, home, m
         assert "Its data stays in shop-data" in (await formation("down", "-p", "shop"))[1]
 
 
+async def test_a_renamed_directory_does_not_silently_become_an_empty_app(user, autojump_clock):
+    async def questions(services, name):
+        return (await me.call(me.apps.plan, me.write(services, me.directory.with_name(name)))).questions
+
+    async with user() as me:
+        await me.up(services := {"db": shop()["db"]})
+        assert await questions(services, "second") == ()
+        me.directory.rename(me.directory.with_name("store"))
+        assert "was deployed as the app shop" in (await questions(services, "store"))[0]
+        assert await questions({"other": {"image": "web:1"}}, "unrelated") == ()
+
+
 async def test_a_later_up_takes_over_and_a_stale_plan_is_rejected(user, autojump_clock):
     async with user() as me:
         await me.up({"web": {"image": "web:1"}})

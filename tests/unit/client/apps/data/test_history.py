@@ -141,8 +141,8 @@ def test_a_new_name_in_the_same_directory_is_a_question(tmp_path):
     project = Project(tmp_path, web=["v:/data"])
     project.up()
     observed = dataclasses.replace(project.world.observed, name="store", app=None)
-    assert "deployed as the app shop" in next(renaming_questions(observed, [project.world.app], origin="here"))
-    assert not list(renaming_questions(observed, [project.world.app], origin="elsewhere"))
+    assert "deployed as the app shop" in next(renaming_questions(observed, [project.world.app], origins={"here"}))
+    assert not list(renaming_questions(observed, [project.world.app], origins={"elsewhere"}))
 
 
 def test_a_callers_changes_to_a_loaded_app_are_kept(upgraded):
