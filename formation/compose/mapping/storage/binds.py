@@ -179,4 +179,5 @@ def _explain_absence(bind: Bind, becomes: str) -> None:
         mount.draft.warn(mount.node, message, "if the service expects a file, create it first")
     elif becomes:
         hint = "create it first" + ("" if source.is_in_project else f", or if it is on the node, use {mount.override('host')}")
-        mount.draft.warn(mount.node, f"{shown} does not exist on this machine, so {mount.target} starts as {becomes}", hint)
+        message = f"{shown} does not exist on this machine, so at the first deployment {mount.target} starts as {becomes}"
+        mount.draft.warn(mount.node, message, hint)
