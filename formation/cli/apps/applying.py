@@ -89,9 +89,8 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
         return 0
     for note in () if plan.has_changes else plan.plan.notes:
         cli.out.warn(note)
-    cli.out.line(
-        f"{done.name} is up" + (f": release {done.release}." if done.has_changed else " to date: nothing has changed.")
-    )
+    outcome = f"is {'defined' if plan.target.stopped else 'up'}: release {done.release}"
+    cli.out.line(f"{done.name} {outcome if done.has_changed else 'is up to date: nothing has changed'}.")
     print_urls(cli, done)
     for route in plan.as_dict()["routes"]:
         if route["to"] and not (route["name"].isdigit() or route["name"].endswith(".internal")):

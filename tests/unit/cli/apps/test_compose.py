@@ -137,7 +137,7 @@ async def test_restart_and_start_deliver_an_edited_file_and_nothing_else(project
         (me.directory / "site.conf").write_text("one")
         me.write({"db": shop()["db"], "web": web})
         await compose("create")
-        assert me.boots == []
+        assert (me.boots, "shop is defined: release 2." in me.errors) == ([], True)
         await compose("start")
         monkeypatch.setattr(sources, "pull_image", lambda *_, **__: {"digest": digest_of("web:2")})
         await compose("pull web")
