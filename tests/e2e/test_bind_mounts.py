@@ -25,7 +25,7 @@ FORMFILE = """\
 NAME site
 FROM busybox
 COPY --chown=33:34 seed /absent
-ENTRYPOINT ["sh", "-c", "! grep -qs broken /etc/app.conf && exec sleep 1d"]
+ENTRYPOINT ["sh", "-c", "grep -qs broken /etc/app.conf || exec sleep 1d; sleep 5; exit 1"]
 """
 
 
@@ -176,3 +176,12 @@ def test_a_mount_of_version_0_2_0_becomes_data_and_then_a_host_folder(shop, tmp_
     shop.up(yes=True)
     assert shop.sh("web", "touch /config/in-volume; ls /config") == ["in-volume"]
     assert sorted(each.name for each in (shop.directory / "config").iterdir()) == ["live", "own", "settings", "state"]
+
+
+@pytest.mark.deep("apps")
+def test_up_names_the_published_ports_that_lead_nowhere(shop):
+    script = "httpd -p 80; httpd -p 127.0.0.1:81; exec sleep 1d"
+    shop.define(web={"entrypoint": ["sh", "-c", script], "ports": ["80", "81", "82"]})
+    done = shop.cli("up", "-f", str(shop.directory / "compose.yaml"))
+    assert "has not opened its published port 82 yet" in done.stderr
+    assert "nobody can reach its published port 81," in done.stderr

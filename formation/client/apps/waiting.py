@@ -59,6 +59,8 @@ class Waiter:
         self.vms: dict[str, ObservedVm] = {}
         self.redefined: set[str] = set()
         """The VMs whose revert would be that of this deployment's definition."""
+        self.stable_s = 0.0
+        """How long a service must stay up, even if it is healthy."""
         self._starting_s = 0.0
         """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
         self._fetched_s = -math.inf
@@ -127,7 +129,7 @@ class Waiter:
             is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
             is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
             up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
-            is_steady = is_up and (spec.health is not None or now_s - up_s >= SETTLE_S)
+            is_steady = is_up and now_s - up_s >= max(self.stable_s, SETTLE_S * (spec.health is None))
             is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
                 return vm

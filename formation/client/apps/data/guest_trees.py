@@ -18,6 +18,7 @@ from formation.client.vms import maintenance
 from formation.core.errors import ConflictError
 from formation.core.model.guest_exec import AGENT, Program
 from formation.core.model.workload.copied import GUEST_HOME
+from formation.core.model.workload.trial import STABLE_S
 from formation.core.spec import VmPhase
 from formation.core.spec.mounts import mounted_at
 from formation.core.units import format_count, format_size
@@ -56,7 +57,10 @@ class DataSteps:
                 tree.undo(step.local.digest)
                 return self._report("done", service_of(vm.spec), f"took back the edits of {source}", since_s=started_s)
             merge = tree.send(step.local, prefer=step.prefer, may_delete=step.may_delete, on_progress=on_progress)
-        self.edited += [step] if merge.has_changes and not merge.is_first else []
+        if merge.has_changes and not merge.is_first:
+            self.edited.append(step)
+            # An edit is an update, but its node knows of no new definition to put on trial.
+            self._waiter.stable_s = STABLE_S
         done = f"received {source} ({format_count(len(merge.sent), 'file')}, {format_size(merge.size_bytes)})"
         if merge.is_first:
             done = f"received {source} ({format_count(step.local.file_count, 'file')}, {format_size(step.local.size_bytes)})"
