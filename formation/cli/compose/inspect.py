@@ -57,8 +57,8 @@ def list_services(
     rows = []
     for vm in project.vms(services):
         row = summary_of(vm, now_ms=time.time_ns() // 1_000_000)
-        is_well = row["State"] in (*_RESTING, "running") and row["Health"] != "unhealthy" and vm["phase"] != "failed"
-        is_hidden = is_file_server(vm) and not services and is_well
+        is_healthy = row["State"] in (*_RESTING, "running") and row["Health"] != "unhealthy" and vm["phase"] != "failed"
+        is_hidden = is_file_server(vm) and not services and is_healthy
         # One that waits for a node or a dependency has been started, and must not vanish.
         is_active = row["State"] != "exited" and vm["spec"].get("desired") != "stopped" and vm["phase"] != "standby"
         if not is_hidden and (row["State"] in states if states else all_ or is_active):
