@@ -10,10 +10,10 @@ from collections.abc import Generator, Iterator
 from formation.client.apps.copied import unapplied_edits
 from formation.client.apps.planning.changes import definition_changes
 from formation.client.apps.planning.observed import ObservedVm, service_of, target_of
-from formation.client.apps.ports import port_warnings
 from formation.client.apps.progress import Reporter
 from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
+from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
 from formation.core.errors import FormationError
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching
@@ -106,7 +106,7 @@ class Waiter:
         elif not vm.is_standby:
             if vm.is_serving and (must_serve or spec.publish):
                 yield from self.routed(vm)
-            for line in port_warnings(self._session, vm):
+            for line in port_warnings(self._session.api, vm.record, self._session.permit, is_serving=vm.is_serving):
                 self._report("warning", service, line)
             if spec.guest and any(mount.volume for mount in spec.guest.copied):
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):

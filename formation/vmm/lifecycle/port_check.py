@@ -8,8 +8,8 @@ from __future__ import annotations
 import trio
 
 from formation.core.errors import ConflictError, FormationError
-from formation.core.model.listeners import listeners_program, parse_listeners
-from formation.pack.guest import AGENT_PROGRAM
+from formation.core.model.workload.listeners import listeners_program, parse_listeners
+from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.hypervisor.interface import BootedVm
 
 TIMEOUT_S = 10.0
@@ -19,7 +19,7 @@ async def accepts_connections(vm: BootedVm, port: int) -> bool:
     """Return whether the port is open to the ingress. A guest without an agent cannot be checked, and passes."""
     try:
         status, _ = await vm.agent.run((AGENT_PROGRAM, "connect", str(port)), timeout_s=TIMEOUT_S)
-        _, table = await vm.agent.run(listeners_program(port), timeout_s=TIMEOUT_S)
+        _, table = await vm.agent.run(listeners_program(BUSYBOX_PROGRAM, port), timeout_s=TIMEOUT_S)
     except ConflictError:
         return True
     except (FormationError, trio.TooSlowError):

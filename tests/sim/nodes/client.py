@@ -17,6 +17,7 @@ from formation.client.cloud import Cloud
 from formation.client.facts import Finished
 from formation.client.keystore import Signer
 from formation.client.trees.guest import Merge
+from formation.client.vms import ports
 from formation.client.vms.updates import spec_of
 from tests.sim.nodes.system import RUNNING_AS
 from tests.sim.nodes.world import IMAGE
@@ -71,6 +72,7 @@ class Terminal:
         patch.setattr(operations, "origin_of", lambda _: "0" * 32)
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
+        patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, {}))
 
     async def run(self, command, index, *, intent_count_max=math.inf):

@@ -1,6 +1,6 @@
 """`up` names each published port that leads nowhere, even if another one is open."""
 
-from formation.client.apps.ports import closed_ports
+from formation.client.vms.ports import closed_ports
 
 ANY, LOOPBACK, LOOPBACK6 = "00000000", "0100007F", "0" * 24 + "01000000"
 

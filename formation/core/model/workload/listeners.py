@@ -5,17 +5,16 @@ from __future__ import annotations
 import re
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from formation.core.model.guest_exec import BUSYBOX
 from formation.core.model.ip_address import unmapped
 
 # The local address is in 32-bit words in the guest's byte order, which is little-endian.
 _LISTENER = re.compile(rb"^ *[0-9]+: ([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4}) ", re.MULTILINE)
 
 
-def listeners_program(*ports: int) -> tuple[str, ...]:
+def listeners_program(busybox: str, *ports: int) -> tuple[str, ...]:
     """Return the command that prints the listeners on these ports. Its status is 1 if there are none."""
     patterns = (word for port in ports for word in ("-e", f":{port:04X} 0*:0000 0A "))
-    return (BUSYBOX, "grep", "-h", *patterns, "/proc/net/tcp", "/proc/net/tcp6")
+    return (busybox, "grep", "-h", *patterns, "/proc/net/tcp", "/proc/net/tcp6")
 
 
 def parse_listeners(table: bytes) -> dict[int, list[IPv4Address | IPv6Address]]:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
-from formation.client.apps.planning.observed import ObservedVm
-from formation.client.apps.session import Session
+from formation.client.node import Client
 from formation.client.session import run_program
 from formation.core.errors import FormationError
-from formation.core.model.guest_exec import Program
-from formation.core.model.listeners import listeners_program, parse_listeners
+from formation.core.model.guest_exec import BUSYBOX, Program
+from formation.core.model.workload.listeners import listeners_program, parse_listeners
+from formation.core.spec import VmRecord
 from formation.core.units import format_names
 
 _NAMED_COUNT_MAX = 5
@@ -17,18 +17,18 @@ _NAMED_COUNT_MAX = 5
 _ANSWERS = (0, 1)
 
 
-def port_warnings(session: Session, vm: ObservedVm) -> list[str]:
+def port_warnings(api: Client, vm: VmRecord, permit: Callable[[str, str], bytes], *, is_serving: bool) -> list[str]:
     """Ask a guest about its published TCP ports. If it cannot be asked, its node's verdict on all of them counts."""
     if not (ports := sorted({each.guest_port for each in vm.spec.host_ports if each.transport == "tcp"})):
         return []
-    vm_id, program = vm.record.vm_id, Program(arguments=listeners_program(*ports))
+    vm_id, program = vm.vm_id, Program(arguments=listeners_program(BUSYBOX, *ports))
     try:
-        done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
+        done = run_program(api, vm_id, program, permit=permit("vm.exec", vm_id))
     except FormationError:
         done = None
     if done is not None and done.status in _ANSWERS:
         return list(closed_ports(done.output, ports))
-    return [] if vm.is_serving else ["it has not opened its published port, or listens only on 127.0.0.1"]
+    return [] if is_serving else ["it has not opened its published port, or listens only on 127.0.0.1"]
 
 
 def closed_ports(table: bytes, ports: Collection[int]) -> Iterator[str]:
