@@ -71,7 +71,7 @@ def copy_in(guest: Guest, sources: Sequence[str], target: str, rules: CopyRules)
         for path, member_name in members:
             archive.add(path, arcname=member_name, filter=partial(as_sent, rules=rules, note=guest.note))
 
-    return _send(guest, folder or ".", fill, rules)
+    return guest.send_archive(folder or ".", fill, keeps_owners=rules.is_like_docker)
 
 
 def extract_in(guest: Guest, stream: BinaryIO, target: str, rules: CopyRules) -> int:
@@ -87,17 +87,7 @@ def extract_in(guest: Guest, stream: BinaryIO, target: str, rules: CopyRules) ->
                 if as_sent(member, rules=rules, note=guest.note):
                     archive.addfile(member, source.extractfile(member) if member.isfile() else None)
 
-    return _send(guest, target, fill, rules)
-
-
-def _send(guest: Guest, folder: str, fill: Callable[[tarfile.TarFile], None], rules: CopyRules) -> int:
-    def fill_and_date(archive: tarfile.TarFile) -> None:
-        fill(archive)
-        # The guest's tar dates a directory before it writes its content, which changes that time.
-        for member in [each for each in archive.getmembers() if each.isdir()]:
-            archive.addfile(member)
-
-    return guest.send_archive(folder, fill_and_date, keeps_owners=rules.is_like_docker)
+    return guest.send_archive(target, fill, keeps_owners=rules.is_like_docker)
 
 
 def _members(source: str, path: Path, rules: CopyRules) -> list[tuple[Path, str]]:

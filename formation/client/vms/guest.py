@@ -56,6 +56,9 @@ class Guest:
                         fileobj=writer, mode="w|", format=tarfile.GNU_FORMAT, bufsize=PIECE_SIZE_BYTES
                     ) as archive:
                         fill(archive)
+                        # The guest's tar dates a directory before it writes its content, which changes that time.
+                        for member in [each for each in archive.getmembers() if each.isdir()]:
+                            archive.addfile(member)
                     session.send(Kind.END)
                 except (OSError, ValueError, tarfile.TarError) as exc:
                     failed.append(exc)
