@@ -25,7 +25,7 @@ FORMFILE = """\
 NAME site
 FROM busybox
 COPY --chown=33:34 seed /absent
-ENTRYPOINT ["sh", "-c", "grep -qs broken /etc/app.conf || exec sleep 1d; sleep 5; exit 1"]
+ENTRYPOINT ["sh", "-c", "! grep -qs later /etc/app.conf || sleep 5; ! grep -qs broken /etc/app.conf && exec sleep 1d"]
 """
 
 
@@ -101,10 +101,11 @@ def test_a_bad_edit_is_taken_back_and_down_keeps_the_data(shop):
     shop.define(web={"volumes": ["./app.conf:/etc/app.conf", "./data:/data"]})
     shop.up()
     shop.sh("web", "echo kept >/data/note")
-    shop.write({"app.conf": "broken"})
-    with pytest.raises(FormationError, match="was reverted"):
-        shop.up()
-    assert shop.sh("web", "cat /etc/app.conf") == ["good"]
+    for text in ("broken", "broken later"):
+        shop.write({"app.conf": text})
+        with pytest.raises(FormationError, match="was reverted"):
+            shop.up()
+        assert shop.sh("web", "cat /etc/app.conf") == ["good"]
 
     shop.write({"app.conf": "better "})
     (shop.directory / "data/a").unlink()
