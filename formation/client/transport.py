@@ -6,8 +6,11 @@ With `https://HOST:PORT#NODE_ID`, the server's certificate must be signed by the
 
 from __future__ import annotations
 
+import math
+import select
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 443
 BY_AUTHORITY = "ca:"
 _READ_SIZE_BYTES = 64 * 1024
+# A signal that arrives just before a blocking call does not interrupt it, and Python runs the handler only when it returns.
+_SIGNAL_DELAY_S_MAX = 0.25
 _HINT = "give the path of a unix socket, or https://HOST:PORT#NODE_ID"
 
 
@@ -141,10 +146,26 @@ class _Exchange(httpx.SyncByteStream):
     def _read(self) -> object:
         try:
             while (event := self._http.next_event()) is h11.NEED_DATA:
-                self._http.receive_data(self.socket.recv(_READ_SIZE_BYTES))
+                self._http.receive_data(self._receive())
         except h11.RemoteProtocolError as exc:
             raise httpx.RemoteProtocolError(str(exc)) from exc
         return event
+
+    def _receive(self) -> bytes:
+        return self.socket.recv(_READ_SIZE_BYTES) if isinstance(self.socket, TlsSocket) else _receive(self.socket)
+
+
+def _receive(raw: socket.socket) -> bytes:
+    """Read as `recv` does, but let signal handlers run while the node is silent."""
+    timeout_s, readable = raw.gettimeout(), select.poll()
+    deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    # `recv` reports a closed socket.
+    if (number := raw.fileno()) >= 0:
+        readable.register(number, select.POLLIN)
+        while not readable.poll(1000 * min(_SIGNAL_DELAY_S_MAX, max(0.0, deadline_s - time.monotonic()))):
+            if time.monotonic() >= deadline_s:
+                raise TimeoutError("timed out")
+    return raw.recv(_READ_SIZE_BYTES)
 
 
 def http_client(address: Address) -> httpx.Client:
@@ -300,7 +321,7 @@ class TlsSocket:
             if self._outgoing.pending:
                 self._raw.sendall(self._outgoing.read())
             if not is_done:
-                self._take(self._raw.recv(_READ_SIZE_BYTES))
+                self._take(_receive(self._raw))
 
     def _take(self, data: bytes) -> None:
         if data:
@@ -333,7 +354,7 @@ class TlsSocket:
                     pass
                 except self._at_end:
                     return b""
-            data = self._raw.recv(_READ_SIZE_BYTES)
+            data = _receive(self._raw)
             with self._state:
                 self._take(data)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryDirectory
@@ -65,6 +67,41 @@ def test_an_empty_chunk_does_not_end_the_body_and_proxies_are_ignored(monkeypatc
         assert list(client.post_stream("/v1/a b", {"q": "x y"}, [b"a", b"", b"b"])) == [{"a": "\u2028"}, {}]
     assert received.startswith(b"POST /v1/a%20b?q=x+y HTTP/1.1\r\n")
     assert received.endswith(b"\r\n\r\n1\r\na\r\n1\r\nb\r\n0\r\n\r\n")
+
+
+@contextmanager
+def _silent_node() -> Iterator[Client]:
+    with TemporaryDirectory(prefix="f-") as directory, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{directory}/s")
+        listener.listen()
+        yield Client(f"{directory}/s")
+
+
+def test_a_silent_node_times_out() -> None:
+    with _silent_node() as client, pytest.raises(UnavailableError, match="timed out"):
+        client.get("/v1/status", timeout_s=0.01)
+
+
+@pytest.mark.slow
+def test_a_signal_that_does_not_interrupt_the_read_is_still_handled() -> None:
+    """A signal for another thread has the effect of one that arrives just before the read."""
+    handled_s: list[float] = []
+
+    def handle(*_: object) -> None:
+        handled_s.append(time.monotonic())
+        raise InterruptedByTest
+
+    class InterruptedByTest(BaseException):
+        pass
+
+    before, deadline_s = signal.signal(signal.SIGUSR1, handle), time.monotonic() + 20
+    threading.Timer(0.3, signal.raise_signal, [signal.SIGUSR1]).start()
+    try:
+        with _silent_node() as client, pytest.raises(InterruptedByTest):
+            client.get("/v1/status", timeout_s=20)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert handled_s[0] < deadline_s, "the handler ran only when the request timed out"
 
 
 def test_sizes_are_limited() -> None:

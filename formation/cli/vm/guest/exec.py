@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
+import math
 import os
+import queue
 import select
 import signal
 import stat
@@ -13,7 +16,8 @@ import termios
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 from formation.cli.actions.lookup import find_guest
 from formation.cli.actions.signing import run_in_guest
@@ -44,11 +48,14 @@ def run_program(cli: Cli, vm: str, program: Program, *, with_input: bool) -> int
         with run_in_guest(cli, find_guest(cli, vm), program) as session, ExitStack() as stack:
             if program.terminal is not None:
                 stack.enter_context(raw_terminal(sys.stdin.fileno()))
-                stack.enter_context(_handled(signal.SIGWINCH, lambda: session.send(Kind.SIZE, size_payload(*terminal_size()))))
+                stack.enter_context(
+                    _forwarded(signal.SIGWINCH, lambda: session.send(Kind.SIZE, size_payload(*terminal_size())))
+                )
             else:
-                stack.enter_context(_handled(signal.SIGINT, _interrupt(session)))
+                interrupt = partial(session.send, Kind.SIGNAL, bytes([signal.SIGINT]))
+                stack.enter_context(_forwarded(signal.SIGINT, interrupt, count_max=_INTERRUPT_COUNT_MAX))
             if with_input:
-                threading.Thread(target=_copy_input, args=(session,), daemon=True).start()
+                stack.enter_context(_copying_input(session))
             elif program.terminal is None:
                 session.send(Kind.END)
             result = _copy_output(session, is_raw=program.terminal is not None)
@@ -92,12 +99,30 @@ def terminal_size() -> tuple[int, int]:
     return rows, columns
 
 
-def _copy_input(session: Session) -> None:
-    # Read unbuffered, so that each keystroke is sent immediately.
-    while data := _read_input():
-        if not session.write(data):
-            return
-    session.send(Kind.END)
+@contextmanager
+def _copying_input(session: Session) -> Iterator[None]:
+    """Copy stdin in a thread. A read error ends the command, which must not take a part of its input for the whole."""
+    failures: list[OSError] = []
+
+    def copy() -> None:
+        try:
+            # Read unbuffered, so that each keystroke is sent immediately.
+            while data := _read_input():
+                if not session.write(data):
+                    return
+            session.send(Kind.END)
+        except OSError as error:
+            failures.append(error)
+            session.abort()
+
+    threading.Thread(target=copy, daemon=True).start()
+    try:
+        yield
+    except Exception:
+        if not failures:
+            raise
+        message = f"cannot read the standard input: {failures[0].strerror}"
+        raise NotRunError(message, hint="the command was ended, and may have read a part of it") from None
 
 
 def _read_input() -> bytes:
@@ -127,27 +152,28 @@ def _copy_output(session: Session, *, is_raw: bool) -> int | OSError:
     raise AssertionError("frames ends with EXIT")
 
 
-def _interrupt(session: Session) -> Callable[[], None]:
-    """Build a SIGINT handler that forwards the first Ctrl-C to the command and raises on the second."""
-    count = 0
-
-    def interrupt() -> None:
-        nonlocal count
-        count += 1
-        if count >= _INTERRUPT_COUNT_MAX:
-            raise KeyboardInterrupt
-        session.send(Kind.SIGNAL, bytes([signal.SIGINT]))
-
-    return interrupt
-
-
 @contextmanager
-def _handled(number: signal.Signals, handle: Callable[[], None]) -> Iterator[None]:
-    def call(*_: Any) -> None:
-        handle()
+def _forwarded(number: signal.Signals, send: Callable[[], None], *, count_max: float = math.inf) -> Iterator[None]:
+    """Call `send` after a signal. When `count_max` signals have arrived, raise KeyboardInterrupt instead.
 
-    before = signal.signal(number, call)
+    A thread calls it, because the handler can interrupt the main thread while that holds a lock of the connection.
+    """
+    pending, counter = queue.SimpleQueue[bool](), itertools.count(1)
+
+    def handle(*_: object) -> None:
+        if next(counter) >= count_max:
+            raise KeyboardInterrupt
+        if pending.empty():
+            pending.put(True)
+
+    def forward() -> None:
+        while pending.get():
+            send()
+
+    threading.Thread(target=forward, daemon=True).start()
+    before = signal.signal(number, handle)
     try:
         yield
     finally:
         signal.signal(number, before)
+        pending.put(False)

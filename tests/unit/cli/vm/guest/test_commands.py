@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import io
 import os
+import queue
 import signal
 import subprocess
 import sys
 import tarfile
+import threading
 from base64 import urlsafe_b64decode
 from pathlib import Path
 from typing import Protocol
@@ -15,6 +17,7 @@ from typing import Protocol
 import pytest
 
 from formation.cli.vm.guest.copy import GuestPath, parse_copy_path
+from formation.cli.vm.guest.exec import _forwarded
 from formation.cli.vm.guest.usage import Sample, parse_sample, usage_between
 from formation.client.vms.copy import _unpack
 from formation.core.crypto.keys import KeyPair
@@ -103,6 +106,25 @@ def test_ctrl_c_is_forwarded_to_the_program(node: FakeNode) -> None:
     assert process.wait() == 130
 
 
+def test_a_signal_is_forwarded_while_the_main_thread_holds_the_connections_lock() -> None:
+    """The reading thread of a TLS connection holds a lock that sending needs."""
+    lock, sent = threading.Lock(), queue.SimpleQueue[bool]()
+    with _forwarded(signal.SIGWINCH, lambda: sent.put(lock.acquire(timeout=10))):
+        with lock:
+            signal.raise_signal(signal.SIGWINCH)
+        assert sent.get(timeout=30)
+
+
+@pytest.mark.slow
+def test_input_that_cannot_be_read_ends_the_command_with_an_error(node: FakeNode) -> None:
+    """Reading the start of a process's memory fails as a damaged disk does."""
+    node.add_vm("web", owner=OWN)
+    with open("/proc/self/mem", "rb") as unreadable:
+        command = [sys.executable, "-m", "formation", "vm", "exec", "-i", "web", "--", "timeout", "20", "cat"]
+        done = subprocess.run(command, stdin=unreadable, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.splitlines()[0]) == (125, "Error: cannot read the standard input: Input/output error")
+
+
 def test_cp_copies_in_both_directions(run: _Run, node: FakeNode, home: Path) -> None:
     """Files keep their names in a target directory. Modes and links are kept."""
     node.add_vm("web", owner=OWN)
@@ -124,6 +146,19 @@ def test_cp_copies_in_both_directions(run: _Run, node: FakeNode, home: Path) -> 
     assert (back / "site" / "outer").readlink() == Path("/etc/passwd")
     assert run("vm", "cp", f"web:{there}/new", "back/renamed").status == 0
     assert (back / "renamed").read_text() == "#!/bin/sh\n"
+
+
+def test_cp_ends_after_any_failure_to_read(run: _Run, node: FakeNode, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The guest's tar would otherwise wait for the rest of the archive."""
+    node.add_vm("web", owner=OWN)
+    (home / "site").mkdir()
+
+    def fail(*_: object, **__: object) -> None:
+        raise RecursionError("too deep")
+
+    monkeypatch.setattr(tarfile.TarFile, "addfile", fail)
+    result = run("vm", "cp", "site", f"web:{home / 'there'}")
+    assert (result.status, result.err.splitlines()[0]) == (1, "Error: cannot read the files to copy: too deep")
 
 
 def test_a_link_is_copied_under_its_own_name(run: _Run, node: FakeNode, home: Path) -> None:
