@@ -127,7 +127,8 @@ class _Reader:
         self._has_noticed = False
         self.is_following = False
         self.next_tail = TAIL_COUNT_MAX
-        self.error: UsageError | None = None
+        self.error: Exception | None = None
+        """What ended the reading thread, for the caller's thread to raise."""
 
     @property
     def is_busy(self) -> bool:
@@ -177,6 +178,9 @@ class _Reader:
                 # A followed log that breaks is requested again, and only that error names the right node.
                 self._has_noticed = True
                 take(self._line(time.time_ns() // 1_000_000, exc.message, is_notice=True))
+            return
+        except Exception as exc:  # noqa: BLE001 - the caller's thread raises it
+            self.error = exc
             return
         self._read_in = state
 

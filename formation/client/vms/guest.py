@@ -60,7 +60,7 @@ class Guest:
                         for member in [each for each in archive.getmembers() if each.isdir()]:
                             archive.addfile(member)
                     session.send(Kind.END)
-                except (OSError, ValueError, tarfile.TarError) as exc:
+                except Exception as exc:  # noqa: BLE001 - the caller's thread raises it
                     failed.append(exc)
                     # SIGTERM ends the guest's tar, which ends `frames`.
                     session.send(Kind.SIGNAL, b"\x0f")

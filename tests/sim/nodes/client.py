@@ -4,14 +4,16 @@ import importlib
 import math
 import pkgutil
 import time
+from contextvars import copy_context
 from functools import cache, partial
+from types import SimpleNamespace
 
 import httpx
 import trio
 
 import formation.client
 from formation.client import node
-from formation.client.apps import copied, operations, sources
+from formation.client.apps import copied, logs, operations, sources
 from formation.client.apps.data import guest_trees
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
@@ -56,6 +58,11 @@ class Tree:
         self._digests[self._place] = b""
 
 
+def _inline_thread(target, args, **_):
+    """Only the client's own greenlet can make requests, so a log is read before `start` returns."""
+    return SimpleNamespace(start=partial(copy_context().run, target, *args), join=lambda: None, is_alive=lambda: False)
+
+
 class Terminal:
     """Runs one command at a time on a machine. It serves as the client's transport and as its `time` module."""
 
@@ -70,6 +77,7 @@ class Terminal:
         patch.setattr(sources, "pull_image", lambda *_, **__: {"digest": IMAGE})
         patch.setattr(sources, "describe_image", lambda _, digest: {"digest": digest})
         patch.setattr(operations, "origin_of", lambda _: "0" * 32)
+        patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
         patch.setattr(ports, "run_program", self._run_program)

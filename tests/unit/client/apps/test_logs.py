@@ -77,6 +77,14 @@ def test_past_lines_are_ordered_by_time_and_an_unreachable_node_is_reported(clus
         next(cluster.read(since="soon"))
 
 
+@pytest.mark.parametrize("follow", [False, True])
+def test_a_reader_that_fails_unexpectedly_does_not_pass_for_an_empty_log(cluster: Cluster, follow: bool) -> None:
+    cluster.add("web", (1, "a"))
+    del cluster.lines["web"]
+    with pytest.raises(KeyError):
+        next(cluster.read(follow=follow), None)
+
+
 def test_following_continues_across_restarts_stand_ins_and_outages(cluster: Cluster) -> None:
     cluster.add("web", (5, "not asked for"), (5, "tick"))
     lines = cluster.read(lines=1, follow=True)
