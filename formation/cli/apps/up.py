@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import shlex
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
+from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 
@@ -80,20 +80,12 @@ def plan_app(
     )
     if isinstance(loaded, int):
         return loaded
-    plan = _plan(
-        cli,
-        loaded,
-        services,
-        no_deps=no_deps,
-        build=build,
-        pull=pull,
-        recreate=force_recreate,
-        orphans=remove_orphans,
-        prefer=prefer,
-    )
-    print_plan(cli, plan)
-    plan.check()
-    cli.out.hint("Apply it: formation up" if plan.has_changes else "Nothing would change.")
+    options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
+    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
+    with options.in_hints():
+        print_plan(cli, plan := request.plan(cli, loaded))
+        plan.check()
+    cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes else "Nothing would change.")
     return 0
 
 
@@ -150,51 +142,43 @@ def deploy_app(
         services=services,
         strict=strict,
     )
-    plan = _plan(
-        cli,
-        app,
-        services,
-        no_deps=no_deps,
-        build=build,
-        pull=pull,
-        recreate=force_recreate,
-        orphans=remove_orphans,
-        prefer=prefer,
-    )
-    if not dry_run:
-        paths = {"-f": files, "--env-file": env_files, "--project-directory": [project_directory] if project_directory else []}
-        flags = {"--no-deps": no_deps, "--remove-orphans": remove_orphans, "--force-recreate": force_recreate, "--build": build}
-        words = [
-            "formation",
-            "up",
-            "-p",
-            app.name,
-            *(["--pull", pull] if pull else []),
-            *(["--prefer", prefer] if prefer else []),
-        ]
-        words += [word for flag, given in paths.items() for path in given or () for word in (flag, os.path.relpath(path))]
-        words += [*(f"--profile={each}" for each in profiles or ()), *(flag for flag, is_set in flags.items() if is_set)]
-        plan = replace(plan, command=shlex.join([*words, *(services or ())]).encode(errors="replace").decode())
-        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
-    print_plan(cli, plan)
-    plan.check()
+    options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
+    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
+    with options.in_hints():
+        plan = request.plan(cli, app)
+        if not dry_run:
+            plan = replace(plan, command=replace(options, name=app.name).up(*request.words()))
+            return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
+        print_plan(cli, plan)
+        plan.check()
     return 0
 
 
-def _plan(
-    cli: Cli,
-    app: AppDefinition,
-    services: list[str] | None,
-    *,
-    no_deps: bool,
-    build: bool,
-    pull: Pull | None,
-    recreate: bool,
-    orphans: bool,
-    prefer: Literal["local", "service"] | None,
-) -> AppPlan:
-    if no_deps and services:
-        app = app.without([service.name for service in app.services if service.name not in services])
-    return apps_of(cli).plan(
-        app, build=build, pull=pull, force_recreate=recreate and (services or True), remove_orphans=orphans, prefer=prefer
-    )
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """The arguments that decide what is deployed."""
+
+    services: Sequence[str]
+    no_deps: bool
+    remove_orphans: bool
+    force_recreate: bool
+    build: bool
+    pull: Pull | None
+    prefer: Literal["local", "service"] | None
+
+    def plan(self, cli: Cli, app: AppDefinition) -> AppPlan:
+        if self.no_deps and self.services:
+            app = app.without([service.name for service in app.services if service.name not in self.services])
+        return apps_of(cli).plan(
+            app,
+            build=self.build,
+            pull=self.pull,
+            force_recreate=self.force_recreate and (list(self.services) or True),
+            remove_orphans=self.remove_orphans,
+            prefer=self.prefer,
+        )
+
+    def words(self) -> list[str]:
+        flags = {"--no-deps": self.no_deps, "--remove-orphans": self.remove_orphans, "--force-recreate": self.force_recreate}
+        flags |= {"--build": self.build, f"--pull={self.pull}": bool(self.pull), f"--prefer={self.prefer}": bool(self.prefer)}
+        return [*(flag for flag, is_set in flags.items() if is_set), *self.services]

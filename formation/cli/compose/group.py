@@ -17,6 +17,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName
+from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.compose.project import Project
 from formation.cli.framework.command import F, command, root_group
 from formation.cli.framework.context import Cli
@@ -55,6 +56,9 @@ def _read_options(
         raise typer.Exit
     if context.invoked_subcommand is None:
         typer.echo(context.get_help())
+    options = ProjectOptions(
+        name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory, is_compose=True
+    )
     if files and _STDIN in files:
         project_directory = project_directory or next((path.parent for path in files if path != _STDIN), Path())
         files = [_saved_input(context) if path == _STDIN else path for path in files]
@@ -72,6 +76,7 @@ def _read_options(
         env_files=tuple(env_files or ()),
         directory=project_directory,
         is_dry_run=dry_run,
+        options=options,
     )
 
 
@@ -108,7 +113,8 @@ def verb(
                 is_verbose=cli.is_verbose or given.cli.is_verbose,
             )
             try:
-                return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
+                with given.options.in_hints():
+                    return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
             except FormationError as error:
                 # Docker Compose has one status for all its own errors.
                 vars(error)["exit_status"] = EXIT_INTERRUPTED if error.exit_status == EXIT_INTERRUPTED else 1

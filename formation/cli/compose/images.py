@@ -103,4 +103,4 @@ def _say_what_is_new(project: Project, cli: Cli, digests: Mapping[str, str]) -> 
     applied = project.session.observe().applied
     running = {each.name: each.base_image or each.spec.image for each in applied.services} if applied else {}
     if new := [name for name, digest in digests.items() if running.get(name, digest) != digest]:
-        cli.out.hint(f"There is a new image for {', '.join(new)}. Deploy it: formation compose up -d")
+        cli.out.hint(f"There is a new image for {', '.join(new)}. Deploy it: {project.options.up()}")

@@ -21,6 +21,7 @@ from formation.cli.actions.lookup import own_id
 from formation.cli.apps.applying import apps_of
 from formation.cli.apps.options import load_definition
 from formation.cli.apps.project import find_project
+from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
@@ -47,6 +48,8 @@ class Project:
     env_files: tuple[Path, ...] = ()
     directory: Path | None = None
     is_dry_run: bool = False
+    options: ProjectOptions
+    """The same options, for suggested commands."""
 
     @cached_property
     def _found(self) -> tuple[str, Path | None]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import shlex
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -284,11 +282,8 @@ def _is_set(model: Model, variable: str) -> bool:
 
 def _command(project: Project, request: _Request) -> str:
     """Return the command that resumes the release."""
-    paths = {"-f": project.files, "--env-file": project.env_files, "--project-directory": filter(None, [project.directory])}
-    words = ["formation", "compose", "-p", project.name, *(f"--profile={each}" for each in project.profiles)]
-    words += [word for flag, given in paths.items() for path in given for word in (flag, os.path.relpath(path))]
     flags = {"--no-deps": request.no_deps, "--remove-orphans": request.remove_orphans, "--build": request.build}
     flags |= {"--force-recreate": request.force_recreate, "--no-start": request.no_start, "--no-build": request.no_build}
-    words += ["up", "-d", *(flag for flag, is_set in flags.items() if is_set), *(f"--scale={each}" for each in request.scale)]
+    words = [*(flag for flag, is_set in flags.items() if is_set), *(f"--scale={each}" for each in request.scale)]
     words += [f"--pull={request.pull}"] * (request.pull != "policy") + [f"--prefer={request.prefer}"] * bool(request.prefer)
-    return shlex.join([*words, *request.services]).encode(errors="replace").decode()
+    return replace(project.options, name=project.name).up(*words, *request.services)

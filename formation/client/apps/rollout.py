@@ -116,12 +116,14 @@ class Rollout:
         """Go back to the last release that worked, if there is one, and return the error to raise."""
         session, outcome = self._session, Outcome.FAILED
         observed = session.observe()
-        lines = [f"Release {number} failed. Its VMs stay for inspection; run formation up again, or formation down."]
+        lines = [
+            f"Release {number} failed. Its VMs stay for inspection; run the command again, or formation down -p {session.name}."
+        ]
         if isinstance(error, LateError):
             lines = [
                 f"Release {number} timed out. Its services were left running, and their dependents start by themselves.",
                 *(f"Service {name} was not deployed yet." for name in deployer.skipped),
-                f"See formation app show {session.name}, or run formation up again to wait for them and complete the release.",
+                f"See formation app show {session.name}, or run the command again to wait for them and complete the release.",
             ]
         # Its backups are not required, because a failed one may be the reason to go back.
         reverter = Deployer(session, self._report, number=number, beat=self._heartbeat.beat)

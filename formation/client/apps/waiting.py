@@ -205,14 +205,14 @@ class Waiter:
     def _checked(self, spec: VmSpec) -> ObservedVm:
         """Return a VM unless it can no longer become ready with this definition."""
         if (vm := self.vms.get(spec.name)) is None:
-            raise ServiceError(f"{spec.name} was deleted while it started", hint="run formation up again")
+            raise ServiceError(f"{spec.name} was deleted while it started", hint="run the command again")
         if (revert := vm.spec.reverted) is not None and (spec.name in self.redefined or definition_changes(vm.spec, spec)):
             lines = _lines_of(reverted_log(self._session.api, vm.record, self._session.signer))
             raise self._error(vm, spec, f"did not become healthy: {revert.reason}", lines)
         if definition_changes(vm.spec, spec):
-            raise ServiceError(f"{spec.name} was changed by someone else while it started", hint="run formation up again")
+            raise ServiceError(f"{spec.name} was changed by someone else while it started", hint="run the command again")
         if vm.spec.desired is not Desired.RUNNING:
-            raise ServiceError(f"{spec.name} was {vm.spec.desired} while it started", hint="run formation up again")
+            raise ServiceError(f"{spec.name} was {vm.spec.desired} while it started", hint="run the command again")
         is_scheduled = spec.job is not None and bool(spec.job.schedule)
         if vm.has_ended and not (vm.has_completed or vm.is_on_trial or is_scheduled or vm.is_standby):
             # The reason is only shortened, so that the message names the status once.
@@ -234,9 +234,9 @@ class Waiter:
             if spec.has_memory_ceiling:
                 hint = f"its node allows no more to a service without a size; set {service}.x-formation.memory"
         elif is_late and vm.node_id:
-            hint = "if it only needs more time, raise --timeout"
+            hint = "if it only needs more time, raise --wait-timeout"
         elif spec.stands_in_for and vm.node_id:
-            hint = "only its stand-in ran the new version; correct the cause, and run formation up again"
+            hint = "only its stand-in ran the new version; correct the cause, and run the command again"
         subject = f"{'job' if spec.job else 'service'} {service_of(spec)}" + (f" ({spec.name})" if spec.scaling else "")
         kind = LateError if is_late else ServiceError
         return kind("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)

@@ -96,7 +96,7 @@ class DataSteps:
 
     def _vm(self, name: str) -> ObservedVm:
         if (vm := self._waiter.vms.get(name)) is None:
-            raise ServiceError(f"{name} was deleted meanwhile", hint="run formation up again")
+            raise ServiceError(f"{name} was deleted meanwhile", hint="run the command again")
         return vm
 
     @contextmanager

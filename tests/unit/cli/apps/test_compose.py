@@ -92,6 +92,26 @@ async def test_a_pulled_image_waits_for_up_and_a_rollback_outlasts_it(project, a
         assert images() == [False, False]
 
 
+async def test_a_suggested_command_means_the_same_project(project, autojump_clock, monkeypatch, capsys):
+    async with project({"web": {"image": "web:1"}}) as (me, compose):
+        me.write({"web": {"image": "web:1"}, "new": {"image": "web:2"}})
+        (me.directory / "compose.yaml").rename("a\\1.yaml")
+        options = "-p shop -f 'a\\1.yaml'"
+        await compose("-p shop -f a\\1.yaml exec new true", 1)
+        assert f"Hint: formation compose {options} up -d new\n" in me.errors
+        await compose("-p shop -f a\\1.yaml up -d --pull never", 1)
+        assert f"Hint: formation compose {options} up -d --pull missing\n" in me.errors
+        for line, text in (
+            ("up --pull never", f"Hint: formation up {options} --pull missing\n"),
+            ("plan --no-deps new", f"Apply it: formation up {options} --no-deps new\n"),
+        ):
+            await me.call(run_command_line, [*line.split(), "-p", "shop", "-f", "a\\1.yaml"])
+            assert text in capsys.readouterr().err
+        monkeypatch.setattr(sources, "pull_image", lambda *_, **__: {"digest": digest_of("web:2")})
+        await compose("-p shop -f a\\1.yaml pull web")
+        assert f"Deploy it: formation compose {options} up -d\n" in me.errors
+
+
 async def test_orphans_stay_until_asked_and_down_takes_only_what_is_named(project, autojump_clock):
     services = {"db": shop()["db"], "web": {"image": "web:1", "depends_on": ["db"]}, "old": {"image": "web:2"}}
     async with project(services) as (me, compose):
