@@ -35,9 +35,9 @@ class App:
         (pid,) = hypervisors_of(self.shown(service)["vm_id"])
         return pid
 
-    def await_memory(self, service, is_reached, what):
+    def await_memory(self, service, is_reached, what, *, timeout_s=PATIENCE_S):
         pid = self.pid(service)
-        wait_for(lambda: is_reached(resident_mib(pid)), what=what, timeout_s=PATIENCE_S)
+        wait_for(lambda: is_reached(resident_mib(pid)), what=what, timeout_s=timeout_s)
 
 
 def resident_mib(pid):
@@ -77,7 +77,8 @@ def test_an_unused_page_cache_returns_to_the_host(app):
     idle_mib = resident_mib(app.pid("other"))
     app.run("other", "dd if=/dev/zero of=/file bs=1M count=150; sync")
     assert resident_mib(app.pid("other")) > idle_mib + 100
-    app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
+    # A guest begins after 30 s, and then returns half of its cache every 26 s.
+    app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned", timeout_s=2 * PATIENCE_S)
     assert app.run("other", "wc -c </file").strip() == str(150 << 20)
 
 
