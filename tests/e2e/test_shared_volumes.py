@@ -88,6 +88,8 @@ def test_two_services_share_a_volume_and_survive_its_server(remote: Remote, tmp_
         assert sh(web, "cat /data/a/b/inner") == "two"
         assert b"Read-only" in worker.run("touch", "/config/new").errors
 
+        # The manual and the plan's warning name this limit of NFS.
+        assert sh(web, "exec 3</data/note; flock") == "failed"
         assert sh(web, HOLDER) == "locked"
         assert sh(worker, TRY_LOCK) == "taken"
         sh(worker, "echo last >/data/acknowledged")

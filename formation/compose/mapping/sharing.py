@@ -159,5 +159,6 @@ def _share(uses: Sequence[Use], server: Draft) -> None:
     server.findings.warn(
         root.mount.node.location,
         f"{root.origin} is mounted by {services}, so it is a network file system, served by the VM {server.vm_name}",
-        "inotify and Unix sockets do not work between services, and only one may open an SQLite database in WAL mode",
+        "inotify and Unix sockets do not work between services, only one may open an SQLite database in WAL mode, and an "
+        "exclusive flock fails on a file that is open only for reading",
     )
