@@ -18,7 +18,7 @@ from tests.e2e import conftest
 from tests.e2e.conftest import Commands, hypervisors_of
 from tests.e2e.lab_cluster import CLIENT_NUMBER, START_TIMEOUT_S, lab_cluster
 from tests.e2e.nat_lab import public_ip
-from tests.unit.net.guests import family_of, run
+from tests.unit.net.guests import add_address, family_of, run
 
 pytestmark = [
     pytest.mark.deep("network"),
@@ -84,8 +84,9 @@ def test_published_ports_follow_the_guest_and_its_node(tmp_path: Path) -> None:
         network, client, (host, strict_host, *_) = cluster.network, cluster.client, cluster.hosts
         formation, node = Commands(network), network.nodes[0]
         run(strict_host, "nft", STRICT_OUTPUT)
-        run(client, "sh", "-ec", f"ip addr add {CLIENT_IPV6}/64 dev eth0 nodad; ip addr add {LAN_CLIENT}/32 dev eth0")
-        run(host, "sh", "-ec", f"ip addr add {FIRST_IPV6}/64 dev eth0 nodad; ip route add {LAN_CLIENT} dev eth0")
+        for namespace, address in ((client, f"{CLIENT_IPV6}/64"), (client, LAN_CLIENT), (host, f"{FIRST_IPV6}/64")):
+            add_address(namespace, address, "eth0")
+        run(host, "ip", "route", "add", LAN_CLIENT, "dev", "eth0")
 
         def status() -> Any:
             return node.client.rows("/v1/vms", "vms")[0]["status"]

@@ -8,6 +8,7 @@ import socket
 import struct
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ from formation.net.linux.namespace import make_namespace, open_socket, remove_na
 from formation.net.linux.namespace import open_tap as open_for_a_while
 
 _FRAME_SIZE_MAX_BYTES = 1 << 17
-_PAUSE_S = 0.5
+_PAUSE_S, _ADDRESS_TIMEOUT_S = 0.5, 30.0
 # Type, code, checksum (filled in by the kernel), identifier, sequence number.
 _ECHO = struct.Struct("!BBHHH")
 _REQUEST, _REPLY = 128, 129
@@ -43,10 +44,10 @@ def guest(name: str, *, tap: str, namespace: Path, address: str, prefix: str, ip
     try:
         run(own, "sysctl", "-qw", "net.ipv6.conf.eth1.accept_dad=0")
         run(own, "ip", "link", "set", "eth1", "mtu", "1280", "up")
-        run(own, "ip", "-6", "addr", "add", f"{address}/128", "dev", "eth1")
+        add_address(own, address, "eth1")
         run(own, "ip", "-6", "route", "add", prefix, "via", "fe80::1", "dev", "eth1")
         if ipv4:
-            run(own, "ip", "addr", "add", f"{ipv4}/32", "dev", "eth1")
+            add_address(own, ipv4, "eth1")
             run(own, "ip", "route", "add", "default", "via", str(GATEWAY_IPV4), "dev", "eth1", "onlink")
         yield own
     finally:
@@ -62,6 +63,20 @@ def run(namespace: Path, *command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(("ip", "netns", "exec", namespace.name, *command), check=True, capture_output=True, text=True)
 
 
+def add_address(namespace: Path, address: str, device: str) -> None:
+    """Add `ADDRESS` or `ADDRESS/LENGTH` to an interface that is up, and wait until it can send and receive.
+
+    The kernel activates an IPv6 address in a background task, even without duplicate address detection.
+    """
+    host = address.partition("/")[0]
+    family, flags = ("-6", ("nodad",)) if ":" in host else ("-4", ())
+    run(namespace, "ip", "addr", "add", address, "dev", device, *flags)
+    deadline_s = time.monotonic() + _ADDRESS_TIMEOUT_S
+    while not run(namespace, "ip", family, "route", "show", "table", "local", host).stdout:
+        assert time.monotonic() < deadline_s, f"{address} has not become active on {device}"
+        time.sleep(0.01)
+
+
 def family_of(address: str) -> socket.AddressFamily:
     """Return the socket family of an IP address."""
     return socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -73,9 +88,9 @@ def pings(namespace: Path, address: str, *, source: str = "", tries: int = 3) ->
     protocol = socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP
     with open_socket(namespace, family_of(address), socket.SOCK_RAW, protocol) as stream:
         stream.settimeout(_PAUSE_S)
+        if source:
+            stream.bind((source, 0))
         try:
-            if source:
-                stream.bind((source, 0))
             for index in range(tries):
                 stream.sendto(_ECHO.pack(_REQUEST, 0, 0, 7, index) if is_ipv6 else _REQUEST_IPV4, (address, 0))
                 with suppress(TimeoutError):

@@ -28,7 +28,7 @@ from formation.net.dns.server import DnsService, DnsSettings
 from formation.net.linux.namespace import make_namespace, remove_namespace, within
 from formation.net.wireguard.userspace import WireGuardGo
 from tests.unit.net.ends import address, two_ends
-from tests.unit.net.guests import guest, pings, run
+from tests.unit.net.guests import add_address, guest, pings, run
 from tests.unit.net.mesh_values import ANN, BOB, NETWORK, add_statements, member, remove_statements, stored_value, vm, vm_id
 from tests.unit.net.zones import SUFFIX, zone
 
@@ -183,8 +183,8 @@ def laptop(text: str, folder: Path) -> Iterator[Path]:
         stripped = subprocess.run(("wg-quick", "strip", file), check=True, capture_output=True).stdout
         subprocess.run(("wg", "setconf", name, "/dev/stdin"), input=stripped, check=True)
         settings = dict(line.split(" = ", 1) for line in text.splitlines() if " = " in line and not line.startswith("#"))
-        run(place, "ip", "-6", "addr", "add", settings["Address"], "dev", name)
         run(place, "ip", "link", "set", name, "mtu", settings["MTU"], "up")
+        add_address(place, settings["Address"], name)
         for prefix in settings["AllowedIPs"].split(", "):
             run(place, "ip", "-6", "route", "add", prefix, "dev", name)
         yield place
@@ -248,7 +248,7 @@ async def test_a_laptop_reaches_only_its_own_network(tmp_path: Path) -> None:
 
                 assert reached() == "abAB"
                 # The gateway drops packets with a spoofed VM address.
-                run(place, "ip", "-6", "addr", "add", f"{address('a')}/128", "dev", place.name)
+                add_address(place, address("a"), place.name)
                 assert not pings(place, address("b"), source=address("a"))
                 run(place, "ip", "-6", "addr", "del", f"{address('a')}/128", "dev", place.name)
                 trio.from_thread.run(ask_name, place)

@@ -19,7 +19,7 @@ import trio
 from formation.core.model.vm_networks import Network, Port, Rule
 from formation.net.linux.namespace import open_socket
 from tests.unit.net.ends import End, address, boot, own_address, two_ends
-from tests.unit.net.guests import family_of, run
+from tests.unit.net.guests import add_address, family_of, run
 from tests.unit.net.mesh_values import ANN, BOB, add_statements, joined, remove_statements, vm, vm_id
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("version", [4, 6])]
@@ -190,7 +190,7 @@ def _check_spoofed_senders(boxes: dict[str, EchoGuest], node: str) -> None:
     spoofer, one, other = (boxes[letter] for letter in "dab")
     unused = "fd00::1" if ":" in node else "10.213.0.250"
     for false, target, honest in ((one.address, other, one), (other.address, one, other), (unused, other, one)):
-        run(spoofer.place, "ip", "addr", "add", false, "dev", "eth1")
+        add_address(spoofer.place, false, "eth1")
         receiver = target.ports[80]
         receiver.settimeout(DEADLINE_S)
         with spoofer.open(0, source=false) as outgoing:

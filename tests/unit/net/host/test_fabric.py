@@ -20,7 +20,7 @@ from formation.net.host.cleanup import list_ends, unused_ends
 from formation.net.host.fabric import HostFabric
 from formation.net.linux.namespace import NETNS_DIRECTORY, open_socket
 from tests.unit.net.ends import End, address, boot, two_ends
-from tests.unit.net.guests import family_of, guest, pings, run
+from tests.unit.net.guests import add_address, family_of, guest, pings, run
 from tests.unit.net.mesh_values import NETWORK, member, vm, vm_id
 from tests.unit.net.wireguard.contract import free_port
 
@@ -64,7 +64,7 @@ async def test_only_vms_of_one_owner_reach_each_other() -> None:
 
             assert await reached("abcd") == {"ab", "ad", "ba", "bd", "da", "db"}
             for false in (address("b"), address("a")):
-                run(guests["c"], "ip", "-6", "addr", "add", f"{false}/128", "dev", "eth1")
+                add_address(guests["c"], false, "eth1")
                 assert not await trio.to_thread.run_sync(lambda false=false: pings(guests["c"], address("d"), source=false))
             node = str(node_address(NETWORK, there))
             run(guests["c"], "ip", "-6", "route", "add", f"{node}/128", "via", "fe80::1", "dev", "eth1")

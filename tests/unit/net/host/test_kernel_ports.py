@@ -30,7 +30,7 @@ from formation.net.config.ipam import node_prefix, vm_prefix
 from formation.net.config.port_rules import LOCAL_CLIENT_IPV4, LOCAL_CLIENT_IPV6, Guest, Publication
 from formation.net.linux.namespace import make_namespace, open_socket, remove_namespace
 from tests.unit.net.ends import End, address
-from tests.unit.net.guests import family_of, guest, pings, run
+from tests.unit.net.guests import add_address, family_of, guest, pings, run
 from tests.unit.net.mesh_values import ANN, IPV4_RANGE, NETWORK, ipv4_of, member, vm, vm_id
 from tests.unit.net.wireguard.contract import free_port
 
@@ -138,13 +138,14 @@ def make_lab(end: End) -> Iterator[Lab]:
         for namespace in (client, host):
             stack.callback(remove_namespace, namespace.name)
         run(host, "ip", "link", "add", "wire", "type", "veth", "peer", "name", "wire", "netns", client.name)
-        for namespace, ipv4, ipv6, other in ((host, HOST4, HOST6, CLIENT4), (client, CLIENT4, CLIENT6, HOST4)):
+        for namespace, ipv4, other in ((host, HOST4, CLIENT4), (client, CLIENT4, HOST4)):
             script = f"""
                 sysctl -qw net.ipv4.conf.all.rp_filter=1 net.ipv4.ip_forward=0 net.ipv6.conf.wire.accept_dad=0
-                ip link set lo up; ip link set wire up; ip addr add {ipv4}/24 dev wire; ip addr add {ipv6}/64 dev wire nodad
+                ip link set lo up; ip link set wire up; ip addr add {ipv4}/24 dev wire
                 ip route add default via {other}"""
             run(namespace, "sh", "-ec", script)
-        run(client, "ip", "addr", "add", f"{LAN_CLIENT}/32", "dev", "wire")
+        for namespace, own in ((host, f"{HOST6}/64"), (client, f"{CLIENT6}/64"), (client, LAN_CLIENT)):
+            add_address(namespace, own, "wire")
         # The kernel configures IPv6 up to a second after a link has come up.
         deadline_s = time.monotonic() + DEADLINE_S
         for namespace in (host, client):
@@ -325,9 +326,8 @@ async def test_a_loopback_address_is_not_reachable_from_outside(lab: Lab) -> Non
 async def test_no_client_appears_with_a_mesh_address(lab: Lab) -> None:
     assert lab.publish(EVERYWHERE) == ""
     other = guest_of("b")
-    run(lab.client, "ip", "addr", "add", f"{other.ipv4}/32", "dev", "wire")
-    run(lab.client, "ip", "addr", "add", "240.0.0.1/32", "dev", "wire")
-    run(lab.client, "ip", "addr", "add", f"{other.ipv6}/128", "dev", "wire", "nodad")
+    for own in (other.ipv4, "240.0.0.1", other.ipv6):
+        add_address(lab.client, str(own), "wire")
     assert tcp_peer(lab, lab.client, HOST4, source=str(other.ipv4)) == str(LOCAL_CLIENT_IPV4)
     with bound(lab.guests["a"], socket.SOCK_DGRAM, "::", UDP.guest_port) as server:
         for source, target in ((str(other.ipv6), HOST6), ("240.0.0.1", HOST4), (CLIENT6, HOST6)):
