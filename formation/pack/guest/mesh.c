@@ -19,7 +19,7 @@
 
 /* From linux/rtnetlink.h and linux/fib_rules.h, which musl does not ship. */
 enum { NEW_ADDRESS = 20, NEW_ROUTE = 24, NEW_RULE = 32, DELETE_RULE = 33, REQUEST_ACK = 5, REQUEST_ACK_CREATE = 0x405 };
-enum { ADDRESS_LOCAL = 2, ROUTE_DESTINATION = 1, ROUTE_INTERFACE = 4, ROUTE_GATEWAY = 5 };
+enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, ROUTE_DESTINATION = 1, ROUTE_INTERFACE = 4, ROUTE_GATEWAY = 5 };
 enum { RULE_SOURCE = 2, RULE_PRIORITY = 6, RULE_SUPPRESS_LENGTH = 14, RULE_PROTOCOL = 22, RULE_SOURCE_PORTS = 23 };
 enum { MAIN_TABLE = 254, PROTOCOL_STATIC = 4, UNICAST = 1, TO_TABLE = 1, ON_LINK = 4 };
 
@@ -85,8 +85,9 @@ static void submit(void) {
     else if (response[4]) failure = -response[4];
 }
 
+/* Without the flag, a service could not bind an IPv6 address until a background task of the kernel has run. */
 static void add_address(struct prefix own) {
-    begin(NEW_ADDRESS, (uint8_t[4]){own.family, own.length}, 4);
+    begin(NEW_ADDRESS, (uint8_t[4]){own.family, own.length, NO_DUPLICATE_CHECK}, 4);
     append(&interface, sizeof interface);
     attribute(ADDRESS_LOCAL, own.address, own.size);
     submit();
