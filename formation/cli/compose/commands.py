@@ -16,6 +16,7 @@ import typer
 from formation.cli.apps.applying import Yes, apply_plan
 from formation.cli.apps.up import Build
 from formation.cli.compose.group import verb
+from formation.cli.compose.lifecycle import WaitTimeout
 from formation.cli.compose.project import Index, Project, Service
 from formation.cli.compose.states import has_ended, state_of
 from formation.core.errors import ConflictError, FormationError, UsageError
@@ -100,6 +101,7 @@ def run_one_off(
         typer.Option("--volume", "--volumes", "-v", metavar="PATH:PATH[:ro]", help="Copy a local path in, and changes back."),
     ] = None,
     no_deps: Annotated[bool, typer.Option("--no-deps", help="Do not start the service's dependencies.")] = False,
+    wait_timeout: WaitTimeout = 0,
     build: Build = False,
     pull: Annotated[
         Literal["policy", "missing", "always", "never"],
@@ -133,7 +135,7 @@ def run_one_off(
     program = _program(arguments or (), variables, user=user, folder=workdir, has_tty=not (no_tty or detach))
     program = replace(program, arguments=(*_split_entrypoint(entrypoint or ""), *program.arguments))
     options = {"build": build, "pull": None if pull == "policy" else pull}
-    if status := _prepare(project, service, options, no_deps=no_deps, yes=yes):
+    if status := _prepare(project, service, options, no_deps=no_deps, yes=yes, timeout_s=wait_timeout or None):
         return status
     vm = project.vm(service)
     with (
@@ -146,7 +148,9 @@ def run_one_off(
     return status
 
 
-def _prepare(project: Project, service: str, options: dict[str, Any], *, no_deps: bool, yes: bool) -> int:
+def _prepare(
+    project: Project, service: str, options: dict[str, Any], *, no_deps: bool, yes: bool, timeout_s: float | None
+) -> int:
     """Start a service's dependencies, and bring its VM up to date without starting it."""
     app = project.definition([service])
     if no_deps:
@@ -167,7 +171,7 @@ def _prepare(project: Project, service: str, options: dict[str, Any], *, no_deps
     if not plan.has_changes:
         plan.check()
         return 0
-    return apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=None)
+    return apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=timeout_s)
 
 
 def _program(arguments: Sequence[str], variables: Sequence[str], *, user: str, folder: str, has_tty: bool) -> Program:

@@ -16,7 +16,12 @@ if TYPE_CHECKING:
 
 
 def deliver_edits(
-    project: Project, services: Collection[str], *, prefer: Literal["local", "service"] | None, yes: bool
+    project: Project,
+    services: Collection[str],
+    *,
+    prefer: Literal["local", "service"] | None,
+    yes: bool,
+    timeout_s: float | None,
 ) -> set[str]:
     """Deliver the edits of these services' files, and return those that have restarted for it. Stopped ones stay stopped."""
     from formation.client.apps.planning.steps import AwaitReplicas, AwaitVm, StartVm
@@ -37,7 +42,7 @@ def deliver_edits(
         with live_progress(project.messages, project.name) as on_progress:
             project.apps.stop(project.name, unwell, on_progress=on_progress)
     plan = project.apps.plan(plan.definition, files_only=edited, stopped=unwell, prefer=prefer)
-    if apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=None):
+    if apply_plan(project.messages, plan, yes=yes, ignore_backup_failure=False, timeout_s=timeout_s):
         raise FormationError("the edits were not delivered, and nothing was started", hint="confirm them, or undo them")
     return {each.name for each in plan.plan.services if each.action.is_update and each.name not in unwell}
 

@@ -65,9 +65,10 @@ def start_services(
         return
     # As in Docker, a job that a named service depends on runs again.
     names = sorted(reachable(services, dependencies_of(project.session.observe()))) if services else []
-    deliver_edits(project, {service_of(vm) for vm in project.vms(names) if has_ended(vm)}, prefer=prefer, yes=yes)
+    ended, timeout_s = {service_of(vm) for vm in project.vms(names) if has_ended(vm)}, wait_timeout or None
+    deliver_edits(project, ended, prefer=prefer, yes=yes, timeout_s=timeout_s)
     with live_progress(project.messages, project.name) as on_progress:
-        project.apps.start(project.name, names, must_run=wait, timeout_s=wait_timeout or None, on_progress=on_progress)
+        project.apps.start(project.name, names, must_run=wait, timeout_s=timeout_s, on_progress=on_progress)
 
 
 @verb("restart", examples=("formation compose restart", "formation compose restart web"), has_dry_run=True)
@@ -75,6 +76,7 @@ def restart_services(
     project: Project,
     services: Services = None,
     timeout: StopTimeout = None,
+    wait_timeout: WaitTimeout = 0,
     no_deps: Annotated[bool, typer.Option("--no-deps", help="Leave the dependents that have restart: true alone.")] = False,
     prefer: Prefer = None,
     yes: Yes = False,
@@ -89,13 +91,14 @@ def restart_services(
     names = _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart")
     if not names:
         return
+    timeout_s = wait_timeout or None
     with (
         live_progress(project.messages, project.name) as on_progress,
         stopping_within(project.session, names, stop_timeout_of(timeout), Reporter(on_progress)),
     ):
-        restarted = deliver_edits(project, names, prefer=prefer, yes=yes)
+        restarted = deliver_edits(project, names, prefer=prefer, yes=yes, timeout_s=timeout_s)
         if names := [name for name in names if name not in restarted]:
-            project.apps.restart(project.name, names, must_run=False, on_progress=on_progress)
+            project.apps.restart(project.name, names, must_run=False, timeout_s=timeout_s, on_progress=on_progress)
 
 
 @verb("kill", examples=("formation compose kill", "formation compose kill -s HUP proxy"), has_dry_run=True)

@@ -12,7 +12,8 @@ from formation.client.apps import sources
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import UnavailableError
 from formation.core.spec import Desired
-from tests.unit.client.apps.test_deployer import digest_of, shop, user  # noqa: F401 - a fixture
+from tests.runner.tiers import sweep
+from tests.unit.client.apps.test_deployer import CHECKED, after_db, digest_of, shop, user  # noqa: F401 - a fixture
 from tests.unit.node.nodes import USER
 
 pytestmark = pytest.mark.slow
@@ -110,6 +111,17 @@ async def test_a_suggested_command_means_the_same_project(project, autojump_cloc
         monkeypatch.setattr(sources, "pull_image", lambda *_, **__: {"digest": digest_of("web:2")})
         await compose("-p shop -f a\\1.yaml pull web")
         assert f"Deploy it: formation compose {options} up -d\n" in me.errors
+
+
+@pytest.mark.parametrize("line", sweep(["restart {} web", "run {} web true", "start {} web", "up -d {}"], "faults"))
+async def test_a_command_that_suggests_a_longer_wait_has_that_option(project, autojump_clock, line):
+    slow = {"healthcheck": CHECKED["healthcheck"] | {"start_period": "1h"}}
+    async with project({"db": {"image": "db:1"} | slow, "web": after_db("service_healthy")}) as (me, compose):
+        await compose("stop")
+        me.sick.add("shop-db")
+        await compose(line.format("--wait-timeout 20"), 1)
+        assert "service db is not ready after 20.0s" in me.errors
+        assert "raise --wait-timeout" in me.errors
 
 
 async def test_orphans_stay_until_asked_and_down_takes_only_what_is_named(project, autojump_clock):
