@@ -81,6 +81,7 @@ import msgspec
 
 from formation.core.errors import UsageError
 from formation.core.ids import check_label, is_vm_id
+from formation.core.model import guest_exec
 from formation.core.model.process import ProcessSpec
 from formation.core.model.workload.copied import archive_name, archive_path, hidden_path
 from formation.core.model.workload.guest import BoundMount, GuestOptions, ServiceRestart, SharedMount
@@ -93,9 +94,9 @@ from formation.pack.guest.options import apply_options, file_entries, option_val
 from formation.pack.manifest import BUSYBOX, ImageConfig, ImageManifest
 from formation.pack.service_options import apply_process, options_of
 
-AGENT_PROGRAM = "/run/formation/formation/agent"
+AGENT_PROGRAM = guest_exec.AGENT
 """The agent's path in a guest. The host also runs it, as `agent volumes`."""
-BUSYBOX_PROGRAM = "/run/formation/base/bin/busybox"
+BUSYBOX_PROGRAM = guest_exec.BUSYBOX
 SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sync")
 """Flushes the guest's page cache."""
 OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")

@@ -23,6 +23,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from formation.core.model.guest_exec import BUSYBOX
 from formation.pack.manifest import ImageConfig, UserAccount
 from formation.pack.service_options import OPTIONS_SCOPE
 
@@ -32,14 +33,13 @@ INITS = frozenset(
     for name in ("init", "systemd")
 )
 _HOME = "/run/formation/formation"
-_BUSYBOX = "/run/formation/base/bin/busybox"
 # Without default dependencies, the agent starts first and stops last.
 _AGENT_UNIT = f"""[Unit]
 Description=Formation's agent
 DefaultDependencies=no
 
 [Service]
-ExecStart={_BUSYBOX} sh /run/formation/init beside
+ExecStart={BUSYBOX} sh /run/formation/init beside
 OOMScoreAdjust=-1000
 Restart=on-failure
 TimeoutStopSec=5
@@ -50,7 +50,7 @@ After=multi-user.target
 
 [Service]
 Type=oneshot
-ExecStart={_BUSYBOX} touch {_HOME}/booted
+ExecStart={BUSYBOX} touch {_HOME}/booted
 """
 # As in other guests, console access already implies control of the VM.
 _CONSOLE = """[Service]

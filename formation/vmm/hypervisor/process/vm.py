@@ -19,6 +19,7 @@ import trio
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
 from formation.core.files.starvation import StarvedError, raise_if_starved
+from formation.core.model.guest_exec import BUSYBOX
 from formation.p2p.transport import TaskStatus
 from formation.vmm.guard import ASKED_FILE
 from formation.vmm.guest.agent import GuestAgent
@@ -56,10 +57,7 @@ PANIC_TAIL_SIZE_BYTES = 16 * 1024
 # Bringing one vCPU online takes half a second under emulation.
 WAKE_DEADLINE_S = 20.0
 # Uses the runtime's busybox, so it works with any image. The first vCPU has no `online` file.
-_WAKE_VCPUS = (
-    *("/run/formation/base/bin/busybox", "sh", "-c"),
-    "for vcpu in /sys/devices/system/cpu/cpu*/online; do echo 1 >$vcpu; done",
-)
+_WAKE_VCPUS = (BUSYBOX, "sh", "-c", "for vcpu in /sys/devices/system/cpu/cpu*/online; do echo 1 >$vcpu; done")
 
 
 class VmProcess:

@@ -11,6 +11,7 @@ import re
 import trio
 
 from formation.core.errors import HostError
+from formation.core.model.guest_exec import BUSYBOX
 from formation.core.units import MIB
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -22,7 +23,7 @@ ROUND_COUNT_MAX = 10
 ROUND_DEADLINE_S = 20.0
 # Translations belong to physical pages, so each copy of a program is translated again.
 _RUN_NEW_CODE = (
-    *("/run/formation/base/bin/busybox", "sh", "-c"),
+    *(BUSYBOX, "sh", "-c"),
     "cd /run/formation/formation && for n in 1 2 3 4; do cp ../base/bin/busybox . && ./busybox sh -c ls; rm busybox; done",
 )
 
