@@ -97,6 +97,9 @@ async def handle_inbound_connection(self: Any, stream: Any, maddr: Any) -> None:
     try:
         with trio.CancelScope() as scope:
             admission.begin(task, scope, remote[0] if remote else None)
+            # A failed swarm drops its peers before its listeners are closed, and the peers dial again at once.
+            if self.manager.is_cancelled:
+                return
             muxed = await self.upgrade_inbound_raw_conn(connection, maddr)
             await muxed.event_closed.wait()
     except Exception as exc:  # noqa: BLE001 - a failed handshake must end only that connection

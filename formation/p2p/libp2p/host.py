@@ -220,6 +220,9 @@ class Libp2pTransport:
             try:
                 # Close connections first and concurrently: the library closes them one by one and sleeps 0.2 s for each.
                 async with trio.open_nursery() as nursery:
+                    # Listeners are system tasks. They would go on accepting, and share the port with the next host.
+                    for listener in host.get_network().listeners.values():
+                        nursery.start_soon(listener.close)
                     for connection in host.get_network().get_connections():
                         nursery.start_soon(_close_connection, connection)
                 await host.close()

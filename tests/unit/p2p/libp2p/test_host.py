@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +16,7 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import HostError, UnavailableError, UsageError
 from formation.core.ids import NodeId
+from formation.p2p.libp2p import host
 from formation.p2p.libp2p.host import make_libp2p_transport
 from formation.p2p.score import Offence
 from formation.p2p.transport import Verdict
@@ -128,7 +131,6 @@ async def test_the_host_is_recreated_after_a_library_failure() -> None:
             while not went:  # noqa: ASYNC110 - the library has no event for it
                 await trio.sleep(0.01)
             a._host.get_network().manager.run_task(explode)
-            # The dying host accepts connections until it is gone.
             while went[-1] or a.node_id in b.connected():  # noqa: ASYNC110 - the library has no event for it
                 await trio.sleep(0.01)
             while a.node_id not in b.connected():
@@ -142,6 +144,52 @@ async def test_the_host_is_recreated_after_a_library_failure() -> None:
                 await trio.sleep(0.02)
             assert went == [True, False, True]
             nursery.cancel_scope.cancel()
+
+
+async def test_a_failed_host_refuses_connections_while_it_ends(monkeypatch) -> None:
+    a, b = (make_libp2p_transport(KeyPair(seed * 32), ANY_PORT) for seed in (b"a", b"b"))
+    is_ending, may_end, close_host = trio.Event(), trio.Event(), a._close_host
+
+    async def close_late(library_host) -> None:
+        is_ending.set()
+        with trio.CancelScope(shield=True):
+            await may_end.wait()
+        await close_host(library_host)
+
+    monkeypatch.setattr(a, "_close_host", close_late)
+    with trio.fail_after(20):
+        async with trio.open_nursery() as nursery:
+            try:
+                addresses = await nursery.start(a.run)
+                await nursery.start(b.run)
+                a._host.get_network().manager.run_task(explode)
+                await is_ending.wait()
+                with pytest.raises(UnavailableError):
+                    await b.dial(a.node_id, addresses)
+            finally:
+                may_end.set()
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_connection_that_is_slow_to_close_does_not_keep_the_port_open(monkeypatch) -> None:
+    async def never_close(_) -> None:
+        await trio.sleep_forever()
+
+    a, b = (make_libp2p_transport(KeyPair(seed * 32), ANY_PORT) for seed in (b"a", b"b"))
+    with trio.fail_after(20):
+        async with trio.open_nursery() as outer:
+            await outer.start(b.run)
+            with monkeypatch.context() as patch:
+                async with trio.open_nursery() as inner:
+                    (address,) = await inner.start(a.run)
+                    await b.dial(a.node_id, [address])
+                    while not a.connected():  # noqa: ASYNC110 - the library has no event for it
+                        await trio.sleep(0.01)
+                    patch.setattr(host, "_close_connection", never_close)
+                    inner.cancel_scope.cancel()
+            with socket.socket() as probe:
+                assert probe.connect_ex(("127.0.0.1", int(address.split("/")[4]))) == errno.ECONNREFUSED
+            outer.cancel_scope.cancel()
 
 
 async def test_a_library_failure_during_shutdown_is_ignored() -> None:
