@@ -144,7 +144,7 @@ class FakeVm:
         self.runs_until_s = request.runs_until_s
         self.size = Size(vcpus=request.vcpus, memory_mib=request.memory_mib)
         self.plugged = [volume.name for volume in request.volumes]
-        self.is_paused = self.was_sent_seeded = False
+        self.is_paused = self.is_captured = self.was_sent_seeded = False
         self.seed: dict[str, bytes] = {}
         """File name -> content of the seed that it arrived with."""
         self.cpus = request.cpus

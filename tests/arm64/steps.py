@@ -167,8 +167,7 @@ def restore(lab: Lab) -> None:
 
 def sleep(lab: Lab) -> None:
     run_id = _run_id(lab)
-    # A VM does not sleep during a copy.
-    soon(partial(lab.formation, f"vm sleep {DB}"))
+    lab.formation(f"vm sleep {DB}")
     lab.pi.run("! pgrep -f '^[^ ]*qemu-system-aarch64 '")
     _page(lab, "woken")
     assert _run_id(lab) == run_id, "Redis has restarted"

@@ -245,6 +245,11 @@ class BootedVm(Protocol):
         ...
 
     @property
+    def is_captured(self) -> bool:
+        """Whether a capture of its disks is open."""
+        ...
+
+    @property
     def stall_reason(self) -> str:
         """Why the guest is paused without a request, such as `DISK_FULL_REASON`; otherwise empty. It resumes by itself."""
         ...
@@ -382,13 +387,13 @@ class Hypervisor(Protocol):
     async def sleep_vm(self, request: BootRequest, *, prepare: Callable[[], Awaitable[None]]) -> BootedVm:
         """Save a running guest, and return its `SleepingVm`. The caller then kills its process. Needs SLEEP.
 
-        `request` must match its boot. On failure or cancellation the guest keeps running.
+        `request` must match its boot. It interrupts a capture. On failure or cancellation the guest keeps running.
 
         Args:
           prepare: called before the guest is paused, when new traffic is already noticed.
 
         Raises:
-          InUseError: traffic arrived, a client is connected, or the disks are being captured.
+          InUseError: traffic arrived, or a client is connected.
           ConflictError, HostError: the guest cannot be saved.
         """
         ...

@@ -49,7 +49,7 @@ class SleepingVm(ABC):
     """Implements `BootedVm` for a sleeping guest. It ends when it is stopped, or replaced by the result of `wake`."""
 
     run = 0
-    is_paused = False
+    is_paused = is_captured = False
     stall_reason = ""
 
     def __init__(self, vm_id: str, saved: SavedGuest, can: Capabilities, log: SerialLog, traffic: HeldTraffic) -> None:

@@ -170,6 +170,9 @@ class Sleeper:
         try:
             image = await self._resolve_image(record)
             async with self._saving:
+                # Only the owner's request interrupts a copy, which then reads the sleeping VM's disks.
+                if vm.is_captured and not sleep.is_requested:
+                    return
                 request = boot_request(record, image=image, nic=self._net.lease(record.vm_id), runs_until_s=0.0)
                 runtime.post(Signal.SAVE_BEGAN)
                 if not isinstance(saving := runtime.guest, Saving):

@@ -74,6 +74,11 @@ class MutableVm(VmProcess, ABC):
         """See `BootedVm`."""
         return self._is_paused
 
+    @property
+    def is_captured(self) -> bool:
+        """See `BootedVm`."""
+        return self._capturing.locked()
+
     async def _set_disk_full(self, *, is_full: bool) -> None:
         """Set `stall_reason`, and log a change."""
         if is_full and not self.stall_reason:

@@ -217,8 +217,6 @@ class QemuVm(MutableVm):
         """Save the guest as `Hypervisor.sleep_vm` describes, and leave the process stopped."""
         if self.boot_ms is None or self.agent.problem is None:
             raise ConflictError("its guest agent cannot set the clock after a sleep", hint="formation vm restart")
-        if self._capture_files is not None:
-            raise InUseError("its disks are being copied", hint="try again in a moment")
         ports = {port.host_port for _, port in request.nic.forwards} if request.nic is not None else set()
         saved = SavedGuest(
             generation=self.generation,

@@ -233,6 +233,18 @@ async def test_a_stop_and_a_move_wake_the_guest_first(tmp_path, autojump_clock):
             await guest.vmm.guests.sleep_vm(guest.vm_id)
 
 
+async def test_a_copy_delays_an_idle_vms_sleep_but_not_a_requested_one(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        guest = await running_guest(nodes, after_s=AFTER_S)
+        guest.process.is_captured = True
+        await trio.sleep(5 * AFTER_S)
+        guest.process.is_captured = False
+        await eventually(lambda: guest.process is None)
+        (await guest.call()).is_captured = True
+        await nodes.settle(guest.vm_id)
+        await guest.sleep()
+
+
 async def test_a_cancelled_request_leaves_the_guest_running(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         guest = await running_guest(nodes)

@@ -21,6 +21,7 @@ import trio
 from formation.net.lease import NicLease
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.pack.service import LocalImage
+from formation.vmm.hypervisor.capture import CaptureInterruptedError
 from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
@@ -95,7 +96,12 @@ async def nothing() -> None:
 
 
 async def sleep_and_wake(hypervisor: Hypervisor, vm: BootedVm, request: BootRequest, folder: Path) -> BootedVm:
-    sleeping = await hypervisor.sleep_vm(request, prepare=nothing)
+    async with hypervisor.capture(request.vm_id, since="") as capture:
+        assert vm.is_captured
+        sleeping = await hypervisor.sleep_vm(request, prepare=nothing)
+        with pytest.raises(CaptureInterruptedError):
+            await trio.to_thread.run_sync(capture.disks[0].read, 0)
+    assert not vm.is_captured
     await vm.stop(ask_guest=False)
     assert (folder / "vms" / request.vm_id / "sleep" / "memory").stat().st_size < 40 << 20
     vm = await sleeping.wake(request.nic, runs_until_s=float("inf"))
