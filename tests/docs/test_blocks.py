@@ -24,9 +24,9 @@ _TYPED_BY = {
 }
 # Keyed by the page and the block's first two words.
 _NOT_TYPED = {
-    "README.md: ./bootstrap setup": "it creates the test environment; e2e/test_demo.py runs the demo",
+    "README.md: ./bootstrap install": "it creates the test environment; e2e/test_demo.py runs the demo",
     "README.md: ./bootstrap test": "it starts these tests",
-    "docs/tutorial.md: ./bootstrap setup": "it made the environment of these tests",
+    "docs/tutorial.md: ./bootstrap install": "it made the environment of these tests",
     "docs/contributing.md: ./bootstrap setup": "it starts these tests",
     "docs/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
     "docs/arm64.md: ./bootstrap arm64": "it is a test itself, and too slow for a tier",

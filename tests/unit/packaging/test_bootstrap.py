@@ -42,12 +42,12 @@ class Checkout:
         (self.programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (self.programs / name).chmod(0o755)
 
-    def run(self, status: int = 0, **env: str) -> str:
+    def run(self, status: int = 0, job: str = "demo", **env: str) -> str:
         env["PATH"] = f"{self.programs}:{os.environ['PATH']}"
-        command = (self.path / "bootstrap", "demo")
+        command = (self.path / "bootstrap", job)
         done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         assert done.returncode == status, done.stderr
-        assert ("nox -s demo" in done.stdout) == (status == 0)
+        assert ("nox -s demo" in done.stdout) == (status == 0 and job == "demo")
         return done.stderr
 
 
@@ -87,3 +87,12 @@ def test_neither_an_unknown_package_nor_a_failed_update_keeps_the_others_out(che
     (install,) = (line.split() for line in output.splitlines() if line.startswith("apt-get install"))
     assert "libgmp-dev" in install
     assert "libc6-dev" not in install
+
+
+def test_a_node_is_installed_without_the_tools_of_the_tests(checkout: Checkout) -> None:
+    for name in ("npm", "dpkg-deb"):
+        checkout.fake(name, f'echo "{name} $*" >&2')
+    output = checkout.run(job="install")
+    assert output.endswith("ready: .venv/bin/formation --help\n")
+    assert not any(word in output for word in ("cannot download", "rivals", "interop"))
+    assert "rivals" in checkout.run(job="setup")
