@@ -8,16 +8,17 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import trio
 
 from formation.core.errors import HostError, UnavailableError
 from formation.core.ids import Digest, NodeId
+from formation.core.linux.architecture import NATIVE, Architecture
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
 from formation.pack.base.guest_runtime import runtime_upgrade
@@ -98,7 +99,7 @@ class Resolver:
     ) -> None:
         self._p2p, self._store, self._images, self._collector = p2p, store, images, collector
         self._cache_dir, self._line, self._hold, self._forget = cache_dir, line, hold, forget
-        self._upgrade = partial(runtime_upgrade, mirror=debian_mirror)
+        self._debian_mirror = debian_mirror
         self._locks: dict[Digest, trio.Lock] = {}
         self._watchers: list[tuple[Digest, Callable[[PullProgress], None]]] = []
         """One for each call of `resolve`. A caller that waits for another's pull gets the progress of that one."""
@@ -176,7 +177,7 @@ class Resolver:
         finally:
             self.pulled_bytes += pull.received_bytes
         initrd_paths = self._paths_of(manifest.initramfs)
-        upgrade = await trio.to_thread.run_sync(self._upgrade, initrd_paths[0], self._cache_dir, manifest.architecture)
+        upgrade = await trio.to_thread.run_sync(self._runtime_upgrade, initrd_paths[0], manifest.architecture)
         return LocalImage(
             digest=digest,
             manifest=manifest,
@@ -187,6 +188,12 @@ class Resolver:
             pulled_from=pull.used[0] if pull.used else "",
             cached=not pull.used,
         )
+
+    def _runtime_upgrade(self, initramfs: Path, architecture: Architecture) -> tuple[Path, ...]:
+        """A node that only stores the images of another architecture must not download a compiler for them."""
+        if architecture is not NATIVE and not shutil.which(architecture.qemu_program):
+            return ()
+        return runtime_upgrade(initramfs, self._cache_dir, architecture, mirror=self._debian_mirror)
 
     async def _get_blobs(self, digest: Digest, manifest: ImageManifest, pull: Pull, on_bytes: Callable[[int], None]) -> None:
         missing_bytes = sum(blob.size_bytes for blob in manifest.blobs if not self._store.has_blob(Digest(blob.digest)))

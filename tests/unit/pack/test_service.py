@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 import random
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Literal
 
 import pytest
@@ -16,6 +17,7 @@ from formation.p2p.service import P2pService
 from formation.p2p.transport import ByteStream
 from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.manifest import manifest_digest
+from formation.pack.pull import resolver
 from formation.pack.pull.protocol import (
     PROTOCOL,
     SERVED_PER_PEER_MAX,
@@ -27,7 +29,7 @@ from formation.pack.pull.protocol import (
 )
 from formation.pack.service import BuiltImage, LocalImage, PackService, PullProgress
 from formation.pack.store.chunks import CHUNK_SIZE_MAX_BYTES
-from tests.unit.pack.images import HELLO, Node, build, make_node, network, running
+from tests.unit.pack.images import HELLO, OTHER, Node, build, make_node, network, running
 
 
 async def resolve(node: Node, image: BuiltImage, *holders: Node, seen: list[PullProgress] | None = None) -> LocalImage:
@@ -326,3 +328,18 @@ async def test_blob_streams_are_limited_per_peer(tmp_path: Path) -> None:
             await stream.aclose()
         await trio.sleep(0.05)
         assert (await resolve(puller, built, holder)).pulled_bytes
+
+
+async def test_a_node_that_cannot_boot_an_image_compiles_no_runtime_for_it(tmp_path: Path, monkeypatch) -> None:
+    upgraded, programs = [], set()
+    monkeypatch.setattr(resolver, "runtime_upgrade", lambda _initramfs, _cache, which, mirror: upgraded.append(which) or ())
+    monkeypatch.setattr(resolver, "shutil", SimpleNamespace(which=programs.__contains__))
+    node = make_node(network(), tmp_path, 1)
+    (tmp_path / "Formfile").write_text("NAME other\nFROM busybox\n")
+    async with running([node]):
+        image = await node.pack.build_image(tmp_path, architecture=OTHER, progress=lambda _: None)
+        await resolve(node, image)
+        assert not upgraded
+        programs.add(OTHER.qemu_program)
+        await resolve(node, image)
+        assert upgraded == [OTHER]
