@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -60,6 +61,10 @@ class Machine:
         before, self.address = self.address, unused_address()
         text = self.config.read_text()
         self.config.write_text(text.replace(before, self.address) if before else f'{text}listen = ["{self.address}"]\n')
+
+    def lose_name_server(self) -> None:
+        script = 'mount --bind /dev/null /etc/resolv.conf && exec "$@"'
+        self._command = ("unshare", "--mount", "sh", "-c", script, "sh", *self._command)
 
     def set(self, line: str) -> None:
         self.config.write_text(f"{self.config.read_text()}{line}\n")
@@ -239,6 +244,18 @@ def test_a_machine_behind_nat_joins_with_default_addresses(machines: Machines) -
         home("join", token)
         home.start()
         wait_for(lambda: public.sees("home"), what="the new member")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a mount namespace needs root")
+def test_a_machine_without_a_name_server_joins(machines: Machines) -> None:
+    """libp2p has a module that cannot be imported there."""
+    a, b = map(machines.new, "ab")
+    b.lose_name_server()
+    a("init")
+    a.start()
+    b("join", a.invite())
+    b.start()
+    wait_for(lambda: a.sees("b"), what="the new member")
 
 
 @pytest.mark.deep("clusters")
