@@ -94,7 +94,8 @@ def request_like(spec: VmSpec, **changes: Any) -> VmRequested:
     from msgspec.structs import replace
 
     from formation.core.event import VmSubmitted
-    from formation.core.spec.architectures import image_fields, keeps_data, running_architecture, running_image
+    from formation.core.spec.architectures import image_fields, running_architecture, running_image
+    from formation.core.spec.kept_data import keeps_data
 
     fields = {name: getattr(spec, name) for name in VmSubmitted.__struct_fields__}
     fields |= {"app": None, "depends_on": (), "stands_in_for": "", "job": spec.job and replace(spec.job, remove_after_s=0)}
@@ -149,7 +150,7 @@ def with_other_images(request: VmRequested, image: Mapping[str, Any], **later: A
     """Give a request its image's `other_images` if the VM has no data. `later` has the fields that it is yet to get."""
     from msgspec.structs import replace
 
-    from formation.core.spec.architectures import keeps_data
+    from formation.core.spec.kept_data import keeps_data
 
     if not image.get("other_images") or keeps_data(replace(request.spec, **later)):
         return request

@@ -61,16 +61,6 @@ def reports_empty_disks(reason: str) -> bool:
     return EMPTY_DISKS in reason
 
 
-def is_disposable(spec: VmSpec) -> bool:
-    """Whether the VM's disks may be discarded without a request: it is a replica or a job without volumes or snapshots."""
-    return (spec.scaling is not None or spec.job is not None) and not spec.volumes and not spec.snapshots
-
-
-def has_disposable_root(spec: VmSpec) -> bool:
-    """Whether the VM can do without its root disk, which an update or its next run would discard too."""
-    return spec.app is not None or spec.job is not None or is_disposable(spec)
-
-
 def has_default_policy(spec: VmSpec) -> bool:
     """Whether the owner never chose a policy."""
     return spec.failover_s == FAILOVER_S_DEFAULT and spec.when_cut_off is None and spec.next_failover is None

@@ -22,9 +22,10 @@ from formation.core.codec import Hash, encode, sha256, verify_ed25519
 from formation.core.errors import HostError
 from formation.core.event import VmClaimed
 from formation.core.event.state import Seat
-from formation.core.failover import UNKNOWN_PLACEMENT, is_disposable
+from formation.core.failover import UNKNOWN_PLACEMENT
 from formation.core.ids import NetworkId, NodeId, node_id_of
 from formation.core.manifest import Manifest
+from formation.core.spec.kept_data import is_disposable
 from formation.state.checkpoint import BUCKET_COUNT, Key, StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import Head, LaneId, ValidatedOp

@@ -6,8 +6,8 @@ instead. `migration_blocker` names what ties a VM to its node.
 
 from __future__ import annotations
 
-from formation.core.failover import is_disposable
 from formation.core.spec import Desired, Restart, VmPhase, VmRecord, VmSpec
+from formation.core.spec.kept_data import is_disposable
 
 # A VM in these phases stays down until its owner starts a new generation.
 _RESTING = (VmPhase.STOPPED, VmPhase.FAILED)

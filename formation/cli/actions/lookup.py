@@ -43,8 +43,10 @@ def look_up_image(cli: Cli, reference: str) -> dict[str, Any]:
 
 def with_image(cli: Cli, vm: dict[str, Any]) -> dict[str, Any]:
     """Add the digest and builders of a VM's image under `image`. The record is unchanged if the node cannot tell them."""
+    from formation.client.vms.condition import running_digest
+
     try:
-        image = look_up_image(cli, str((vm.get("spec") or {}).get("image", "")))
+        image = look_up_image(cli, running_digest(vm.get("spec") or {}))
     except FormationError:
         return vm
     return vm | {"image": origin_of(image)} if "builders" in image else vm

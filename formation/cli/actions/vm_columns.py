@@ -21,7 +21,7 @@ from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.actions.usage_columns import kernel_text, root_size_cell, size_cell, use_text
 from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
-from formation.client.vms.condition import shown_state
+from formation.client.vms.condition import running_digest, shown_state
 from formation.core.linux.architecture import AMD64
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
@@ -172,14 +172,9 @@ def failover_text(vm: Row) -> str:
     return text
 
 
-def _images(vm: Row) -> dict[str, str]:
-    spec = _spec(vm)
-    return {spec.get("architecture", AMD64.name): spec.get("image", ""), **(spec.get("other_images") or {})}
-
-
 def _architecture(vm: Row) -> str:
-    own = str(vm.get("architecture", ""))
-    others = sorted(_images(vm).keys() - {own})
+    own, spec = str(vm.get("architecture", "")), _spec(vm)
+    others = sorted({spec.get("architecture", AMD64.name), *(spec.get("other_images") or ())} - {own})
     return own and own + (f" (can also run as {', '.join(others)})" if others else "")
 
 
@@ -259,7 +254,7 @@ VM_FIELDS = (
     Column("Mesh IPv4", lambda vm: str(vm.get("mesh_ipv4", ""))),
     Column("Names", lambda vm: "\n".join(vm.get("names") or ())),
     Column("Networks", lambda vm: ", ".join(_spec(vm).get("networks") or ())),
-    Column("Image", lambda vm: f"{_image(vm)} ({_images(vm).get(vm.get('architecture', ''), _spec(vm).get('image', ''))})"),
+    Column("Image", lambda vm: f"{_image(vm)} ({running_digest(_spec(vm))})"),
     Column("Architecture", _architecture),
     Column("Image builder", lambda vm: builders_text(vm.get("image") or {})),
     Column("Entrypoint", lambda vm: process_text(vm, "entrypoint")),

@@ -16,6 +16,7 @@ from formation.cli.compose.listing import Format, print_rows
 from formation.cli.compose.project import Index, Project, Service, Services, service_of
 from formation.cli.compose.states import STATES, is_file_server, publishers_of, state_of, summary_of
 from formation.cli.framework.output import to_json_line
+from formation.client.vms.condition import running_digest
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import format_endpoint, format_size
 
@@ -124,7 +125,7 @@ def list_images(project: Project, services: Services = None, quiet: Quiet = Fals
     for spec in (vm["spec"] for vm in project.vms(services) if services or not is_file_server(vm)):
         path, slash, last = spec["image_name"].partition("@")[0].rpartition("/")
         name, _, tag = last.partition(":")
-        digest, size = spec["image"], sizes.get(spec["image"], 0)
+        size = sizes.get(digest := running_digest(spec), 0)
         row = {"ID": digest, "ContainerName": spec["name"], "Repository": path + slash + name, "Tag": tag or "latest"}
         rows.append(row | {"Size": size, "ShortID": digest.removeprefix("sha256:")[:12], "SizeText": format_size(size)})
     if not quiet:

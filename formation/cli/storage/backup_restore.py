@@ -16,6 +16,7 @@ from formation.cli.framework.output import printable
 from formation.cli.storage.backup import KeyFile, SetName, Yes, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import point_text
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag
+from formation.client.vms.condition import running_digest
 from formation.core.errors import UsageError
 from formation.core.units import MIB, format_size, parse_duration_s
 
@@ -110,7 +111,7 @@ def _restore_in_place(
             is_named = volume["name"] in vm["spec"]["named_volumes"]
             effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
             cli.out.warn(f"volume {volume['name']} is not in the point, so it {effect}")
-    if vm["spec"]["image"] != point["image"]:
+    if running_digest(vm["spec"]) != point["image"]:
         cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
     effect = f"{name} would restart from {point_text(backups, point)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it with --yes, or create a new VM with --as NAME")

@@ -262,7 +262,7 @@ def _definition_for(
     from formation.client.vms.updates import spec_of, with_image
     from formation.core.model.process import ProcessSpec
     from formation.core.spec import definition_of
-    from formation.core.spec.architectures import keeps_data
+    from formation.core.spec.kept_data import keeps_data
 
     definition = definition_of(spec_of(vm))
     had = definition.env

@@ -34,7 +34,8 @@ from formation.client.vms.private import encode_private, private_digest
 from formation.client.vms.restriction import resolve_only_on
 from formation.core.app import ServiceRelease, release_in_use
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
-from formation.core.spec.architectures import images_of, keeps_data
+from formation.core.spec.architectures import images_of
+from formation.core.spec.kept_data import keeps_data
 
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition, Build, ServiceDefinition

@@ -10,7 +10,7 @@ import msgspec
 
 from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
-from formation.client.vms.condition import STARTING_PHASES, shown_state
+from formation.client.vms.condition import STARTING_PHASES, running_digest, shown_state
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
@@ -171,7 +171,7 @@ def _vm(vm: Vm) -> dict[str, Any]:
         "reason": vm["reason"],
         "exit_status": exit_status,
         "node": vm["node"],
-        "image": spec["image"],
+        "image": running_digest(spec),
         "image_name": spec["image_name"],
         "is_stand_in": bool(spec.get("stands_in_for")),
         "copies": vm.get("copies"),

@@ -16,7 +16,8 @@ from formation.client.node import segment
 from formation.core.errors import NotFoundError
 from formation.core.linux.architecture import AMD64
 from formation.core.spec import VmSpec
-from formation.core.spec.architectures import keeps_data, running_architecture
+from formation.core.spec.architectures import running_architecture
+from formation.core.spec.kept_data import keeps_data
 
 if TYPE_CHECKING:
     from formation.core.model.images.tag import TagName

@@ -18,6 +18,11 @@ def is_failing(phase: str, reason: str) -> bool:
     return phase in (*STARTING_PHASES, "running") and (kind.is_failing or kind is Reason.RESTARTING)
 
 
+def running_digest(spec: Mapping[str, Any]) -> str:
+    """Like `running_image`, for the spec in an API record."""
+    return str((spec.get("other_images") or {}).get(spec.get("placed_architecture")) or spec.get("image", ""))
+
+
 def shown_state(vm: Mapping[str, Any]) -> str:
     """Return the phase to show for a VM's API record, or a word that says more, such as `unhealthy` or `maintenance`."""
     phase, reason = shown_phase(vm), vm.get("reason")

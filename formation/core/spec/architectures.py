@@ -19,7 +19,7 @@ from msgspec import UNSET, UnsetType
 from formation.core.errors import UsageError
 from formation.core.ids import check_digest
 from formation.core.linux.architecture import AMD64, ARCHITECTURES, ARM64
-from formation.core.model.copies import is_automatic
+from formation.core.spec.kept_data import keeps_data
 from formation.core.spec.records import Definition, VmSpec
 
 ARCHITECTURES_SINCE = "0.3.0"
@@ -120,13 +120,6 @@ def why_cannot_run(architectures: Sequence[str], labels: Mapping[str, str]) -> s
 def suits(spec: VmSpec, labels: Mapping[str, str]) -> bool:
     """Whether a node with these labels has those that a VM requires, and can run one of its images."""
     return spec.require.items() <= labels.items() and offered_architecture(labels) in architectures_of(spec)
-
-
-def keeps_data(spec: VmSpec) -> bool:
-    """Whether a VM has disks that matter, and therefore stays on its architecture."""
-    has_disposable_root = spec.app is not None or spec.job is not None or spec.scaling is not None
-    has_history = spec.snapshots or spec.source or spec.from_point or is_automatic(spec.copies)
-    return bool(spec.volumes or has_history) or not has_disposable_root
 
 
 def check_architectures(spec: VmSpec) -> None:

@@ -10,10 +10,11 @@ import trio
 from formation import __version__
 from formation.core.clock import NS_PER_S
 from formation.core.event.pins import Pin
-from formation.core.failover import EMPTY_DISKS, is_disposable, reports_empty_disks
+from formation.core.failover import EMPTY_DISKS, reports_empty_disks
 from formation.core.model.copies import CopyState, CopySummary, is_automatic
 from formation.core.model.workload.reasons import reports_unusable_disk
 from formation.core.spec import VmRecord
+from formation.core.spec.kept_data import is_disposable
 from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
 from formation.net.host.resolver import HostFiles

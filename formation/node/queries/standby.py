@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from formation.core.clock import COUNTER_BITS
 from formation.core.failover import could_host
 from formation.core.spec import Desired, NodeRecord, VmRecord
-from formation.core.spec.architectures import architectures_of, keeps_data, offered_architecture, with_offer
+from formation.core.spec.architectures import architectures_of, offered_architecture, with_offer
+from formation.core.spec.kept_data import keeps_data
 from formation.node.owner.problem import Problem
 from formation.node.queries.problems import EVENT_MS, MINOR_DELAY_S
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from formation.core.errors import ConflictError, DeniedError
-from formation.core.failover import is_disposable
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import VmRecord, VmSpec
+from formation.core.spec.kept_data import is_disposable
 from formation.node.queries.node import NodeQueries
 
 

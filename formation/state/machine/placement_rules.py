@@ -16,10 +16,11 @@ import msgspec
 
 from formation.core.event import VmRecovered
 from formation.core.event.pins import PIN_WRITER, Pin
-from formation.core.failover import has_default_policy, is_disposable, policy_of
+from formation.core.failover import has_default_policy, policy_of
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import Recovery, VmPhase, VmSpec, WhenCutOff
+from formation.core.spec.kept_data import is_disposable
 from formation.state.crdt import Stamp
 from formation.state.machine.claims import Lease
 from formation.state.machine.objects import ObjectState

@@ -12,14 +12,8 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, UsageError
 from formation.core.model.workload.trial import Revert, Trial
 from formation.core.spec import Definition, Desired, VmSpec, definition_of, with_definition
-from formation.core.spec.architectures import (
-    architecture_field,
-    images_of,
-    keeps_data,
-    running_architecture,
-    running_image,
-    spec_on,
-)
+from formation.core.spec.architectures import architecture_field, images_of, running_architecture, running_image, spec_on
+from formation.core.spec.kept_data import keeps_data
 
 IMAGE_NAME_LENGTH_MAX = 256
 _GENERATION_MAX = (1 << 63) - 1

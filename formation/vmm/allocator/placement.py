@@ -20,19 +20,15 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event.pins import Pin
-from formation.core.failover import UNKNOWN_PLACEMENT, could_host, failover_source, failover_why, is_disposable
+from formation.core.failover import UNKNOWN_PLACEMENT, could_host, failover_source, failover_why
 from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
-from formation.core.spec.architectures import (
-    architectures_of,
-    keeps_data,
-    running_architecture,
-    why_cannot_run,
-)
+from formation.core.spec.architectures import architectures_of, running_architecture, why_cannot_run
+from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of

@@ -15,12 +15,12 @@ from typing import NamedTuple
 import msgspec
 
 from formation.core.event.base import release_of
-from formation.core.failover import is_disposable
 from formation.core.ids import NodeId
 from formation.core.model.sharing import OPEN_POLICY, Sharing
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord, VmSpec, cpu_millis_of, with_cpu_millis
+from formation.core.spec.kept_data import is_disposable
 from formation.core.units import MIB, format_size
 from formation.vmm.allocator.limits import (
     NO_USAGE,

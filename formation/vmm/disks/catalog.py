@@ -13,11 +13,11 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.failover import is_disposable
 from formation.core.files.formats import encode_file, read_file
 from formation.core.model.copies import PointRef
 from formation.core.model.images.kernel import KernelBuild
 from formation.core.spec import ROOT_DISK, Desired, VmRecord, VmSpec
+from formation.core.spec.kept_data import is_disposable
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 _FILE_NAME = "disks.json"

@@ -14,10 +14,10 @@ from pathlib import Path
 import structlog
 
 from formation.core.errors import HostError
-from formation.core.failover import has_disposable_root
 from formation.core.ids import NodeId
 from formation.core.model.workload.reasons import BEFORE_REPAIR, DAMAGED_ON, MISSING_ON
 from formation.core.spec import ROOT_DISK, VmRecord
+from formation.core.spec.kept_data import has_disposable_root
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.retention import Retention
 from formation.vmm.hypervisor.interface import Hypervisor

@@ -26,12 +26,13 @@ import structlog
 import trio
 
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.failover import EMPTY_DISKS, failover_source, has_disposable_root, is_disposable, is_handed_over
+from formation.core.failover import EMPTY_DISKS, failover_source, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import ROOT_DISK, Placement, VmRecord
+from formation.core.spec.kept_data import has_disposable_root, is_disposable
 from formation.vmm.dependencies import State
 from formation.vmm.disks.catalog import DiskCatalog, DiskReceipt, Entry, disks_of
 from formation.vmm.disks.retained import UNKNOWN_VM, Origin, RetainedDirectories, disk_sizes_gib, members_of

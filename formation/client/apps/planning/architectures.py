@@ -11,7 +11,8 @@ from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
-from formation.core.spec.architectures import images_of, keeps_data, offered_architecture, running_architecture
+from formation.core.spec.architectures import images_of, offered_architecture, running_architecture
+from formation.core.spec.kept_data import keeps_data
 
 if TYPE_CHECKING:
     from formation.compose.definition import ServiceDefinition
