@@ -40,6 +40,7 @@ CLEAN_UP_S = 40.0
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A failed check repeats this many of its lines at the end of the log.
 CHECK_LINE_COUNT = 2
+UV = "uv==0.13.8"
 
 
 @nox.session
@@ -241,7 +242,7 @@ def lock(session: nox.Session) -> None:
 
     `-- --upgrade-package NAME` upgrades one package, and `-- --upgrade` all.
     """
-    session.install("--quiet", "uv==0.13.8")
+    session.install("--quiet", UV)
     target = ("--extra=dev", "--python-version=3.11", "--universal")
     form = ("--generate-hashes", "--no-annotate", "--custom-compile-command=nox -s lock", "--output-file=requirements.lock")
     session.run("uv", "pip", "compile", "--quiet", "pyproject.toml", *target, *form, *session.posargs)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from formation.core.linux.architecture import ARM64
 from formation.pack.base.apt import DebianSuite
+from noxfile import UV
 from tests.kvm.outer import ROOT, unpack_kernel, with_dependencies
 
 PYTHON_PACKAGES = "usr/local/lib/python3.11/dist-packages"
@@ -39,7 +40,6 @@ _FILES = {
     "etc/resolv.conf": "",
 }
 _LINKS = {"usr/bin/cc": "gcc"}
-_UV = "uv==0.13.8"
 _FASTECDSA = re.compile(r"^fastecdsa==.*\n(?: .*\n)*", re.MULTILINE)
 
 
@@ -107,7 +107,7 @@ def _add_kernel(cache_dir: Path, system: Path) -> None:
 def _add_python_packages(root: Path, lock: str, work: Path) -> None:
     (work / "wheels.txt").write_text(_FASTECDSA.sub("", lock))
     (work / "source.txt").write_text(_FASTECDSA.search(lock)[0])
-    pip_install(_UV, into=work / "uv")
+    pip_install(UV, into=work / "uv")
     platform = ("--python", sys.executable, "--python-version=3.11", "--python-platform=aarch64-manylinux_2_36")
     what = ("--no-deps", "--require-hashes", "--requirement", work / "wheels.txt", "--target", root / PYTHON_PACKAGES)
     subprocess.run((work / "uv/bin/uv", "pip", "install", "--quiet", "--link-mode=copy", *platform, *what), check=True)
