@@ -36,8 +36,6 @@ from formation.cli.actions.setup import (
 )
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
-from formation.cli.node.deferred_imports import deferred_imports
-from formation.cli.node.unused_modules import UNUSED_MODULES
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, RemoteFault, UnavailableError, UsageError
 from formation.core.files.departure import INVITERS_FILE_NAME
 from formation.core.units import format_duration
@@ -235,8 +233,6 @@ def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair)
     )
 
 
-# One of the unused modules of libp2p cannot be imported on a machine that has no name server.
-@deferred_imports(UNUSED_MODULES)
 def _check_settings(cli: Cli, token: JoinToken, chosen: dict[str, object]) -> NodeSettings:
     """Return the node's settings, or raise UsageError if it would not start."""
     from formation.core.config import Value
@@ -274,7 +270,6 @@ def _network_key_path(cli: Cli, token: JoinToken, settings: NodeSettings, chosen
     return None
 
 
-@deferred_imports(UNUSED_MODULES)
 def _ask(
     token: JoinToken, key: KeyPair, settings: NodeSettings, *, shows_key: bool, needs_key: bool, is_dry_run: bool
 ) -> Welcome:

@@ -16,7 +16,6 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "libp2p.security.tls": (),
     "libp2p.transport.websocket": (),
     # py-libp2p's other transports, multiplexers, discovery methods, certificates, stores and metrics.
-    "libp2p.discovery.bootstrap.bootstrap": ("BootstrapDiscovery",),
     "libp2p.discovery.mdns.mdns": ("MDNSDiscovery", "create_mdns_discovery"),
     "libp2p.discovery.upnp.upnp": ("UpnpManager",),
     "libp2p.host.routed_host": ("RoutedHost",),
