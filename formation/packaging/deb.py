@@ -75,8 +75,10 @@ def build(directory: Path) -> Path:
 
 def build_wheels(directory: Path) -> None:
     """Build Formation's wheel, and hash-checked ones for the whole lock file. Installing the first omits those for tests."""
-    _run(*_PIP, "wheel", "--wheel-dir", str(directory), "--require-hashes", "--requirement", str(ROOT / "requirements.lock"))
-    _run(*_PIP, "wheel", "--wheel-dir", str(directory), "--no-deps", str(ROOT))
+    # Debian 12's pip would otherwise need the package `wheel`, which a new virtual environment lacks.
+    wheel = (*_PIP, "wheel", "--use-pep517", "--wheel-dir", str(directory))
+    _run(*wheel, "--require-hashes", "--requirement", str(ROOT / "requirements.lock"))
+    _run(*wheel, "--no-deps", str(ROOT))
 
 
 def _install_python(tree: Path) -> None:
