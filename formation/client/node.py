@@ -33,6 +33,8 @@ RESPONSE_TIMEOUT_S = 10.0
 INTENT_TIMEOUT_S = 60.0
 # A node waits 25 s for a request that it forwards.
 FORWARDED_TIMEOUT_S = 30.0
+# The node gives each of these checks 10 s, and then reports the one that is slow.
+_TIMEOUTS_S = {"/v1/doctor": 30.0}
 # The node sends a keep-alive comment every 10 s; three missed ones mean that it is down.
 STREAM_TIMEOUT_S = 30.0
 # Responses are lists of at most thousands of records, of a few hundred bytes each.
@@ -136,7 +138,8 @@ class Client:
         Raises:
           FormationError: the error that the node returned, or UnavailableError.
         """
-        with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s or self._timeout_s) as response:
+        timeout_s = timeout_s or _TIMEOUTS_S.get(path, self._timeout_s)
+        with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s) as response:
             return self._json(response)
 
     def rows(self, path: str, key: str, query: Mapping[str, str] | None = None) -> list[dict[str, Any]]:

@@ -19,7 +19,7 @@ _OK = b"HTTP/1.1 200 OK\r\n"
 
 
 @contextmanager
-def _serving(response: bytes, *, after: bytes = b"\r\n\r\n") -> Iterator[tuple[Client, bytearray]]:
+def _serving(response: bytes, *, after: bytes = b"\r\n\r\n", delay_s: float = 0) -> Iterator[tuple[Client, bytearray]]:
     """Yield a client and the bytes received from it. The server responds and closes once it has read `after`."""
     received = bytearray()
 
@@ -27,6 +27,7 @@ def _serving(response: bytes, *, after: bytes = b"\r\n\r\n") -> Iterator[tuple[C
         with listener.accept()[0] as connection, suppress(OSError):
             while after not in received and (data := connection.recv(4096)):
                 received.extend(data)
+            time.sleep(delay_s)
             connection.sendall(response)
 
     with TemporaryDirectory(prefix="f-") as directory, socket.socket(socket.AF_UNIX) as listener:
@@ -52,6 +53,11 @@ def _serving(response: bytes, *, after: bytes = b"\r\n\r\n") -> Iterator[tuple[C
 def test_a_broken_response_means_an_unavailable_node(response: bytes, message: str) -> None:
     with _serving(response) as (client, _), pytest.raises(UnavailableError, match=message):
         client.get("/v1/status")
+
+
+def test_the_doctor_gets_longer_than_other_requests() -> None:
+    with _serving(_OK + b"\r\n[]", delay_s=0.3) as (client, _):
+        assert Client(client.host, timeout_s=0.1).rows("/v1/doctor", "checks") == []
 
 
 def test_an_early_rejection_of_a_large_body_is_reported() -> None:
