@@ -41,7 +41,8 @@ def node_ports(api: Client) -> Mapping[str, Any]:
         return dict(api.get("/v1/net/ports"))
     except NotFoundError:
         # The node has version 0.2.0.
-        return {"node_id": "", "is_routing": False, "is_detected": False, "is_hidden": False, "ports": (), "foreign_ports": ()}
+        flags = dict.fromkeys(("is_routing", "is_detected", "is_hidden"), False)
+        return {"node_id": "", "name": "", "ports": (), "foreign_ports": (), **flags}
 
 
 def app_urls(api: Client, owner: str, members: Sequence[Mapping[str, Any]]) -> tuple[Endpoint, ...]:
