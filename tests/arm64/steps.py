@@ -6,21 +6,20 @@ import re
 import time
 from functools import partial
 
+from formation.core.spec import FAILOVER_S_DEFAULT
 from tests.arm64.lab import Lab
 from tests.kvm.lab import eventually
 
 DB, WEB, BUILT = "guestbook-db", "guestbook-web", "built"
-FAILOVER_S = 30
 # Reached only on failure.
 PATIENCE = "--timeout 20m"
-_OVERRIDE = f"""\
+_OVERRIDE = """\
 services:
   web:
     platform: linux/amd64
   db:
     platform: linux/arm64
-    healthcheck: {{start_period: 10m, start_interval: 10s, interval: 30m, timeout: 5m}}
-    x-formation: {{failover: {FAILOVER_S}s}}
+    healthcheck: {start_period: 10m, start_interval: 10s, interval: 30m, timeout: 5m}
 """
 _FORMFILE = """\
 NAME built
@@ -182,7 +181,7 @@ def cut_power(lab: Lab) -> None:
     lab.shell(DB, "redis-cli config set appendfsync always")
     _page(lab, "last")
     lab.pi.cut_power()
-    time.sleep(3 * FAILOVER_S)
+    time.sleep(FAILOVER_S_DEFAULT + 60)
     assert (node := lab.json(f"vm show {DB}")["node"]) in ("pi", "", None), f"the database has moved to {node}"
     lab.pi.power_on()
     page = _page(lab)
