@@ -17,7 +17,7 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, UnavailableError
 from formation.core.event import VmSlept
-from formation.core.model.workload.sleep import is_sleeping
+from formation.core.model.workload.sleep import SLOW_HINT, is_sleeping
 from formation.core.spec import VmPhase, VmRecord, why_cannot_sleep
 from formation.net.held_traffic import relay
 from formation.p2p.router.handlers import CallerGoneError, run_while
@@ -62,7 +62,7 @@ BOOT_WAIT_S_MAX = 120.0
 REJECT_PAUSE_S = 0.25
 # The time that a deleted VM gets to wake and shut down, besides its own stop timeout. It has no lease.
 LAST_RUN_S = 120.0
-# Enough to save several GiB, or for a boot if the saved memory is unusable.
+# A node serves a peer's request for at most 120 s. The client asks again if a slow machine needs longer.
 REQUEST_S_MAX = 90.0
 POLL_S = 0.02
 
@@ -367,7 +367,7 @@ class Sleeper:
             if sleep.error is not None:
                 raise ConflictError(f"{name} cannot {verb}: {sleep.error.message}", hint=sleep.error.hint)
             return
-        raise UnavailableError(f"{name} did not {verb} within {REQUEST_S_MAX:.0f} s", hint=f"formation vm show {name}")
+        raise UnavailableError(f"{name} did not {verb} within {REQUEST_S_MAX:.0f} s", hint=SLOW_HINT)
 
     def _is_settled(self, vm_id: str) -> bool:
         """Whether a VM should run, is ready, and needs no step other than a report."""

@@ -12,6 +12,8 @@ from formation.core.errors import UsageError
 
 # A VM that is idle for longer is better stopped.
 SLEEP_AFTER_S_MAX = 7 * 86_400
+SLOW_HINT = "its node continues; run the command again to wait for it"
+"""Marks the error of a request that has outlasted a node's response time. Clients repeat such a request."""
 SLEEPING = "sleeping"
 """Shown to users in place of the phase."""
 

@@ -3,16 +3,16 @@
 import pytest
 import trio
 
-from formation.core.errors import ConflictError, HostError
+from formation.core.errors import ConflictError, HostError, UnavailableError
 from formation.core.event import VmDesired, VmSleepSet
 from formation.core.event.volumes import VolumeCreated
 from formation.core.health import HealthCheck
-from formation.core.model.workload.sleep import is_sleeping
+from formation.core.model.workload.sleep import SLOW_HINT, is_sleeping
 from formation.core.spec import VolumeSpec
 from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.testing.hypervisor import FakeHypervisor, FakeVm
 from formation.vmm.guest.activity import SILENT_CLIENT_S_MAX
-from formation.vmm.lifecycle.sleeper import SAVE_RETRY_S, WAKE_ATTEMPT_COUNT_MAX
+from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX, SAVE_RETRY_S, WAKE_ATTEMPT_COUNT_MAX
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually, requested
 from tests.unit.node.vms.test_restore import commit, copied_vm, desire, reason
@@ -242,6 +242,23 @@ async def test_a_copy_delays_an_idle_vms_sleep_but_not_a_requested_one(tmp_path,
         await eventually(lambda: guest.process is None)
         (await guest.call()).is_captured = True
         await nodes.settle(guest.vm_id)
+        await guest.sleep()
+
+
+async def test_a_slow_save_continues_and_can_be_awaited_again(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        guest = await running_guest(nodes)
+        save = guest.hypervisor.sleep_vm
+
+        async def slowly(request, *, prepare):
+            await prepare()
+            await trio.sleep(1.5 * REQUEST_S_MAX)
+            return await save(request, prepare=trio.lowlevel.checkpoint)
+
+        guest.hypervisor.sleep_vm = slowly
+        with pytest.raises(UnavailableError) as raised:
+            await guest.sleep()
+        assert raised.value.hint == SLOW_HINT
         await guest.sleep()
 
 
