@@ -276,12 +276,15 @@ def _run(session: ImageSession, verb: str, query: Mapping[str, str], on_line: On
 def _platform_query(session: ImageSession) -> dict[str, str]:
     """A node of version 0.2.0 rejects the parameter, and makes only amd64 images."""
     (architecture,), nodes = session.needs.allowed, session.nodes()
-    if architecture == AMD64.name:
-        own = session.api.get("/v1/status")["node"]
-        node = next((each for each in nodes if each["node_id"] == session.node_id), own)
-        if nodes_older_than(ARCHITECTURES_SINCE, [node]):
-            return {}
-    return {"platform": f"linux/{architecture}"}
+    node = next((each for each in nodes if each["node_id"] == session.node_id), None) or session.api.get("/v1/status")["node"]
+    if not nodes_older_than(ARCHITECTURES_SINCE, [node]):
+        return {"platform": f"linux/{architecture}"}
+    if architecture != AMD64.name:
+        raise UsageError(
+            f"cannot make an image for linux/{architecture} on {node['name']}, which runs Formation {node['version']}",
+            hint=f"upgrade that node to {ARCHITECTURES_SINCE} or later",
+        )
+    return {}
 
 
 def _record_build(session: ImageSession, image: dict[str, Any], on_line: OnLine) -> dict[str, Any]:
