@@ -83,6 +83,7 @@ def serving(debian: Booted) -> Booted:
         "ip address add 192.0.2.1/24 dev cable; ip -n laptop address add 192.0.2.2/24 dev cable",
         "ip -n laptop link set cable up; ip -n laptop link set lo up",
         "mkdir -m 777 /srv/media /srv/scratch",
+        "sed -i '/^public_address/d' /etc/formation/config.toml",
         f"echo '{settings}' >> /etc/formation/config.toml",
         "systemctl restart formation",
         _ANSWERS,
