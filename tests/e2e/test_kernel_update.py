@@ -1,6 +1,7 @@
 """Two of Debian's kernels, real guests, and two nodes of which the second has built nothing."""
 
 import re
+import shutil
 import subprocess
 from contextlib import closing
 
@@ -17,7 +18,8 @@ from formation.pack.kernel.files import BUSYBOX_PATH, KERNEL_FILE, NFS_FILE, PRO
 from formation.pack.kernel.store import KernelStore
 from formation.pack.store.caches import cache_of
 from tests.cache import CACHE
-from tests.e2e.conftest import Commands, wait_for
+from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.test_upgrade import RELEASES, checked_out
 from tests.unit.pack.kernel.updates import add_update, unpacked
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.deep("guests")]
@@ -65,12 +67,16 @@ class Home(Commands):
         wait_for(lambda: f"({release}, built" in self("vm", "show", "web").stdout, what="vm show has the kernel")
 
 
+def use_cache(node, cache):
+    config = node.folder / "config.toml"
+    config.write_text(config.read_text().replace("[node]\n", f'[node]\ncache_dir = "{cache}"\n'))
+
+
 @pytest.fixture
 def formation():
     draft = Draft(name="kernels", voters=tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("n1", "n2")))
     with closing(LocalCluster.found(draft)) as network:
-        config = network.nodes[0].folder / "config.toml"
-        config.write_text(config.read_text().replace("[node]\n", f'[node]\ncache_dir = "{OLD_CACHE}"\n'))
+        use_cache(network.nodes[0], OLD_CACHE)
         for node in network.nodes:
             network.start(node)
         home = Home(network)
@@ -137,3 +143,25 @@ def test_a_vm_moves_between_kernels_and_survives_a_bad_update(formation, tmp_pat
     formation.assert_runs(new)
     assert "did not boot with 7." in formation("vm", "show", "web").stdout
     assert f"-> {good.kernel}" in formation("kernel", "rollback", "n2").stdout
+
+
+@pytest.mark.parametrize("commit", RELEASES.values(), ids=RELEASES)
+def test_a_vm_of_an_earlier_release_gets_the_new_kernel(commit, tmp_path):
+    with closing(LocalCluster.found(Draft(name="kernels", voters=(("n1", ("/ip4/127.0.0.1/tcp/0",)),)))) as network:
+        formation, earlier, (node,) = Home(network), checked_out(commit, network, tmp_path), network.nodes
+        shutil.copytree(OLD_CACHE / "packages", tmp_path / "cache/packages")
+        use_cache(node, tmp_path / "cache")
+        earlier.network.start(node)
+        network.wait_until_meshed()
+        earlier("image", "build", str(ROOT / "examples/hello"))
+        earlier("vm", "create", "hello", "web")
+        earlier("vm", "exec", "web", "--", "sh", "-c", "echo kept >/www/index.html")
+        network.stop([node])
+        network.start(node)
+        network.wait_until_meshed()
+        formation.assert_runs(formation.old)
+
+        assert formation("kernel", "update").stdout.endswith("formation vm restart web\n")
+        formation("vm", "restart", "web")
+        formation.assert_runs(formation.new)
+        assert formation.inside("wget", "-qO-", "http://127.0.0.1/") == "kept"

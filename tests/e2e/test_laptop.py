@@ -19,13 +19,15 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from formation.cli.demo.local_network import local_network
+from formation.cli.demo.local_network import LocalCluster, local_network
 from formation.core.manifest import Draft
 from tests.e2e.conftest import ROOT
+from tests.e2e.test_upgrade import RELEASES, checked_out
 from tests.ssh_server import SshServer, sshd_prefix, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.vm, pytest.mark.deep("apps"), pytest.mark.timeout(600)]
 
+DRAFT = Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),))
 COMPOSE = """
 services:
   web:
@@ -75,12 +77,29 @@ def read_until(stream_fd: int, pattern: bytes) -> re.Match[bytes]:
     return found
 
 
+def give_login(pi: SshServer, network: LocalCluster) -> None:
+    (config := pi.home / ".config/formation").mkdir(parents=True)
+    shutil.copy(network.folder / "account.key", config)
+    (config / "config.toml").write_text(f'[node]\napi_socket = "{network.nodes[0].socket}"\n')
+
+
+def test_a_mac_manages_a_node_of_an_earlier_release(tmp_path: Path) -> None:
+    with closing(SshServer(sshd_prefix(), tmp_path / "ssh")) as pi, closing(LocalCluster.found(DRAFT)) as network:
+        checked_out(RELEASES["0.2.0"], network, tmp_path).network.start(network.nodes[0])
+        network.wait_until_meshed()
+        give_login(pi, network)
+        shutil.copytree(ROOT / "examples/hello", (shop := tmp_path / "shop") / "web")
+        (shop / "compose.yaml").write_text("services: {web: {build: ./web}}")
+        mac = Laptop(shop, pi)
+        assert json.loads(mac("status", "-o", "json"))["node"]["version"] == "0.2.0"
+        mac("up", "--yes")
+        assert mac("exec", "shop-web", "echo", "inside") == "inside\n"
+        assert "upgrade it to 0.3.0" in mac("kernel", "update", status=1)
+
+
 def test_a_mac_runs_an_app_through_ssh(tmp_path: Path) -> None:
-    draft = Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),))
-    with closing(SshServer(sshd_prefix(), tmp_path / "ssh")) as pi, local_network(draft) as network:
-        (config := pi.home / ".config/formation").mkdir(parents=True)
-        shutil.copy(network.folder / "account.key", config)
-        (config / "config.toml").write_text(f'[node]\napi_socket = "{network.nodes[0].socket}"\n')
+    with closing(SshServer(sshd_prefix(), tmp_path / "ssh")) as pi, local_network(DRAFT) as network:
+        give_login(pi, network)
         shutil.copytree(ROOT / "examples/hello", (shop := tmp_path / "shop") / "web")
         (shop / "compose.yaml").write_text(COMPOSE)
         (shop / "site").mkdir()

@@ -34,6 +34,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 OLDEST = os.environ.get("FORMATION_UPGRADE_FROM", "0ea8f6d524a771f121f59e8290a8b644a9f7f4d9")
 OLD_VERSION = "0.0.1"
 RELEASES_WITH_APPS = {"0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6"}
+RELEASES = {"0.1.0": "49c90edb34e13e76d6af75eb3369e399895235bc", **RELEASES_WITH_APPS}
 # The database's node is upgraded after one holder of its copies, and before the others.
 COMPOSE = """\
 name: shop
