@@ -3,13 +3,16 @@
 import json
 import os
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
 from formation.cli.demo.machines import Machines
 from formation.core.linux.architecture import AMD64
-from tests.e2e.conftest import Commands, wait_for
+from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.test_upgrade import RELEASES, unpack
 from tests.e2e.two_architectures import push_busybox
 from tests.unit.pack.container_images import NEEDS_REGISTRY, running_registry
 
@@ -116,6 +119,36 @@ def test_an_app_is_restored_on_a_pi(tmp_path, mirrors):
         assert shop.run("db", "uname -m; cat /data/list") == "aarch64\nmilk"
         assert "pulls db" not in shop("up", "--yes")
         assert shop.run("web", "uname -m") == "aarch64"
+
+
+def test_a_pi_takes_no_vm_until_the_other_node_is_upgraded(tmp_path):
+    with closing(Machines()) as machines:
+        with patch.dict(os.environ, unpack(RELEASES["0.2.0"], tmp_path)):
+            nuc = machines.found("home", "nuc")
+        network = machines.cluster
+        earlier = Commands(replace(network, env=dict(network.env)))
+        for name in ("PYTHONPATH", "PYTHONSAFEPATH"):
+            del network.env[name]
+        formation, pi = Commands(network), machines.join("pi", is_voter=False, settings=(ARM,))
+        machines.wait_joined(pi, is_voter=False)
+        assert "takes no new VMs while other members are older: nuc" in formation("status", node=pi).stderr
+
+        hello = str(ROOT / "examples/hello")
+        earlier("image", "build", hello)
+        earlier("vm", "create", "hello", "first")
+        formation("vm", "create", "hello", "second", node=pi)
+        assert [vm["node"] for vm in earlier.json("ps")] == ["nuc", "nuc"]
+        refusal = formation("image", "build", hello, "--platform", "linux/arm64", status=None)
+        assert refusal.returncode
+        assert "0.3.0" in refusal.stderr
+
+        network.stop([nuc])
+        network.start(nuc)
+        wait_for(lambda: all(row["hypervisor"] for row in nuc.client.get("/v1/nodes")), what="the Pi offers VMs")
+        formation("image", "build", hello, "--platform", "linux/arm64", timeout_s=PATIENCE_S)
+        formation("vm", "create", "hello", "third", "--platform", "linux/arm64", timeout_s=PATIENCE_S)
+        machine_of = {name: earlier("vm", "exec", name, "--", "uname", "-m").stdout for name in ("first", "third")}
+        assert machine_of == {"first": "x86_64\n", "third": "aarch64\n"}
 
 
 def test_names_and_tags_have_an_image_for_each_architecture(tmp_path):

@@ -9,6 +9,7 @@ import pytest
 
 from formation.client import connect
 from formation.net.linux.namespace import open_socket
+from formation.vmm.hypervisor.process.layout import scratch_file
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.lab_cluster import CLIENT_NUMBER, START_TIMEOUT_S, lab_cluster
 from tests.e2e.nat_lab import public_ip
@@ -178,6 +179,23 @@ def test_a_backup_after_a_wake_has_the_writes_since_one_that_was_taken_asleep(si
     site.formation("backup", "restore", "site", "--as", "twin")
     assert site.formation("vm", "exec", "twin", "--", "cat", "/www/later").stdout == "awake\n"
     site.formation("vm", "delete", "twin", "--yes")
+
+
+@pytest.mark.deep("guests")
+def test_a_request_to_sleep_interrupts_a_backup_which_then_completes(site):
+    def inside(*command, vm="site"):
+        return site.formation("vm", "exec", vm, "--", *command).stdout
+
+    digest = inside("sh", "-c", "dd if=/dev/urandom of=/large bs=1M count=200 && sync && md5sum /large")
+    with site.formation.start("backup", "create", "site", "--name", "interrupted") as backup:
+        wait_for((site.folder / scratch_file(0)).exists, what="the disks are read")
+        site.vm.sleep()
+        assert not hypervisors_of(site.vm.id)
+        assert backup.wait(PATIENCE_S) == 0, backup.stderr.read()
+    site.formation("backup", "restore", "site", "interrupted", "--as", "restored")
+    assert inside("md5sum", "/large", vm="restored") == digest
+    site.formation("vm", "delete", "restored", "--yes")
+    inside("rm", "/large")
 
 
 def test_it_sleeps_through_a_node_restart(site):
