@@ -57,12 +57,12 @@ class Laptop:
             finally:
                 process.kill()
 
-    def __call__(self, *arguments: str, status: int = 0) -> str:
+    def __call__(self, *arguments: str, status: int | None = 0) -> str:
         before = self.pi.login_count
         with self.start(*arguments) as process:
             output = process.communicate(timeout=240)[0].decode()
         print("$", *arguments, "\n", output)
-        assert process.returncode == status
+        assert status in (None, process.returncode)
         assert self.pi.login_count - before <= 1
         assert not self.pi.clients()
         return output
@@ -165,5 +165,7 @@ def moves_backups_and_images(mac: Laptop) -> None:
     mac("image", "export", "site", "site.tar")
     mac("image", "import", "site.tar")
     assert "needs Linux" in mac("backup", "ls", "web.backup:/data", status=1)
+    # Either this makes a checkpoint, or a recent one blocks it.
+    mac("state", "checkpoint", status=None)
     mac("state", "export", "state.cbor")
     mac("state", "verify", "state.cbor")
