@@ -158,7 +158,7 @@ def e2e(session: nox.Session) -> None:
 
 @nox.session
 def chaos(session: nox.Session) -> None:
-    """Inject faults into real nodes and VMs for ten minutes, or for `-- --duration`. See docs/chaos.md."""
+    """Inject faults into real nodes and VMs for ten minutes, or for `-- --duration`. See docs/internals/chaos.md."""
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
 
@@ -170,7 +170,7 @@ def kvm(session: nox.Session) -> None:
 
 @nox.session
 def arm64(session: nox.Session) -> None:
-    """Run a node in an emulated Raspberry Pi, in a cluster with nodes of this machine. See docs/arm64.md."""
+    """Run a node in an emulated Raspberry Pi, in a cluster with nodes of this machine. See docs/reference/arm64.md."""
     session.run("python", "-m", "tests.arm64", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
 
 

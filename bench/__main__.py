@@ -43,7 +43,7 @@ def _parser() -> argparse.ArgumentParser:
     report.add_argument("--to", type=Path, metavar="DIRECTORY", help="write a Markdown page with plots to this directory")
     report.set_defaults(do=_report)
     for verb in (run, report):
-        verb.add_argument("--publish", action="store_true", help="store the results and regenerate docs/figures.md")
+        verb.add_argument("--publish", action="store_true", help="store the results and regenerate docs/internals/figures.md")
     both = verbs.add_parser("compare", help="compare two result files")
     both.add_argument("before", type=Path)
     both.add_argument("after", type=Path)

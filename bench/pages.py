@@ -14,7 +14,7 @@ from bench.results import LIMIT, Figure, Result, Summary, encode_results, ratio,
 from bench.scenario import Headline, Scenario, all_scenarios
 
 KEPT = Path("bench/figures.jsonl")
-"""The stored results from which docs/figures.md is generated."""
+"""The stored results from which docs/internals/figures.md is generated."""
 _BULLET = textwrap.TextWrapper(128, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
 _PREFACE = """# Figures
 
@@ -31,13 +31,13 @@ gives the method, the latest results, the command and the hardware.
 
 
 def publish(results: Mapping[str, Result], root: Path) -> str:
-    """Merge results into the stored ones, regenerate docs/figures.md, and return the headline table."""
+    """Merge results into the stored ones, regenerate docs/internals/figures.md, and return the headline table."""
     known = {**read_results(root / KEPT), **results}
     kept = {name: known[name] for name in all_scenarios() if name in known}
     (root / KEPT).write_bytes(encode_results(kept.values()))
-    for old in (root / "docs" / "figures").glob("*.svg"):
+    for old in (root / "docs/internals/figures").glob("*.svg"):
         old.unlink()
-    write_page(kept, root / "docs")
+    write_page(kept, root / "docs/internals")
     return headline_table(kept)
 
 

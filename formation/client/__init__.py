@@ -6,7 +6,7 @@
         vm = cloud.vms.create("hello", name="web").wait_ready()
         print(vm.address, vm.run("uname", "-a").output)
 
-`formation.client.trio.connect` is the async equivalent. See docs/api.md.
+`formation.client.trio.connect` is the async equivalent. See docs/reference/api.md.
 """
 
 from __future__ import annotations

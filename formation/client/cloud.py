@@ -85,7 +85,7 @@ class Cloud:
 
         Args:
           since: an event's `cursor`, or a time such as `10m`; empty means from now.
-          filters: `topic`, `object`, `level` and the others in docs/streams.md.
+          filters: `topic`, `object`, `level` and the others in docs/reference/streams.md.
 
         Raises:
           UnavailableError: the connection broke; resume by passing the last `cursor` as `since`.

@@ -1,4 +1,4 @@
-"""Two more encodings of a key's seed: encrypted with a passphrase, and as a recovery phrase. See docs/keys.md.
+"""Two more encodings of a key's seed: encrypted with a passphrase, and as a recovery phrase. See docs/reference/keys.md.
 
 Only the Ed25519 key (RFC 8032) is derived from a seed, so any key can be converted to either encoding at any time.
 """

@@ -1,4 +1,4 @@
-"""Named volumes, which belong to an account and outlive the VMs that use them. See docs/volumes.md."""
+"""Named volumes, which belong to an account and outlive the VMs that use them. See docs/reference/volumes.md."""
 
 from __future__ import annotations
 

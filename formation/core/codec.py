@@ -44,7 +44,7 @@ NATIVE = (bytes,)
 
 
 class Context(StrEnum):
-    """The purpose of a signature. A signature is invalid in any other context; see docs/protocol.md."""
+    """The purpose of a signature. A signature is invalid in any other context; see docs/internals/protocol.md."""
 
     BLOCK = "block"
     ACK = "ack"

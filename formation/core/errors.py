@@ -1,7 +1,7 @@
 """The exception hierarchy, organised by who must act.
 
-Every error has a stable `code` for programs, an `exit_status` (see docs/exit-codes.md), a `retryable` flag, and a `hint` that
-tells the user what to do next. Add a subclass only when some caller catches it.
+Every error has a stable `code` for programs, an `exit_status` (see docs/reference/exit-codes.md), a `retryable` flag, and a
+`hint` that tells the user what to do next. Add a subclass only when some caller catches it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The cluster manifest, which names a cluster and its founding voters (see docs/protocol.md).
+"""The cluster manifest, which names a cluster and its founding voters (see docs/internals/protocol.md).
 
 The cluster id is the SHA-256 of the genesis in deterministic CBOR, and every signature in the cluster covers it. The file is
 TOML and includes the founders' signatures. A `Draft` has no keys yet; `formation demo` or `formation init` completes it. A

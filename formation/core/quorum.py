@@ -1,4 +1,4 @@
-"""Quorum arithmetic for a committee of n voters (see docs/protocol.md). Pure.
+"""Quorum arithmetic for a committee of n voters (see docs/internals/protocol.md). Pure.
 
 | voters, n | 1 | 2 | 3 | 4 | 5 | 6 | 7 |
 |---|---|---|---|---|---|---|---|

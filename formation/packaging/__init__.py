@@ -1,1 +1,1 @@
-"""Deployment files: systemd units, the Debian package, Prometheus alerts and a Grafana dashboard. See docs/operations.md."""
+"""Deployment files: systemd units, the Debian package, Prometheus alerts and a Grafana dashboard."""

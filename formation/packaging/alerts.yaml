@@ -1,4 +1,4 @@
-# Prometheus alert rules for the metrics in docs/metrics.md. Severity `page` is urgent; `ticket` can wait for working hours.
+# Prometheus alert rules for the metrics in docs/reference/metrics.md. Severity `page` is urgent; `ticket` can wait for working hours.
 groups:
   - name: formation
     rules:

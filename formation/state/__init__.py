@@ -1,6 +1,6 @@
 """The replicated state: a BFT-CRDT of signed operation logs (lanes), plus a consensus log (the spine) that orders them.
 
-docs/protocol.md describes the protocol and its safety argument. State can be read at three levels:
+docs/internals/protocol.md describes the protocol and its safety argument. State can be read at three levels:
 
 | level | when | tolerates f Byzantine voters | used for |
 |---|---|---|---|

@@ -39,7 +39,7 @@ _CURSOR = re.compile(rf"(?:([0-9a-f]{{{FEED_ID_LENGTH}}})-)?([0-9]{{1,{POSITION_
 
 
 class Level(StrEnum):
-    """How firmly an operation is committed (docs/protocol.md)."""
+    """How firmly an operation is committed (docs/internals/protocol.md)."""
 
     OBSERVED = "observed"
     """The block is valid on this node."""

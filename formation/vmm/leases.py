@@ -1,7 +1,7 @@
 """Claims and renews placement leases, and tracks how long this node may run each VM.
 
-A lease expires by consensus time (docs/protocol.md). The holder can rely only on its own clock, counted from the moment at
-which it *sent* the claim or renewal that became final; `State.lease_deadline_s` converts that to a deadline on trio's clock. An
+A lease expires by consensus time (docs/internals/protocol.md). The holder can rely only on its own clock, counted from
+when it *sent* the claim or renewal that became final; `State.lease_deadline_s` converts that to a deadline on trio's clock. An
 operation that is not final yet extends nothing.
 
 Rules:

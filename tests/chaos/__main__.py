@@ -1,4 +1,4 @@
-"""Run real nodes and VMs under faults, and check the recorded history (see docs/chaos.md). Needs root."""
+"""Run real nodes and VMs under faults, and check the recorded history (see docs/internals/chaos.md). Needs root."""
 
 from __future__ import annotations
 

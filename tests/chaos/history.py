@@ -1,4 +1,4 @@
-"""The history that a chaos run records, as JSON lines. docs/chaos.md describes the format.
+"""The history that a chaos run records, as JSON lines. docs/internals/chaos.md describes the format.
 
 Times that end in `_s` are seconds on the recorder's clock, which no fault affects.
 """

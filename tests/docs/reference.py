@@ -62,7 +62,7 @@ _WRITERS = {
 
 
 def settings_page() -> str:
-    """docs/settings.md: every setting with its meaning, default and variable."""
+    """docs/reference/settings.md: every setting with its meaning, default and variable."""
     defaults = default_values({"HOME": "~"}, is_root=True)
     lines = [_MADE, "# Settings", _SETTINGS_TEXT.rstrip()]
     for section in ("node", "client"):
@@ -75,7 +75,7 @@ def settings_page() -> str:
 
 
 def commands_page() -> str:
-    """docs/commands.md: every command with its summary."""
+    """docs/reference/commands.md: every command with its summary."""
     root = make_command()
     context = typer.Context(root, info_name="formation")
     lines = [_MADE, "# Commands", _COMMANDS_TEXT.rstrip()]
@@ -93,7 +93,7 @@ def commands_page() -> str:
 
 
 def events_page() -> str:
-    """docs/events.md: every event with its writer and fields."""
+    """docs/reference/events.md: every event with its writer and fields."""
     lines = [_MADE, "# Events", _EVENTS_TEXT.rstrip()]
     for topic in Topic:
         rows = [
@@ -112,7 +112,7 @@ def events_page() -> str:
 
 
 def errors_page(rows: Sequence[tuple[str, str, str, str, int]], formfiles: Sequence[tuple[str, str, str]]) -> str:
-    """docs/errors.md.
+    """docs/reference/errors.md.
 
     Args:
       rows: cause, arguments, message, hint and exit status of each.
@@ -129,7 +129,7 @@ def errors_page(rows: Sequence[tuple[str, str, str, str, int]], formfiles: Seque
 
 
 _LIFECYCLE_TEXT = """
-This page is for contributors; [VMs](vms.md) describes health checks and restarts for users.
+This page is for contributors; [VMs](../reference/vms.md) describes health checks and restarts for users.
 
 A node keeps one state for each VM's guest. Watchers post what they see as events, and the pure function `apply` in
 `formation/vmm/machine/transition.py` computes the next state. One worker per VM compares that state with the VM's goal

@@ -26,18 +26,18 @@ _TYPED_BY = {
 _NOT_TYPED = {
     "README.md: ./bootstrap install": "it creates the test environment; e2e/test_demo.py runs the demo",
     "README.md: ./bootstrap test": "it starts these tests",
-    "docs/tutorial.md: ./bootstrap install": "it made the environment of these tests",
-    "docs/contributing.md: ./bootstrap setup": "it starts these tests",
-    "docs/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
-    "docs/arm64.md: ./bootstrap arm64": "it is a test itself, and too slow for a tier",
-    "docs/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
-    "docs/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
-    "docs/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
+    "docs/guide/add-machines.md: ./bootstrap install": "it made the environment of these tests",
+    "docs/internals/contributing.md: ./bootstrap setup": "it starts these tests",
+    "docs/internals/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
+    "docs/reference/arm64.md: ./bootstrap arm64": "it is a test itself, and too slow for a tier",
+    "docs/internals/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
+    "docs/internals/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
+    "docs/internals/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
     "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
-    "docs/container-images.md: formation vm": "it needs a registry; e2e/test_apps.py runs an image like it",
-    "docs/volumes.md: docker compose": "it needs Docker; e2e/test_volume_files.py imports such a volume before the first up",
-    "docs/laptops.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
-    "docs/devices.md: formation vm": "it needs two GPUs",
+    "docs/reference/container-images.md: formation vm": "it needs a registry; e2e/test_apps.py runs an image like it",
+    "docs/reference/volumes.md: docker compose": "it needs Docker; e2e/test_volume_files.py imports such a volume",
+    "docs/reference/laptops.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
+    "docs/reference/devices.md: formation vm": "it needs two GPUs",
     "examples/guestbook/README.md: formation image": "minutes, for two Debian images",
 }
 _COMMAND = r"(?:\$|\./\w+|formation|sudo|apt|apt-get|systemctl|podman|curl|dig|openssl|python|pytest|nox) .*"
@@ -55,7 +55,7 @@ def untyped(text: str) -> list[str]:
 def test_every_block_is_run_or_exempt() -> None:
     """An exemption for a block that no longer exists also fails."""
     found = [f"{path.relative_to(ROOT)}: {words}" for path in documents() for words in untyped(path.read_text())]
-    assert sorted(found) == sorted(_NOT_TYPED), "say where it is typed, such as ```sh own: docs/contributing.md"
+    assert sorted(found) == sorted(_NOT_TYPED), "say where it is typed, such as ```sh own: docs/internals/contributing.md"
 
 
 def test_every_environment_is_named_in_its_test_file() -> None:

@@ -91,9 +91,9 @@ def test_the_check_of_commands_can_fail(text: str, expected: str) -> None:
 
 def test_index_lists_every_page() -> None:
     named = set(_LINK.findall((ROOT / "docs" / "README.md").read_text()))
-    assert {path.name for path in (ROOT / "docs").glob("*.md")} - named == {"README.md"}
+    assert {str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")} - named == {"README.md"}
 
 
 def test_the_check_of_links_can_fail() -> None:
-    text = "[a](docs/nothing.md) [b](docs/dns.md#nothing) [c](docs/dns.md#settings)"
+    text = "[a](docs/nothing.md) [b](docs/reference/dns.md#nothing) [c](docs/reference/dns.md#settings)"
     assert len(broken_links(ROOT / "README.md", text)) == 2

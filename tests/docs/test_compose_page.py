@@ -1,4 +1,4 @@
-"""The tables in docs/compose.md are generated from the code, and its example is valid."""
+"""The tables in docs/reference/compose.md are generated from the code, and its example is valid."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from formation.compose.mapping.keys import ROWS, SERVICE
 from tests.docs.documents import ROOT
 from tests.docs.reference import REWRITE
 
-PAGE = ROOT / "docs" / "compose.md"
+PAGE = ROOT / "docs/reference/compose.md"
 
 
 def options_table() -> str:

@@ -1,4 +1,4 @@
-"""The example in docs/contributing.md works as written."""
+"""The example in docs/internals/contributing.md works as written."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.cli.fake_node import FakeNode
 
 def test_the_first_change_works(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     """The example runs in the namespace of the module that the page names."""
-    text = (ROOT / "docs" / "contributing.md").read_text()
+    text = (ROOT / "docs/internals/contributing.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     names: dict[str, Any] = vars(inspect) | {"group": new_group("Stands in for the real one, which stays as it is.")}
     exec(code, names)

@@ -1,4 +1,4 @@
-"""The scenarios that run beside Docker expect only the differences that docs/compose.md lists."""
+"""The scenarios that run beside Docker expect only the differences that docs/reference/compose.md lists."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from tests.e2e.docker.transcript import Result, Step, mismatches, read_scenarios
 
 
 def test_each_expected_difference_is_real_and_has_a_row() -> None:
-    section = (ROOT / "docs/compose.md").read_text().partition("## Differences from Docker\n")[2].partition("\n## ")[0]
+    section = (
+        (ROOT / "docs/reference/compose.md").read_text().partition("## Differences from Docker\n")[2].partition("\n## ")[0]
+    )
     rows = re.findall(r"(?m)^\| (.+?) \|", section)[1:]
     steps = [step for scenario in read_scenarios() for step in scenario.steps if step.row]
     assert steps

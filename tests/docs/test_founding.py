@@ -1,4 +1,4 @@
-"""Four founders run the commands of "Create a cluster" in docs/clusters.md."""
+"""Four founders run the commands of "Create a cluster" in docs/reference/clusters.md."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_four_founders_create_a_cluster(
         return printed.out
 
     (block,) = blocks_for("founders")
-    typed = commands("\n".join(("```sh", *block.lines, "```")), "docs/clusters.md")
+    typed = commands("\n".join(("```sh", *block.lines, "```")), "docs/reference/clusters.md")
     node_id, create, sign, init, node = (command.words for command in typed)
     ids = {founder: type_at(founder, *node_id).strip() for founder in FOUNDERS}
     # The page spells out only the first voter, and abbreviates the others.

@@ -10,7 +10,12 @@ import pytest
 from tests.docs.documents import ROOT
 from tests.docs.reference import REWRITE, commands_page, events_page, lifecycle_page, settings_page
 
-PAGES = {"commands": commands_page, "events": events_page, "lifecycle": lifecycle_page, "settings": settings_page}
+PAGES = {
+    "reference/commands": commands_page,
+    "reference/events": events_page,
+    "reference/settings": settings_page,
+    "internals/lifecycle": lifecycle_page,
+}
 
 
 @pytest.mark.parametrize(("name", "make"), PAGES.items())

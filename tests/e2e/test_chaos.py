@@ -1,4 +1,4 @@
-"""The shortest run of the chaos test. `nox -s chaos` runs it in full (docs/chaos.md)."""
+"""The shortest run of the chaos test. `nox -s chaos` runs it in full (docs/internals/chaos.md)."""
 
 from __future__ import annotations
 

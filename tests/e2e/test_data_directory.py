@@ -1,4 +1,4 @@
-"""Follows the steps of docs/operations.md that move a node's data directory to another file system."""
+"""Follows the steps of docs/reference/operations.md that move a node's data directory to another file system."""
 
 import re
 import subprocess

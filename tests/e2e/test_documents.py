@@ -73,7 +73,7 @@ def test_readme_examples(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.deep("vms")
 def test_the_tutorial(lab: Path) -> None:
     """The page is served by name to a host and to a VM, and again after the update. In the end, three nodes vote."""
-    text = (ROOT / "docs" / "tutorial.md").read_text()
+    text = (ROOT / "docs/guide/add-machines.md").read_text()
     assert {*blocks_for("attic"), *blocks_for("cellar"), *blocks_for("shed")} <= set(shell_blocks(text))
     printed, token = "", ""
     with lan("attic", "cellar", "shed") as spaces, machines(lab, *spaces, spaces=spaces) as made:

@@ -98,7 +98,7 @@ def run_remote(run: Run, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> Run
 @pytest.mark.vm
 @pytest.mark.deep("clusters")
 def test_commands_work_over_tls(run_remote: Run) -> None:
-    """They keep working across a key rotation. The commands that docs/api.md restricts are denied."""
+    """They keep working across a key rotation. The commands that docs/reference/api.md restricts are denied."""
     Path("note").write_text("from afar")
     failed = []
     for line, printed in DAY:

@@ -1,4 +1,4 @@
-// Joins a cluster: finds peers, follows the voters' messages and writes a lane. See docs/interop.md.
+// Joins a cluster: finds peers, follows the voters' messages and writes a lane. See docs/internals/interop.md.
 
 import fs from 'node:fs'
 import { TopicValidatorResult } from '@libp2p/gossipsub'

@@ -31,7 +31,7 @@ DEEP_PARTS = (
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=TIERS, help="run one tier of tests; see docs/contributing.md")
+    parser.addoption("--tier", choices=TIERS, help="run one tier of tests; see docs/internals/contributing.md")
     parser.addoption("--part", choices=DEEP_PARTS, help="run only this part of the deep tier")
 
 

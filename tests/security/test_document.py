@@ -1,4 +1,4 @@
-"""Every guarantee in docs/security.md names tests that exist."""
+"""Every guarantee in docs/internals/security.md names tests that exist."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "security.md"
+PAGE = ROOT / "docs/internals/security.md"
 NAMED = re.compile(r"`([a-z0-9_/]+)::([a-z0-9_]+)`")
 
 

@@ -4,8 +4,8 @@ Each check examines what the last event changed. The checkers have global knowle
 disk, and every frame ever sent. A violation raises `InvariantError` with the invariant's name.
 
 `ReferenceModel` is a second, naive implementation of the rules for claims, roles, keys, delegations and intents
-(docs/protocol.md). The verdicts of the first replica to apply a height are compared with the model's, and those of later
-replicas with the first's. This finds rules that are equally wrong on all replicas.
+(docs/internals/protocol.md). The verdicts of the first replica to apply a height are compared with the model's, and those of
+later replicas with the first's. This finds rules that are equally wrong on all replicas.
 """
 
 from __future__ import annotations

@@ -146,7 +146,7 @@ def _accepted(
     lines = [f"the app cannot be deployed, for {len(errors)} reasons"]
     for finding in errors:
         lines += [_text(finding), *([f"  {finding.hint}"] if finding.hint else [])]
-    raise UsageError("\n".join(lines), hint="docs/compose.md explains what is supported")
+    raise UsageError("\n".join(lines), hint="docs/reference/compose.md explains what is supported")
 
 
 def _text(finding: Finding) -> str:

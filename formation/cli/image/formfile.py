@@ -100,7 +100,8 @@ def show_check(cli: Cli, folder: Path, formfile_path: Path) -> None:
     if checked.mistakes:
         count = len(checked.mistakes)
         raise UsageError(
-            f"{count} error{'' if count == 1 else 's'} in {formfile_path}", hint="docs/formfile.md describes all directives"
+            f"{count} error{'' if count == 1 else 's'} in {formfile_path}",
+            hint="docs/reference/formfile.md describes all directives",
         )
 
 

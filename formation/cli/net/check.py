@@ -13,7 +13,7 @@ from formation.core.units import format_duration, format_size
 
 group = root_group("net")
 
-# See docs/exit-codes.md.
+# See docs/reference/exit-codes.md.
 EXIT_NOT_REACHED = 9
 JUST_NOW_S = 2.0
 

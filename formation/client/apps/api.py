@@ -1,4 +1,4 @@
-"""Deploys apps from Compose files. See docs/apps.md.
+"""Deploys apps from Compose files. See docs/reference/apps.md.
 
 The planner and the Compose loader are imported only when they are needed, because every client has an `Apps`.
 """

@@ -62,7 +62,7 @@ def app_urls(api: Client, owner: str, members: Sequence[Mapping[str, Any]]) -> t
     return (*found, *dict.fromkeys(ports))
 
 
-_NO_INGRESS = "no known node has the ingress role; see docs/ingress.md"
+_NO_INGRESS = "no known node has the ingress role; see docs/reference/ingress.md"
 _HIDDEN = 'node.public_address = "auto" opens it to the internet'
 
 

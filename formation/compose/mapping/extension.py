@@ -1,4 +1,4 @@
-"""Parses `x-formation`. The tables here also generate its reference in docs/compose.md.
+"""Parses `x-formation`. The tables here also generate its reference in docs/reference/compose.md.
 
 Interpolation turns numbers and booleans into text, so every parser accepts both.
 """

@@ -47,7 +47,7 @@ def suggestion(name: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(name[:64].lower(), names, n=1)
     if close:
         return f"did you mean {close[0]}?"
-    return f"the keys here are {', '.join(names)}" if len(names) <= 12 else "see the keys in docs/compose.md"
+    return f"the keys here are {', '.join(names)}" if len(names) <= 12 else "see the keys in docs/reference/compose.md"
 
 
 def check_keys(model: Node, inactive_services: Mapping[str, Node], findings: Findings) -> None:

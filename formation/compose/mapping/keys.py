@@ -1,7 +1,7 @@
 """Every key of the Compose specification, and how far it is supported.
 
-`key_check` reports from this table, and the table in docs/compose.md is generated from it. In a path, `*` stands for a name
-that the file chooses, and the items of a list have the list's path. A key without children here has a free-form value.
+`key_check` reports from this table, and the table in docs/reference/compose.md is generated from it. In a path, `*` stands for
+a name that the file chooses, and the items of a list have the list's path. A key without children here has a free-form value.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ _REQUIRED = ("@method", "@path", "@query", NODE_HEADER)
 _STRING = r'"[ !#-\[\]-~]*"'
 _INPUT = re.compile(rf"([a-z*][a-z0-9_.*-]*)=(\(((?:{_STRING} ?)*)\)((?:;[a-z][a-z0-9_.*-]*=(?:{_STRING}|[0-9]{{1,15}}))*))")
 _PARAMETER = re.compile(rf";([a-z][a-z0-9_.*-]*)=({_STRING}|[0-9]{{1,15}})")
-_HINT = "see docs/api.md for how to sign requests"
+_HINT = "see docs/reference/api.md for how to sign requests"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Events for invitations, and the statements that they carry signatures of (see docs/clusters.md).
+"""Events for invitations, and the statements that they carry signatures of (see docs/reference/clusters.md).
 
 An invitation is a fresh Ed25519 key. Only its public half is ever written to the log.
 """

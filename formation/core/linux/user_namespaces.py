@@ -33,7 +33,7 @@ def find_restriction() -> Restriction | None:
     for name, blocking, allowing, cause in settings:
         if _read_sysctl(name) == blocking:
             fix = f"echo {name}={allowing} | sudo tee -a /etc/sysctl.d/60-userns.conf && sudo sysctl --system"
-            other = "; docs/confinement.md has a narrower AppArmor profile" if "apparmor" in name else ""
+            other = "; docs/internals/confinement.md has a narrower AppArmor profile" if "apparmor" in name else ""
             return Restriction(f"{cause} ({name} is {blocking})", f"run `{fix}`, then restart the node{other}")
     return None
 

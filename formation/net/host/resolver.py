@@ -155,7 +155,7 @@ class HostFiles:
         if resolver is Resolver.NONE:
             raise ConflictError(
                 "this machine has no local resolver that supports split DNS",
-                hint=f"{install_hint('resolvectl')}; or see docs/dns.md for --hosts and --resolv-conf",
+                hint=f"{install_hint('resolvectl')}; or see docs/reference/dns.md for --hosts and --resolv-conf",
             )
         if resolver is Resolver.RESOLVED:
             return self._use_resolved(suffix, place)

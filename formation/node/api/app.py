@@ -239,7 +239,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
         if route.into_guest and caller.is_token:
             raise DeniedError(
                 "the API token does not grant access to guest data",
-                hint="sign the request with an account key; see docs/api.md",
+                hint="sign the request with an account key; see docs/reference/api.md",
             )
         _check_names(route, request.query_params.multi_items())
         check_flags(request.query_params.multi_items())

@@ -126,7 +126,7 @@ def describe(routes: Sequence[ApiRoute]) -> dict[str, Any]:
         "info": {
             "title": "Formation",
             "version": __version__.partition("+")[0],
-            "description": "The HTTP API of a node; see docs/api.md. Writes are signed intents, which any node accepts.",
+            "description": "A node's HTTP API; see docs/reference/api.md. Writes are signed intents, which any node accepts.",
         },
         "servers": [{"url": "https://{host}:4701", "variables": {"host": {"default": "localhost"}}}],
         "security": [{"signature": []}, {"token": []}],
@@ -142,7 +142,7 @@ def describe(routes: Sequence[ApiRoute]) -> dict[str, Any]:
                 "signature": {
                     "type": "http",
                     "scheme": "signature",
-                    "description": "HTTP Message Signatures (RFC 9421) with an account key; see docs/api.md.",
+                    "description": "HTTP Message Signatures (RFC 9421) with an account key; see docs/reference/api.md.",
                 },
                 "token": {
                     "type": "http",

@@ -44,7 +44,7 @@ class RecordsApi:
         )
 
     async def get_metrics(self, _: RouteRequest) -> RouteResponse:
-        """Get this node's metrics in the Prometheus text format. See docs/metrics.md."""
+        """Get this node's metrics in the Prometheus text format. See docs/reference/metrics.md."""
         return RawResponse(CONTENT_TYPE, metrics_text(self._reads, self._pack).encode())
 
     async def get_status(self, _: RouteRequest) -> RouteResponse:

@@ -25,7 +25,7 @@ class ShownPoint(Point, frozen=True, kw_only=True, forbid_unknown_fields=True):
     unreachable: tuple[str, ...]
     """The names of the holders that this node cannot reach."""
     kept_by: tuple[str, ...]
-    """The rules that keep it; see docs/backups.md. Without one, it is removed when the next point is recorded."""
+    """The rules that keep it; see docs/reference/backups.md. Without one, it is removed when the next point is recorded."""
 
 
 class ShownBackups(BackupSet, frozen=True, kw_only=True, forbid_unknown_fields=True):

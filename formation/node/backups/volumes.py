@@ -47,7 +47,7 @@ class ShownVolume(msgspec.Struct, frozen=True, kw_only=True):
     is_growing: bool = False
     """Whether it grows as it fills, so that `size_gib` is only a minimum."""
     state: VolumeState
-    """See docs/volumes.md."""
+    """See docs/reference/volumes.md."""
     created_ms: int
     vm_id: str = ""
     vm: str = ""

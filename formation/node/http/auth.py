@@ -156,7 +156,9 @@ class RemoteAuth:
         if not hmac.compare_digest(given.encode("latin-1"), self._expected):
             raise DeniedError("invalid API token", hint="use the token in api.token in the node's data directory")
         if scope["method"] not in ("GET", "HEAD"):
-            raise DeniedError("the API token is read-only", hint="sign the request with an account key; see docs/api.md")
+            raise DeniedError(
+                "the API token is read-only", hint="sign the request with an account key; see docs/reference/api.md"
+            )
         return Caller(is_operator=True, is_token=True)
 
     async def _check_signed(self, scope: Scope, headers: Mapping[str, str], request: SignedRequest) -> Caller:
@@ -252,7 +254,9 @@ async def _whole_body(receive: Receive, headers: Mapping[str, str], request: Sig
                 f"the signed request body is larger than {format_size(BODY_SIZE_MAX_BYTES)}", hint="send a smaller request"
             )
     if body and not request.covers_body:
-        raise DeniedError("the signature does not cover the request body", hint="docs/api.md explains how to sign requests")
+        raise DeniedError(
+            "the signature does not cover the request body", hint="docs/reference/api.md explains how to sign requests"
+        )
     if request.covers_body and headers["content-digest"] != content_digest(bytes(body)):
         raise DeniedError(
             "the request body does not match the signed digest", hint="set Content-Digest to the SHA-256 of the body (RFC 9530)"

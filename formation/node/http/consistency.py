@@ -1,4 +1,4 @@
-"""Makes a request see the writes that were acknowledged through other nodes. See "Consistency" in docs/api.md."""
+"""Makes a request see the writes that were acknowledged through other nodes. See "Consistency" in docs/reference/api.md."""
 
 from __future__ import annotations
 

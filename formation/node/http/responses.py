@@ -28,7 +28,7 @@ class Problem(_Shape):
     status: int
     detail: str
     code: str
-    """Stable, machine-readable error code; see docs/exit-codes.md."""
+    """Stable, machine-readable error code; see docs/reference/exit-codes.md."""
     hint: str
     """How to fix the problem."""
 
@@ -243,7 +243,7 @@ class Trouble(_Shape):
     text: str
     hint: str
     kind: str = ""
-    """The kind of problem, as in docs/notifications.md. Advice, which causes no notification, has none."""
+    """The kind of problem, as in docs/reference/notifications.md. Advice, which causes no notification, has none."""
 
 
 class Status(_Shape):

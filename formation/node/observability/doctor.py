@@ -224,7 +224,7 @@ def _gpus(host: Host) -> Finding:
         if gpu.why_not not in ("", NOT_NAMED)
     ]
     if stays and host.settings.gpus:
-        return Finding(mark=Mark.WARN, text="; ".join(stays), fix="see the requirements in docs/devices.md")
+        return Finding(mark=Mark.WARN, text="; ".join(stays), fix="see the requirements in docs/reference/devices.md")
     given = gpus_text(count_models(gpus))
     return ok("; ".join([f"offered to VMs: {given}" if given else "none offered to VMs", *stays]))
 
@@ -238,7 +238,9 @@ def _shares(host: Host) -> Finding:
         check_folder(share, private=(settings.data_dir, settings.cache_dir, settings.api_socket.parent))
     if why_not := why_not_shared(host.can):
         return Finding(
-            mark=Mark.WARN, text=f"node.shares has no effect: {why_not}", fix="see the requirements in docs/devices.md"
+            mark=Mark.WARN,
+            text=f"node.shares has no effect: {why_not}",
+            fix="see the requirements in docs/reference/devices.md",
         )
     return ok("; ".join(f"{share.name}: {share.path}{'' if share.is_read_only else ' (writable)'}" for share in shares))
 

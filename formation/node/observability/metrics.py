@@ -1,4 +1,4 @@
-"""The metrics of `GET /metrics`. A test checks that docs/metrics.md lists them all.
+"""The metrics of `GET /metrics`. A test checks that docs/reference/metrics.md lists them all.
 
 Label values come from small fixed sets. No label names a peer, account or VM, because anyone can create any number of those.
 The exception are the use and the copies of a limited number of VMs that run on this node.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from formation.core.ids import NodeId
 from formation.core.manifest import Manifest
 
-_DOCS = "see Recover from a lost quorum in docs/clusters.md"
+_DOCS = "see Recover from a lost quorum in docs/reference/clusters.md"
 
 
 def lineage_warnings(

@@ -259,7 +259,7 @@ class BlobStore:
             raise HostError(
                 f"not enough disk space in {self.root}: {format_size(free)} free, the image needs "
                 f"{format_size(size_bytes + DISK_RESERVE_BYTES)}",
-                hint="free some space, or move the node's data directory as docs/operations.md describes",
+                hint="free some space, or move the node's data directory as docs/reference/operations.md describes",
             )
 
     @contextmanager

@@ -3,7 +3,7 @@
     spine.on_vote(kind, raw, now_ns); for effect in spine.drain(): …
 
 Source: Chan & Pass, "Simplex Consensus" (TCC 2023). Views are its iterations, and a nullified view is its dummy block. See also
-docs/protocol.md. A voter follows these rules:
+docs/internals/protocol.md. A voter follows these rules:
 
 1. *Notarize* at most one proposal per view, during that view. Its parent must be notarised, all views in between nullified, and
    every head in its cut certified here. It must not regress in any lane.

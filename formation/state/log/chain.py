@@ -6,7 +6,7 @@ certified blocks between the two. The `chain` holds accepted blocks above `certi
 
 A signed block that contradicts our chain is *evidence* of a fork. We then stop acknowledging the lane, and it grows only by
 blocks that a quorum acknowledged. If the quorum chose the other branch, `adopt_nowait` replaces ours. Certified blocks never
-change, because two certificates for one seq would need a correct voter to acknowledge both (docs/protocol.md).
+change, because two certificates for one seq would need a correct voter to acknowledge both (docs/internals/protocol.md).
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from formation.state.machine.object_table import Item
 
 _ADMITTED, _DISMISSED, _BANNED = "admitted", "dismissed", "banned"
 BANNED_VOID = "the node's key is banned for signing conflicting messages"
-# More writers than one committee can serve. Larger deployments federate cells (see docs/protocol.md).
+# More writers than one committee can serve. Larger deployments federate cells (see docs/internals/protocol.md).
 ADMITTED_COUNT_MAX = 1024
 # Dismissals are remembered so that the nodes' lanes can be closed. That takes seconds, in which no honest operator dismisses
 # this many.

@@ -1,6 +1,6 @@
 """All lanes of one replica: which blocks join, which this node acknowledges, and which are certified. Pure.
 
-Rules (see docs/protocol.md):
+Rules (see docs/internals/protocol.md):
 1. A block joins its lane if it decodes, its author may write, its signature is valid, it follows the head, its time increases,
    and its deps are certified and its spine reference is final here. A block that is more than 500 ms ahead or exceeds its
    author's rate is *held*, never rejected. A block at a sequence number that a quorum acknowledged skips the clock, deps, rate

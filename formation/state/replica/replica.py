@@ -3,7 +3,7 @@
     effects = replica.handle(event, now_ns)
 
 It connects `Lanes` (blocks, acks, certificates), `Spine` (Simplex consensus over cuts), `Applier` (cuts to blocks), `State`
-(blocks to state), `Checkpoints` and the committee handover. It adds these rules (see docs/protocol.md):
+(blocks to state), `Checkpoints` and the committee handover. It adds these rules (see docs/internals/protocol.md):
 
 1. **Levels.** A block is *observed* when it joins its chain, *certified* when a quorum has acknowledged it, and *final*
    when a cut that covers it is applied. The change feed reports the levels.

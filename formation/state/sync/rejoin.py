@@ -1,4 +1,4 @@
-"""Catches up a node whose store has lost records, and decides when it may sign again. See docs/protocol.md.
+"""Catches up a node whose store has lost records, and decides when it may sign again. See docs/internals/protocol.md.
 
 The node must reach the highest height that its damaged store knew to be final. In addition:
 

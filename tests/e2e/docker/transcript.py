@@ -7,7 +7,7 @@
     > MORE                  a further line of the command
     OUTPUT                  what it prints to standard output on both
     [STATUS]                its exit status, unless that is 0
-    ~~~ ROW                 Formation differs as this row of the table in docs/compose.md says, and gives what follows instead
+    ~~~ ROW                 Formation differs as this row in docs/reference/compose.md says, and gives what follows instead
 
 `programs` has the other commands that steps use, and `images.py` the images.
 """

@@ -14,7 +14,7 @@ def test_each_listed_topic_has_a_page(run: Run) -> None:
     """The pages agree with the docs and the code."""
     pages = {line.split()[0]: run("help", line.split()[0]).out for line in run("help", "topics").out.splitlines()}
     assert all(pages.values())
-    statuses = re.findall(r"(?m)^\| (\d+) ", (ROOT / "docs" / "exit-codes.md").read_text())
+    statuses = re.findall(r"(?m)^\| (\d+) ", (ROOT / "docs/reference/exit-codes.md").read_text())
     assert re.findall(r"(?m)^\d+", pages["exit-codes"]) == statuses
     assert set(re.findall(r"(?m)^-o (\w+)", pages["formatting"])) == set(Format)
     assert "FORMATION_HOST" in pages["environment"]

@@ -1,6 +1,6 @@
 """Common user mistakes. Each gives one error, one hint, the right exit status and no traceback.
 
-docs/errors.md is generated from this table.
+docs/reference/errors.md is generated from this table.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.docs.reference import REWRITE, errors_page
 from tests.e2e.test_mistakes import FORMFILES
 from tests.unit.cli.fake_node import FakeNode
 
-_PAGE = Path(__file__).parents[3] / "docs" / "errors.md"
+_PAGE = Path(__file__).parents[3] / "docs/reference/errors.md"
 
 
 class _Result(Protocol):

@@ -79,7 +79,7 @@ class World:
         self.networks.put(value_id, None if is_gone else value)
 
     def is_open(self, source: VmRecord, target: VmRecord, port: Port) -> bool:
-        """Decide access as docs/networks.md describes it."""
+        """Decide access as docs/reference/networks.md describes it."""
         return any(self._is_open_by(own, other, target, port) for own, other in self._ways(source, target))
 
     def _ways(self, source: VmRecord, target: VmRecord) -> Iterator[tuple[Network, Network]]:

@@ -1,4 +1,4 @@
-"""`cloud.volumes`: the volumes, with the import and export of their files. See docs/volumes.md."""
+"""`cloud.volumes`: the volumes, with the import and export of their files. See docs/reference/volumes.md."""
 
 from __future__ import annotations
 

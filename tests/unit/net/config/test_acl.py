@@ -1,4 +1,4 @@
-"""Access rules between VM networks, as docs/networks.md describes them, and their limits."""
+"""Access rules between VM networks, as docs/reference/networks.md describes them, and their limits."""
 
 from __future__ import annotations
 

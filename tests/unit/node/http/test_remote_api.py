@@ -172,7 +172,7 @@ async def ask(client: Client, path: str) -> Any:
     return await trio.to_thread.run_sync(partial(client.get, path))
 
 
-DOCS = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+DOCS = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
 EXAMPLES = re.findall(r"```python\n(.*?)```", DOCS, re.DOTALL)
 
 

@@ -29,7 +29,7 @@ from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.p2p.service import PeerScore
 from tests.unit.node.nodes import running
 
-DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
+DOCUMENT = Path(__file__).parents[4] / "docs/reference/metrics.md"
 _PAIR = r'[a-z_]+="(?:[^"\\\n]|\\[\\"n])*"'
 SAMPLE = re.compile(rf"(?P<name>[a-z_]+)(?:\{{(?P<labels>{_PAIR}(?:,{_PAIR})*)\}})? (?P<value>\S+)")
 LABEL = re.compile(r'([a-z_]+)="((?:[^"\\]|\\.)*)"')
@@ -130,7 +130,7 @@ def document_lines() -> list[str]:
 
 
 def test_the_document_lists_every_metric() -> None:
-    """To fix a failure, copy the table from the assertion message into docs/metrics.md."""
+    """To fix a failure, copy the table from the assertion message into docs/reference/metrics.md."""
     assert "\n".join(document_lines()) in DOCUMENT.read_text(), "\n" + "\n".join(document_lines())
 
 
