@@ -6,6 +6,7 @@ Each request uses a new connection, which on a unix socket costs less than manag
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 import time
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast, get_origin
 from urllib.parse import quote, urlencode
 
 import httpx
@@ -24,6 +25,7 @@ from formation.client.transport import NodeTransport, Socket, http_client, parse
 from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError, error_from_code
 
 if TYPE_CHECKING:
+    from formation.api import Operation, Response
     from formation.client.keystore import Signer
     from formation.client.transport.ssh import SshLink
 
@@ -141,6 +143,29 @@ class Client:
         timeout_s = timeout_s or _TIMEOUTS_S.get(path, self._timeout_s)
         with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s) as response:
             return self._json(response)
+
+    def fetch(
+        self,
+        operation: Operation[Response],
+        *arguments: str,
+        query: Mapping[str, str] | None = None,
+        timeout_s: float | None = None,
+        permit: bytes = b"",
+    ) -> Response:
+        """Like `get`, for an operation of `formation.api`, with the arguments of its path."""
+        path = path_of(operation, *arguments)
+        return self._checked(operation, self.get(path, query, timeout_s=timeout_s or operation.timeout_s, permit=permit))
+
+    def post(self, operation: Operation[Response], *arguments: str, body: object, timeout_s: float | None = None) -> Response:
+        """Like `post_json`, for an operation of `formation.api`, with the arguments of its path."""
+        timeout_s = timeout_s or operation.timeout_s or INTENT_TIMEOUT_S
+        return self._checked(operation, self.post_json(path_of(operation, *arguments), body, timeout_s=timeout_s))
+
+    def _checked(self, operation: Operation[Response], value: object) -> Response:
+        is_list = get_origin(operation.response) is list
+        if not isinstance(value, list if is_list else dict):
+            raise self._bad_response(f"{operation.path} is not {'a list' if is_list else 'an object'}")
+        return cast("Response", value)
 
     def rows(self, path: str, key: str, query: Mapping[str, str] | None = None) -> list[dict[str, Any]]:
         """Fetch a list of records. The response may be the list itself, or an object with the list under `key`."""
@@ -445,6 +470,12 @@ def _mapped_errors(host: str) -> Iterator[None]:
 
 def _url(path: str, query: Mapping[str, str | list[str]] | Mapping[str, str] | None = None) -> str:
     return quote(path) + ("?" + urlencode(query, doseq=True) if query else "")
+
+
+def path_of(operation: Operation[Any], *arguments: str) -> str:
+    """Fill in an operation's path. Raises UsageError if an argument cannot be a name or id."""
+    first, *others = re.split(r"{[\w:]+}", operation.path)
+    return first + "".join(segment(argument) + rest for argument, rest in zip(arguments, others, strict=True))
 
 
 def segment(text: str) -> str:

@@ -140,7 +140,7 @@ def export_state(cli: Cli, file: Annotated[Path, typer.Argument(metavar="FILE", 
         raise HostError(f"{file} already exists", hint="choose another name")
     size_bytes = download(cli, "/v1/state/export", file)
     shown = {"path": str(file), "size_bytes": size_bytes}
-    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {format_size(int(row['size_bytes']))}"),), name="path")
+    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {format_size(size_bytes)}"),), name="path")
     cli.out.hint(f"Verify it on any machine: formation state verify {file}")
 
 

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, Literal, TextIO
+from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO
 
 from formation.cli.framework.encoding import is_utf8
 from formation.cli.framework.terminal_text import NON_ASCII_CONTROLS, printable_lines
@@ -70,18 +70,26 @@ class Format(StrEnum):
 
 
 Row = Mapping[str, Any]
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    Shown = TypeVar("Shown", bound=Row, contravariant=True, default=Row)
+else:
+    from typing import TypeVar
+
+    Shown = TypeVar("Shown", contravariant=True)
 ProgressForm = Literal["auto", "tty", "plain", "json"]
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class Column(Generic[Shown]):
     """One column of a table, or one line of a single record."""
 
     title: str
-    text: Callable[[Row], str]
+    text: Callable[[Shown], str]
     wide: bool = False
     """Only shown by `-o wide`."""
-    style: Callable[[Row], str] | None = None
+    style: Callable[[Shown], str] | None = None
     """Returns the style name for a row."""
     whole: bool = False
     """Never truncated; for values that users copy."""
@@ -132,7 +140,7 @@ class Printer:
         """Whether `--columns` was given."""
         return bool(self._wanted)
 
-    def rows(self, rows: Sequence[Row], columns: Sequence[Column], *, name: str, empty: str = "") -> None:
+    def rows(self, rows: Sequence[Shown], columns: Sequence[Column[Shown]], *, name: str, empty: str = "") -> None:
         """Print a list. `name` is the key of each row's id; `empty` goes to stderr instead of an empty table."""
         if self.quiet or self.format is Format.NAME:
             for row in rows:
@@ -155,7 +163,7 @@ class Printer:
             for line in layout(rows, shown, headers=self.headers, color=self.color_out, crop=self._crops):
                 self.styled_line(line)
 
-    def record(self, row: Row, columns: Sequence[Column], *, name: str) -> None:
+    def record(self, row: Shown, columns: Sequence[Column[Shown]], *, name: str) -> None:
         """Print a single record in full."""
         if self.quiet or self.format is Format.NAME:
             self.line(printable(str(row[name])))
@@ -171,14 +179,14 @@ class Printer:
             for line in record_lines(row, columns, color=self.color_out):
                 self.styled_line(line)
 
-    def _chosen(self, columns: Sequence[Column]) -> Sequence[Column]:
+    def _chosen(self, columns: Sequence[Column[Shown]]) -> Sequence[Column[Shown]]:
         by_title = {title.lower().replace(" ", "-"): c for c in columns for title in (c.title, c.released) if title}
         try:
             return [replace(by_title[title.lower().replace(" ", "-")], wide=False) for title in self._wanted] or columns
         except KeyError as exc:
             raise UsageError(f"--columns: unknown column {exc}", hint=f"available columns: {', '.join(by_title)}") from exc
 
-    def _csv(self, rows: Sequence[Row], columns: Sequence[Column]) -> None:
+    def _csv(self, rows: Sequence[Shown], columns: Sequence[Column[Shown]]) -> None:
         import csv
 
         if not rows and not columns:
@@ -244,7 +252,9 @@ def paint(text: str, style: str, *, color: bool) -> str:
     return f"\x1b[{_STYLE_CODES[style]}m{text}\x1b[0m" if color and style and text else text
 
 
-def table_lines(rows: Sequence[Row], columns: Sequence[Column], *, headers: bool, color: bool, crop: bool) -> list[str]:
+def table_lines(
+    rows: Sequence[Shown], columns: Sequence[Column[Shown]], *, headers: bool, color: bool, crop: bool
+) -> list[str]:
     """Format a table as lines, with columns two spaces apart. Scripts parse this format, so it must not change."""
     cells = [[_cell(row, c, crop=crop) for c in columns] for row in rows]
     titles = [printable(c.title) for c in columns]
@@ -255,7 +265,9 @@ def table_lines(rows: Sequence[Row], columns: Sequence[Column], *, headers: bool
     return lines
 
 
-def rich_table_lines(rows: Sequence[Row], columns: Sequence[Column], *, headers: bool, color: bool, crop: bool) -> list[str]:
+def rich_table_lines(
+    rows: Sequence[Shown], columns: Sequence[Column[Shown]], *, headers: bool, color: bool, crop: bool
+) -> list[str]:
     """Format a table for a terminal: like `table_lines`, with a bold header and with wide characters aligned."""
     from rich.console import Console
     from rich.table import Table
@@ -273,7 +285,7 @@ def rich_table_lines(rows: Sequence[Row], columns: Sequence[Column], *, headers:
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
-def record_lines(row: Row, columns: Sequence[Column], *, color: bool) -> list[str]:
+def record_lines(row: Shown, columns: Sequence[Column[Shown]], *, color: bool) -> list[str]:
     """Format a record as `Title  text` lines. Continuation lines are indented, and empty fields are omitted."""
     shown = [(c, c.text(row)) for c in columns]
     shown = [(c, text) for c, text in shown if text]
@@ -342,6 +354,6 @@ def _aligned(cells: Sequence[str], widths: Sequence[int], styles: Sequence[str],
     return "  ".join(padded).rstrip()
 
 
-def _cell(row: Row, column: Column, *, crop: bool) -> str:
+def _cell(row: Shown, column: Column[Shown], *, crop: bool) -> str:
     text = printable(column.text(row)) or "-"
     return text[: CELL_LENGTH_MAX - 1] + "…" if crop and not column.whole and len(text) > CELL_LENGTH_MAX else text

@@ -222,4 +222,6 @@ def _report(cli: Cli, content: Content, result: Transferred, text: str, *, has_o
         cli.out.line(text)
     else:
         fields = {"file_count": result.file_count, "size_bytes": result.size_bytes, "is_live": result.is_live}
-        cli.out.record({"volume": content.volume.name, **fields}, (Column("Volume", lambda row: row["volume"]),), name="volume")
+        cli.out.record(
+            {"volume": content.volume.name, **fields}, (Column("Volume", lambda _: content.volume.name),), name="volume"
+        )

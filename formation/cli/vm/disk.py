@@ -99,7 +99,7 @@ def export_disks(
             hint="keep the VM stopped and try again; the log of the node that has the disks names the cause",
         ) from exc
     shown = {"path": str(file), "size_bytes": size_bytes}
-    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {format_size(int(row['size_bytes']))}"),), name="path")
+    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {format_size(size_bytes)}"),), name="path")
     cli.out.hint(f"Unpack it: tar -xf {file}")
 
 

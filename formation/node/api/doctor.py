@@ -237,9 +237,9 @@ def _if_running(reads: NodeQueries) -> str:
 
 def _tolerance(reads: NodeQueries) -> Finding:
     found, view, topology = reads.tolerance(), reads.state.view, reads.survey.topology()
-    text, fix = f"the cluster tolerates {found.text}", f"{found.advice}: {found.command}"
+    text, fix = f"the cluster tolerates {found['text']}", f"{found['advice']}: {found['command']}"
     voters = view.voter_ids()
-    if found.failure_count_now < found.failure_count or topology.cuts(voters):
+    if found["failure_count_now"] < found["failure_count"] or topology.cuts(voters):
         return Finding(mark=Mark.WARN, text=text, fix=fix)
     if len(voters) == 2:
         return Finding(mark=Mark.WARN, text=f"{text}: writes need both voters, so the loss of either stops failover", fix=fix)
@@ -248,7 +248,7 @@ def _tolerance(reads: NodeQueries) -> Finding:
     if len(unknown := topology.nodes.intersection(voters) - topology.reports.keys()) > 1:
         names = _some(map(reads.node_name, unknown))
         return Finding(mark=Mark.SKIP, text=f"not tested: the paths between {names}, which sent no report; by count, {text}")
-    return ok(f"{text}; {fix}" if found.advice else text)
+    return ok(f"{text}; {fix}" if found["advice"] else text)
 
 
 def _bootstrap(reads: NodeQueries) -> Finding:

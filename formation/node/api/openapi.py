@@ -6,6 +6,7 @@ The first sentence of a handler's docstring becomes the summary, the rest the de
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
@@ -17,8 +18,8 @@ from formation import __version__
 from formation.core import errors
 from formation.core.event import RecordKind, Topic
 from formation.node.http.problem import HTTP_STATUS, MEDIA_TYPE
-from formation.node.http.responses import Problem
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.responses import JSON_SUFFIX, RECORDS, Problem
+from formation.node.http.route import JSON_LINES, ApiRoute, RouteRequest, RouteResponse
 from formation.state.change_feed import Level
 
 Flag = Literal["0", "1", "false", "true"]
@@ -117,7 +118,7 @@ def describe(routes: Sequence[ApiRoute]) -> dict[str, Any]:
     """Build the OpenAPI document for these routes."""
     types = [kind for route in routes for kind in (route.body, route.answer) if _is_type(kind)]
     types += [kind for kind, _ in PARAMETERS.values()]
-    _, components = msgspec.json.schema_components([*types, Problem], ref_template=_SCHEMA_REF)
+    _, components = _schemas([*types, *RECORDS, Problem])
     paths: dict[str, dict[str, Any]] = {}
     for route in sorted(routes, key=lambda route: (route.path, route.method)):
         paths.setdefault(re.sub(r":path}", "}", route.path), {})[route.method.lower()] = _operation(route)
@@ -211,7 +212,9 @@ def _query_parameter(route: ApiRoute, name: str) -> dict[str, Any]:
 
 def _success_response(route: ApiRoute) -> dict[str, Any]:
     shown: dict[str, Any] = {"description": "Success"}
-    if route.status != 204:
+    if route.is_job:
+        shown["content"] = {JSON_LINES: {"schema": _schema(route.answer)}}
+    elif route.status != 204:
         shown["content"] = _content(route.answer)
     return shown
 
@@ -225,5 +228,11 @@ def _is_type(kind: Any) -> bool:
 
 
 def _schema(kind: Any) -> dict[str, Any]:
-    (schema,), _ = msgspec.json.schema_components([kind], ref_template=_SCHEMA_REF)
-    return schema
+    return _schemas([kind])[0][0]
+
+
+def _schemas(kinds: Sequence[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Return the schema of each type, and their components. A record's JSON form is replaced by the record, which says more."""
+    found = json.dumps(msgspec.json.schema_components(kinds, ref_template=_SCHEMA_REF))
+    schemas, components = json.loads(re.sub(rf'(/schemas/\w+){JSON_SUFFIX}"', r'\1"', found))
+    return schemas, {name: each for name, each in components.items() if not name.endswith(JSON_SUFFIX)}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from formation.api.node import GET_STATUS, LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode, Status
+from formation.api.records import AccountRecordJson
+from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
-from formation.core.spec import AccountRecord
-from formation.node.http.responses import Accepted, Kept, ShownNode, ShownVm, Status
-from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
 from formation.node.observability.metrics import metrics_text
 from formation.node.observability.prometheus import CONTENT_TYPE
 from formation.node.queries.node import NodeQueries
@@ -26,19 +27,17 @@ class RecordsApi:
         """Return the HTTP routes."""
         return (
             ApiRoute("GET", "/metrics", self.get_metrics, answer="text/plain"),
-            ApiRoute("GET", "/v1/status", self.get_status, answer=Status),
-            ApiRoute("GET", "/v1/nodes", self.get_nodes, answer=list[ShownNode], listed_by="node_id"),
-            ApiRoute("GET", "/v1/accounts", self.get_accounts, answer=list[AccountRecord], listed_by="account_id"),
-            ApiRoute("GET", "/v1/vms", self.get_vms, answer=list[ShownVm], listed_by="vm_id"),
-            ApiRoute("GET", "/v1/vms/{ref}", self.get_vm, answer=ShownVm),
-            ApiRoute("POST", "/v1/intents", self.post_intent, body="application/cose", answer=Accepted, status=202),
-            ApiRoute(
-                "POST",
-                "/v1/secrets",
+            json_route(GET_STATUS, self.get_status),
+            json_route(LIST_NODES, self.get_nodes, listed_by="node_id"),
+            json_route(LIST_ACCOUNTS, self.get_accounts, listed_by="account_id"),
+            json_route(LIST_VMS, self.get_vms, listed_by="vm_id"),
+            json_route(GET_VM, self.get_vm),
+            json_route(SUBMIT_INTENT, self.post_intent, body="application/cose", status=202),
+            json_route(
+                STORE_SECRETS,
                 self.post_secrets,
                 body="application/cbor",
                 body_size_max_bytes=SECRETS_SIZE_MAX_BYTES,
-                answer=Kept,
                 status=201,
             ),
         )
@@ -47,24 +46,24 @@ class RecordsApi:
         """Get this node's metrics in the Prometheus text format. See docs/reference/metrics.md."""
         return RawResponse(CONTENT_TYPE, metrics_text(self._reads, self._pack).encode())
 
-    async def get_status(self, _: RouteRequest) -> RouteResponse:
+    async def get_status(self, _: RouteRequest) -> Status:
         """Get a summary of this node, its cluster and its host, with warnings."""
         await self._reads.survey.refresh()
         return self._reads.status()
 
-    async def get_nodes(self, _: RouteRequest) -> RouteResponse:
+    async def get_nodes(self, _: RouteRequest) -> list[ShownNode]:
         """List the nodes that have advertised themselves."""
         return [self._reads.node(record) for record in self._reads.state.view.nodes()]
 
-    async def get_accounts(self, _: RouteRequest) -> RouteResponse:
+    async def get_accounts(self, _: RouteRequest) -> list[AccountRecordJson]:
         """List the registered accounts."""
         return [{"account_id": a.account_id, "label": a.label} for a in self._reads.state.view.accounts()]
 
-    async def get_vms(self, _: RouteRequest) -> RouteResponse:
+    async def get_vms(self, _: RouteRequest) -> list[ShownVm]:
         """List the VMs of all accounts."""
         return [self._reads.vm(record) for record in self._reads.state.view.vms()]
 
-    async def get_vm(self, request: RouteRequest) -> RouteResponse:
+    async def get_vm(self, request: RouteRequest) -> ShownVm:
         """Get a VM, with the names that other VMs can use for it.
 
         Raises:
@@ -73,7 +72,7 @@ class RecordsApi:
         vm = self._reads.find_vm(request.path["ref"])
         return self._reads.vm(vm) | {"names": self._reads.dns.zone.guest_names(vm.vm_id)}
 
-    async def post_intent(self, request: RouteRequest) -> RouteResponse:
+    async def post_intent(self, request: RouteRequest) -> Accepted:
         """Submit a signed intent, and wait until it takes effect. Submitting the same intent again, on any node, is safe.
 
         Raises:
@@ -89,7 +88,7 @@ class RecordsApi:
             "token": {"lane": accepted.lane, "seq": accepted.seq},
         }
 
-    async def post_secrets(self, request: RouteRequest) -> RouteResponse:
+    async def post_secrets(self, request: RouteRequest) -> Kept:
         """Store secrets for a VM's node to read, and return the digest by which an intent references them.
 
         Raises:

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from formation.api.vms import FullDisk
 from formation.core.errors import NotFoundError
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
@@ -15,7 +16,6 @@ from formation.core.model.workload.use import DiskFill
 from formation.core.spec import VmRecord, VolumeSpec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.mounts import seen_at
-from formation.node.http.responses import FullDisk
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.node import NodeQueries
 

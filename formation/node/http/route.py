@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic
 
 import trio
 
+from formation.api import Operation, Response
 from formation.core.errors import (
     DeniedError,
     FormationError,
@@ -102,14 +103,20 @@ class Download:
     chunks: AsyncIterator[bytes]
 
 
-SendLine = Callable[[Mapping[str, Any]], Awaitable[None]]
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    Line = TypeVar("Line", default=Any)
+else:
+    Line = Response
+SendLine = Callable[[Line], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class Job(Generic[Line]):
     """A task that reports progress as JSON lines. An error becomes the last line, as the status is already sent."""
 
-    run: Callable[[SendLine], Awaitable[None]]
+    run: Callable[[SendLine[Line]], Awaitable[None]]
 
 
 async def stream_job(job: Job, send: SendLine) -> None:
@@ -144,10 +151,26 @@ class ApiRoute:
     body_size_max_bytes: int = REQUEST_SIZE_MAX_BYTES
     answer: Any = dict[str, Any]
     """The response's JSON type or media type."""
+    is_job: bool = False
+    """Whether `answer` is the type of each JSON line."""
     status: int = 200
     """The HTTP status on success."""
     listed_by: str = ""
     """The key by which a list response is paginated; empty if it is not."""
+
+
+def json_route(
+    operation: Operation[Response], handle: Callable[[RouteRequest], Awaitable[Response]], **options: Any
+) -> ApiRoute:
+    """Return the route of an operation. The options are fields of `ApiRoute`."""
+    return ApiRoute(operation.method, operation.path, handle, answer=operation.response, **options)
+
+
+def job_route(
+    operation: Operation[Response], handle: Callable[[RouteRequest], Awaitable[Job[Response]]], **options: Any
+) -> ApiRoute:
+    """Like `json_route`, for a response of JSON lines."""
+    return ApiRoute(operation.method, operation.path, handle, answer=operation.response, is_job=True, **options)
 
 
 def json_object(body: bytes) -> dict[str, Any]:

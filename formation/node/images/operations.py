@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from formation.api.images import ShownImage
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId, is_digest, public_key_of_node
 from formation.core.linux.architecture import Architecture
 from formation.core.model.images.platform import parse_platform
 from formation.core.spec import ImageRecord
-from formation.node.http.responses import ShownImage
 from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.node import NodeQueries

@@ -13,6 +13,7 @@ from functools import partial
 
 import trio
 
+from formation.api.vms import ChangedSecrets
 from formation.core.codec import decode, encode, sha256
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.sealed_box import SEAL_OVERHEAD_BYTES, unseal
@@ -28,7 +29,6 @@ from formation.core.model.secret import (
     changed_secrets,
     encode_secrets,
 )
-from formation.node.http.responses import ChangedSecrets
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
 from formation.node.queries.node import NodeQueries

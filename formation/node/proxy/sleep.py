@@ -15,6 +15,7 @@ import msgspec
 import structlog
 import trio
 
+from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError, DecodeError, DeniedError, UnavailableError, UsageError
 from formation.core.event import VmSlept
 from formation.core.event.base import release_of
@@ -22,7 +23,6 @@ from formation.core.grants import Role
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent
 from formation.core.spec import VmRecord
-from formation.node.http.responses import ShownVm
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
 from formation.node.queries.node import NodeQueries

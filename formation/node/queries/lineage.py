@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from formation.api.node import Trouble
 from formation.core.ids import NodeId
 from formation.core.manifest import Manifest
 
@@ -12,7 +13,7 @@ _DOCS = "see Recover from a lost quorum in docs/reference/clusters.md"
 
 def lineage_warnings(
     own: Manifest, foreign: Mapping[NodeId, Manifest], *, has_quorum: bool, name_of: Callable[[str], str]
-) -> list[dict[str, str]]:
+) -> list[Trouble]:
     """Return one warning each for the peers in a successor, in an ancestor, and in a rival successor of this cluster."""
     later = sorted(name_of(peer) for peer, other in foreign.items() if own.network_id in other.ancestors)
     earlier = sorted(name_of(peer) for peer, other in foreign.items() if other.network_id in own.ancestors)
@@ -21,7 +22,7 @@ def lineage_warnings(
         for peer, other in foreign.items()
         if other.mesh_id == own.mesh_id and own.network_id not in other.ancestors and other.network_id not in own.ancestors
     )
-    warnings = []
+    warnings: list[Trouble] = []
     if later:
         command = f"formation cluster recover --follow {later[0]}" if has_quorum else "formation cluster recover"
         text = f"this cluster was replaced by a successor on {', '.join(later)}, which sees no changes made here"

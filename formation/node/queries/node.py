@@ -7,13 +7,15 @@ A VM's reported `phase` can differ from its record. It is `unknown` while the le
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 import trio
 
 from formation import __version__
+from formation.api.node import Host, ShownNode, Sight, SoleBackup, Status, Tolerance, Trouble
+from formation.api.vms import Service, ShownVm
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.event.base import release_of
@@ -50,7 +52,7 @@ from formation.node.queries.probes.survey import Survey
 from formation.node.queries.sole_backups import sole_backups, unknown_sets_warning
 from formation.node.queries.standby import missing_standby
 from formation.node.queries.stranded import find_stranded, stranded_warnings
-from formation.node.queries.tolerance import Tolerance, tolerance_of, with_cuts
+from formation.node.queries.tolerance import tolerance_of, with_cuts
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService, Reach
 from formation.pack.kernel.store import KernelStore
@@ -100,7 +102,7 @@ class NodeQueries:
     clock: Clock
     started_ns: int
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> Status:
         """Return a summary of the node, cluster, state, host and VMs, with warnings."""
         state = self.state.status()
         phases = [(vm, self.phase(vm)[0]) for vm in self.state.view.vms()]
@@ -121,7 +123,7 @@ class NodeQueries:
                 "quorum_size": state.quorum_size,
                 "fault_count_max": byzantine_count_max(len(state.voters)),
                 "offline_count_max": offline_count_max(len(state.voters)),
-                "tolerance": asdict(self.tolerance()),
+                "tolerance": self.tolerance(),
                 "sight": self.sight(),
             },
             "state": {
@@ -152,13 +154,13 @@ class NodeQueries:
                 for peer in self.p2p.peers()
                 if peer.connected or not self.has_departed(peer.node_id)
             ],
-            "host": self.vmm.host_report(),
+            "host": cast("Host", self.vmm.host_report()),
             "vms": dict(Counter(phase.value for _, phase in phases)),
             "sleeping_count": sum(self.is_asleep(vm, phase) for vm, phase in phases),
             "stranded_vms": self._stranded(),
             "sole_backups": self.sole_backups(),
             "warnings": [
-                *({"kind": one.kind, "text": one.text, "hint": one.hint} for one in problems),
+                *(Trouble(kind=one.kind, text=one.text, hint=one.hint) for one in problems),
                 *(advice for advice in self.warnings() if "kind" not in advice),
             ],
         }
@@ -166,11 +168,11 @@ class NodeQueries:
     def _stranded(self) -> dict[str, str]:
         return find_stranded(self.state.view, is_reachable=self._is_reachable_member, name_of=self.node_name)
 
-    def sole_backups(self) -> list[dict[str, Any]]:
+    def sole_backups(self) -> list[SoleBackup]:
         """Describe the backup sets with points that only this node holds."""
         return sole_backups(self.state.view, self.node_id, is_live=self.liveness.is_live)
 
-    def warnings(self) -> list[dict[str, str]]:
+    def warnings(self) -> list[Trouble]:
         """Return what is wrong with this node. A warning with a `kind` is a problem, and the others are advice."""
         state = self.state.status()
         warnings = lineage_warnings(
@@ -197,8 +199,8 @@ class NodeQueries:
                     "hint": "they cannot follow the cluster; upgrade them, or remove them with formation voter",
                 }
             )
-        if (sight := self.sight())["partitioned_s"] is not None:
-            lasts = format_duration(sight["partitioned_s"])
+        if (partitioned_s := (sight := self.sight())["partitioned_s"]) is not None:
+            lasts = format_duration(partitioned_s)
             warnings.append(
                 {
                     "text": (
@@ -221,7 +223,7 @@ class NodeQueries:
         if (lack := self.mesh.lack) is not None:
             warnings.append({"text": f"{NO_MESH_TEXT}: {lack.message}", "hint": lack.hint})
         if hidden := hidden_networks(self.state.view, self.settings):
-            warnings.append(hidden._asdict())
+            warnings.append({"text": hidden.text, "hint": hidden.hint})
         host = self.vmm.host_report()
         if host["hypervisor"] and not self.advertised_hypervisor:
             names = describe_names(self.state.replica.state.features.older_than(ARCHITECTURES_SINCE).values())
@@ -230,7 +232,7 @@ class NodeQueries:
         if not host["hypervisor"] and self.settings.hypervisor != "none":
             warnings.append({"text": f"this node cannot run VMs: {host['why']}", "hint": host["hint"]})
         elif host["hypervisor"] and (warning := sandbox_warning()):
-            warnings.append(warning)
+            warnings.append({"text": warning["text"], "hint": warning["hint"]})
         return warnings
 
     @property
@@ -268,7 +270,7 @@ class NodeQueries:
         counted = tolerance_of(len(voters), offline=offline, banned=banned, candidate_command=next(candidates, ""))
         return with_cuts(counted, self.survey.topology().cuts(view.voter_ids()), name_of=self.node_name)
 
-    def sight(self) -> dict[str, Any]:
+    def sight(self) -> Sight:
         """Return how many voters this node reaches, including itself, and for how long that has been too few."""
         sight = self.p2p.sight()
         own_count = 1 if self.state.status().is_voter else 0
@@ -296,9 +298,9 @@ class NodeQueries:
         held = state.claims.of_owner("handle", account_id, state.time_ms)
         return held[0][0] if held else ""
 
-    def node(self, record: NodeRecord) -> dict[str, Any]:
+    def node(self, record: NodeRecord) -> ShownNode:
         """Return a node's API representation."""
-        shown: dict[str, Any] = msgspec.to_builtins(record)
+        shown: ShownNode = msgspec.to_builtins(record)
         shown["live"] = self.liveness.is_live(NodeId(record.node_id))
         shown["silent_s"] = round(self.liveness.silent_s(NodeId(record.node_id)), 1)
         placed = [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == record.node_id]
@@ -346,9 +348,9 @@ class NodeQueries:
             return self.vmm.guests.is_asleep(record.vm_id)
         return is_sleeping(self.state.view.vm(record.vm_id, Level.OBSERVED) or record)
 
-    def vm(self, record: VmRecord) -> dict[str, Any]:
+    def vm(self, record: VmRecord) -> ShownVm:
         """Return a VM's API representation: its record plus the derived `phase`, `reason` and node name."""
-        shown: dict[str, Any] = msgspec.to_builtins(record)
+        shown: ShownVm = msgspec.to_builtins(record)
         phase, reason = self.phase(record)
         shown["stays"] = self.vmm.why.stay_reason(record.vm_id)
         shown["phase"] = phase.value
@@ -433,7 +435,7 @@ class NodeQueries:
         address = self.state.view.guest_ipv4_address(record.vm_id)
         return str(address) if address is not None and self.mesh_address(record) else ""
 
-    def _service(self, record: VmRecord) -> dict[str, Any] | None:
+    def _service(self, record: VmRecord) -> Service | None:
         """Return the scaling status of a replica's service, or None if the VM is not a replica."""
         count = self.vmm.why.scaling(record.vm_id)
         if count is None or record.spec.scaling is None:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
 
+from formation.api.node import SoleBackup, Trouble
 from formation.core.ids import NodeId
 from formation.core.spec import Cordon
 from formation.core.units import format_size
@@ -17,7 +17,7 @@ from formation.vmm.dependencies import StateView
 LISTED_COUNT_MAX = 5
 
 
-def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], bool]) -> list[dict[str, Any]]:
+def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], bool]) -> list[SoleBackup]:
     """Describe each set with points that no other reachable member holds.
 
     `handover` is `running` if another node is chosen for the set, `possible` if one might still be, and otherwise `none`.
@@ -25,7 +25,7 @@ def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], b
     others = [node for node in view.nodes() if node.node_id != node_id and view.may_write(node.node_id)]
     live = {node.node_id: node for node in others if is_live(NodeId(node.node_id))}
     open_ids = {key for key, node in live.items() if node.cordon is Cordon.OPEN}
-    rows = []
+    rows: list[SoleBackup] = []
     for backup_set in view.backup_sets():
         count = sum(node_id in point.holders and live.keys().isdisjoint(point.holders) for point in backup_set.points)
         if count:
@@ -34,7 +34,7 @@ def sole_backups(view: StateView, node_id: str, *, is_live: Callable[[NodeId], b
     return rows
 
 
-def unknown_sets_warning(sizes_bytes: Mapping[str, int], folder: Path) -> dict[str, str]:
+def unknown_sets_warning(sizes_bytes: Mapping[str, int], folder: Path) -> Trouble:
     """Describe the stores, given by set id, whose sets the replicated state lacks."""
     listed = sorted(sizes_bytes, key=lambda set_id: -sizes_bytes[set_id])[:LISTED_COUNT_MAX]
     more = f" and {len(sizes_bytes) - len(listed)} more" if len(sizes_bytes) > len(listed) else ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from formation.api.node import Trouble
 from formation.core.failover import UNKNOWN_PLACEMENT
 from formation.core.spec import VmRecord
 from formation.core.units import format_count
@@ -22,7 +23,7 @@ def find_stranded(view: StateView, *, is_reachable: Callable[[str], bool], name_
     return {vm_id: lost[home] for vm_id, home in homes.items() if home in lost} | dict.fromkeys(unknown, "an unknown node")
 
 
-def stranded_warnings(stranded: Mapping[str, str], *, has_quorum: bool) -> list[dict[str, str]]:
+def stranded_warnings(stranded: Mapping[str, str], *, has_quorum: bool) -> list[Trouble]:
     """Return the warning for the result of `find_stranded`, if it needs one."""
     names = sorted(set(stranded.values()))
     nodes = ", ".join(names[:NAMED_COUNT_MAX]) + (" and others" if len(names) > NAMED_COUNT_MAX else "")

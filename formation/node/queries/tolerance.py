@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 
+from formation.api.node import Tolerance
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.core.units import format_count, format_names
@@ -13,23 +13,6 @@ from formation.node.queries.probes.topology import Cut
 INVITE_COMMAND = "formation cluster invite --voter"
 # Cuts described in one text, and nodes named for each.
 _CUT_COUNT_MAX, _NAMED_COUNT_MAX = 2, 4
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Tolerance:
-    """The faults under which the cluster stays correct and accepts writes. A Byzantine voter also counts as a failure."""
-
-    failure_count: int
-    """With all voters healthy."""
-    byzantine_count: int
-    failure_count_now: int
-    """In addition to the voters that are offline or banned."""
-    byzantine_count_now: int
-    text: str
-    """The same in words."""
-    advice: str
-    """What would improve it; empty for the largest committee."""
-    command: str
 
 
 def tolerance_of(voter_count: int, *, offline: Sequence[str], banned: Sequence[str], candidate_command: str = "") -> Tolerance:
@@ -81,12 +64,12 @@ def with_cuts(counted: Tolerance, cuts: Sequence[Cut], *, name_of: Callable[[str
     else:
         advice = "make a second node reachable from the internet, by a forwarded port or on a public server"
         command = "formation net check"
-    if counted.failure_count_now < counted.failure_count:
-        advice, command = counted.advice, counted.command
+    if counted["failure_count_now"] < counted["failure_count"]:
+        advice, command = counted["advice"], counted["command"]
     if first.ends_quorum and len(first.lost) == 1:
         text = f"{_faults(0, 0)}: {causes}"
-        return replace(counted, failure_count_now=0, byzantine_count_now=0, text=text, advice=advice, command=command)
-    return replace(counted, text=f"{counted.text}; but {causes}", advice=advice, command=command)
+        return counted | {"failure_count_now": 0, "byzantine_count_now": 0, "text": text, "advice": advice, "command": command}
+    return counted | {"text": f"{counted['text']}; but {causes}", "advice": advice, "command": command}
 
 
 def _describe(cut: Cut, name_of: Callable[[str], str]) -> str:

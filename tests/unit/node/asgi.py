@@ -12,6 +12,7 @@ import trio
 from starlette.types import ASGIApp, Message
 
 from formation.node.http.caller import LOCAL, Caller, with_caller
+from tests.unit.node.api.declared import check_response
 
 # In virtual time, and far longer than any API timeout.
 ANSWER_TIMEOUT_S = 120.0
@@ -179,6 +180,13 @@ class Client:
         call = Call(self._app, method, path, query=query, headers=_raw(headers or {}), chunks=chunks)
         with trio.fail_after(ANSWER_TIMEOUT_S):
             await call.run()
+        if call.answer.status < 300 and call.answer.is_whole:
+            if call.answer.headers.get("content-type") == "application/json":
+                check_response(method, path, call.answer.json())
+            elif call.answer.headers.get("content-type") == "application/x-ndjson":
+                for line in call.answer.lines():
+                    if "error" not in line:
+                        check_response(method, path, line)
         return call.answer
 
     @asynccontextmanager

@@ -19,13 +19,13 @@ from formation.node.queries.tolerance import INVITE_COMMAND, tolerance_of
 )
 def test_a_healthy_committee_is_told_the_next_better_size(count: int, text: str, advice: str) -> None:
     found = tolerance_of(count, offline=(), banned=())
-    assert (found.text, found.command) == (text, INVITE_COMMAND)
-    assert found.advice.startswith(advice)
+    assert (found["text"], found["command"]) == (text, INVITE_COMMAND)
+    assert found["advice"].startswith(advice)
 
 
 def test_the_largest_committee_gets_no_advice() -> None:
     found = tolerance_of(31, offline=(), banned=())
-    assert (found.advice, found.command) == ("", "")
+    assert (found["advice"], found["command"]) == ("", "")
 
 
 @pytest.mark.parametrize(
@@ -41,4 +41,4 @@ def test_offline_and_banned_voters_use_the_tolerance_up(
     count: int, offline: list[str], banned: list[str], now: tuple[int, int], command: str
 ) -> None:
     found = tolerance_of(count, offline=offline, banned=banned)
-    assert ((found.failure_count_now, found.byzantine_count_now), found.command) == (now, command)
+    assert ((found["failure_count_now"], found["byzantine_count_now"]), found["command"]) == (now, command)

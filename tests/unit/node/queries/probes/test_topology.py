@@ -40,8 +40,8 @@ def test_one_lan_tolerates_what_its_voters_do():
 def test_the_only_relay_is_a_single_point_of_failure():
     homes = {"attic": NORTH, "cellar": SOUTH, "shed": WEST}
     found = tolerated(cluster(homes, relayed=[("attic", "cellar")], via="shed", shed=SERVER))
-    assert (found.failure_count, found.failure_count_now) == (1, 0)
-    assert found.text == (
+    assert (found["failure_count"], found["failure_count_now"]) == (1, 0)
+    assert found["text"] == (
         "0 failures, 0 Byzantine voters: without shed, the other voters have no quorum and "
         "VMs on attic and cellar cannot reach each other"
     )
@@ -57,8 +57,8 @@ def test_a_relay_of_tunnels_matters_with_one_voter_too():
 
 def test_a_majority_behind_one_router_is_named():
     found = tolerated(cluster({"attic": NORTH, "cellar": NORTH, "shed": WEST}, shed=SERVER))
-    assert found.failure_count_now == 1
-    assert found.text.endswith("but without the home of attic, cellar (one router), the other voters have no quorum")
+    assert found["failure_count_now"] == 1
+    assert found["text"].endswith("but without the home of attic, cellar (one router), the other voters have no quorum")
 
 
 def test_voters_that_are_not_connected_do_not_count_as_a_quorum():
@@ -90,4 +90,4 @@ def test_contradictory_reports_still_give_an_answer(reports, nodes, voters):
     topology = Topology(reports, nodes=nodes)
     assert all(one == other or not one & other for one, other in combinations(topology.homes.values(), 2))
     assert set(topology.bound_to_address()) <= nodes
-    assert tolerated(topology, sorted(voters)).text
+    assert tolerated(topology, sorted(voters))["text"]

@@ -1,0 +1,53 @@
+"""Images, and the jobs that build, fetch and remove them."""
+
+from typing import NotRequired, TypedDict
+
+from formation.api import Operation
+from formation.api.records import ImageRecordJson
+
+
+class Tag(TypedDict):
+    """An image tag that belongs to an account."""
+
+    name: str
+    account: str
+    account_label: str
+
+
+class Builder(TypedDict):
+    """An account that has built or imported an image."""
+
+    account: str
+    handle: str
+
+
+class ShownImage(ImageRecordJson):
+    """An image's record, with its tags and locations."""
+
+    nodes: list[str]
+    """Names of the nodes that store the image."""
+    built_on: str
+    builders: NotRequired[list[Builder]]
+    tags: list[Tag]
+
+
+class ImageVariant(TypedDict):
+    """What a reference means on one architecture."""
+
+    digest: str
+    source: str
+    is_outdated: bool
+
+
+class FoundImage(ShownImage, total=False):
+    """The image that a reference names, and its relation to the account that looked it up."""
+
+    is_own: bool
+    is_explicit: bool
+    """Whether the reference chose this image or its account, rather than only a name."""
+    newer: str
+    """The digest of a newer image of the same name that is not the account's; may be empty."""
+    variants: dict[str, ImageVariant]
+
+
+LIST_IMAGES = Operation("GET", "/v1/images", list[ShownImage])

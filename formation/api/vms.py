@@ -1,0 +1,89 @@
+"""VMs: their records, placement, secrets and sleep."""
+
+from collections.abc import Sequence
+from typing import NotRequired, TypedDict
+
+from formation.api import Operation
+from formation.api.records import CopySummaryJson, KernelBuildJson, VmRecordJson, VmUseJson
+
+
+class Service(TypedDict):
+    """Scaling status of the service that a replica belongs to."""
+
+    name: str
+    held_count: int
+    needed_count: int
+    cpu_percent: int | None
+    why: str
+    wait_s: float
+
+
+class FullDisk(TypedDict):
+    """A warning about a VM or a volume, such as a nearly full disk, and the command that fixes it."""
+
+    text: str
+    hint: str
+
+
+class ShownVm(VmRecordJson):
+    """A VM's record, with its current status as seen from this node."""
+
+    stays: str
+    """Why the VM cannot leave a draining node; empty if it can."""
+    phase: str
+    """Differs from `status.phase` when the VM is not placed or its node is unreachable."""
+    mesh_address: str
+    """The IPv6 address on the mesh; empty unless the VM is placed on a node with the mesh."""
+    mesh_ipv4: NotRequired[str]
+    """The IPv4 address on the mesh; also empty if the VM has none, or its guest runs without it."""
+    serving: NotRequired[bool]
+    """Whether the VM is running, healthy and not being drained, so that ingress nodes and DNS prefer it."""
+    reason: str
+    node: str
+    """Name of the VM's node; empty if the VM is not placed."""
+    disks_on: NotRequired[str]
+    """Id of the VM's node or, for a standby replica, of the node that keeps its volumes; empty if there is none."""
+    owner_handle: NotRequired[str]
+    """The owner's handle; empty if the account has none."""
+    is_pinned: NotRequired[bool]
+    """Its failover is suspended, because no other node could take it over."""
+    architecture: NotRequired[str]
+    """Absent if the VM and all nodes are amd64."""
+    no_standby: NotRequired[FullDisk]
+    """Present if only its architecture keeps the other nodes from taking it over."""
+    only_on_names: NotRequired[list[str]]
+    """The current names of the nodes in `spec.only_on`, in the same order."""
+    next_tick_ms: NotRequired[int]
+    """The next tick of a job's schedule; 0 or absent if it has none, or is stopped."""
+    service: Service | None
+    copies: NotRequired[CopySummaryJson]
+    """The newest good copy of its disks, and any problem."""
+    use: NotRequired[VmUseJson | None]
+    """Measured every 10 s. Null if the VM is unplaced or new, or its node is unreachable or does not report it."""
+    kernel: NotRequired[KernelBuildJson | None]
+    """What its guest runs. Null if there is none, or that is not known."""
+    next_kernel: NotRequired[KernelBuildJson | None]
+    """The newer one that a restart would bring."""
+    warnings: NotRequired[list[FullDisk]]
+    names: NotRequired[Sequence[str]]
+    """The DNS names that lead other VMs to it. Lists of VMs omit them."""
+
+
+class Kept(TypedDict):
+    """Stored secrets, which an intent can reference by digest."""
+
+    digest: str
+
+
+class ChangedSecrets(TypedDict):
+    """The result of a change to a VM's secrets."""
+
+    digest: str
+    """Empty if no secret is left."""
+    proof: str
+    """In hex: the HMAC of the digest under the change's key."""
+
+
+LIST_VMS = Operation("GET", "/v1/vms", list[ShownVm])
+GET_VM = Operation("GET", "/v1/vms/{ref}", ShownVm)
+STORE_SECRETS = Operation("POST", "/v1/secrets", Kept)
