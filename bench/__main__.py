@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from bench.pages import KEPT, publish, write_page
+from bench.pages import KEPT, publish, write_report
 from bench.report import as_text, compare
 from bench.results import encode_results, read_results
 from bench.runner import ROOT, exit_on_signals, run_scenario
@@ -40,7 +40,7 @@ def _parser() -> argparse.ArgumentParser:
     run.set_defaults(do=_run)
     report = verbs.add_parser("report", help="show results")
     report.add_argument("file", nargs="*", type=Path, default=[ROOT / KEPT], help=f"default: {KEPT}")
-    report.add_argument("--to", type=Path, metavar="DIRECTORY", help="write a Markdown page with plots to this directory")
+    report.add_argument("--to", type=Path, metavar="DIRECTORY", help="write all figures as a Markdown page with plots")
     report.set_defaults(do=_report)
     for verb in (run, report):
         verb.add_argument("--publish", action="store_true", help="store the results and regenerate docs/internals/figures.md")
@@ -80,7 +80,7 @@ def _run(given: argparse.Namespace) -> int:
 def _report(given: argparse.Namespace) -> int:
     results, scenarios = read_results(*given.file), all_scenarios()
     if given.to:
-        print(write_page(results, given.to))
+        print(write_report(results, given.to))
     if given.publish:
         print(publish(results, ROOT))
     if not (given.to or given.publish):

@@ -43,7 +43,7 @@ def circumstances(result: Result) -> str:
     """Describe the run's environment and resource use."""
     versions = ", ".join(f"{name} {version}" for name, version in result.versions.items())
     return (
-        f"{result.began[:10]}, commit {result.commit}; {result.machine}; {versions}.\n"
+        f"{result.began[:10]}, version {result.version}; {result.machine}; {versions}.\n"
         f"Load average {result.load[0]} before, {result.load[1]} after; {result.took_s:.0f} s, {result.cpu_s:.0f} s of CPU,"
         f" {number(result.written_bytes / 1e6)} MB written, largest process {result.memory_mib_max:.0f} MiB."
     )
@@ -100,7 +100,7 @@ def compare(*, before: Mapping[str, Result], after: Mapping[str, Result]) -> Ite
             yield f"{name}: only {'before' if name in before else 'after'}"
             continue
         old, new = before[name], after[name]
-        yield f"{name}: commit {old.commit} → {new.commit}, load average {old.load[0]} → {new.load[0]}"
+        yield f"{name}: {old.began} → {new.began}, load average {old.load[0]} → {new.load[0]}"
         yield from (f"  the {what}s differ" for what in ("plan", "machine") if getattr(old, what) != getattr(new, what))
         yield from (f"  FAULT: {fault}" for fault in (*old.faults, *new.faults))
         olds, news = dict(_comparable(old)), dict(_comparable(new))

@@ -55,8 +55,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     plan: dict[str, object]
     began: str
     """ISO 8601, UTC."""
-    commit: str
-    """The last commit that changed `formation/`."""
+    version: str
+    """Formation's version. A commit would be more exact, but a rebase replaces commits, and the results outlive it."""
     machine: str
     versions: dict[str, str]
     load: tuple[float, float]

@@ -26,6 +26,7 @@ from bench.results import Result, encode_results, read_results
 from bench.rivals import environment, version_of
 from bench.scenario import Scenario
 from bench.sheet import CannotMeasureError, Sheet
+from formation import __version__
 
 ROOT = Path(__file__).parents[1]
 # The block unit of getrusage(2).
@@ -59,7 +60,7 @@ def exit_on_signals() -> None:
 
 
 def _run_here(scenario: Scenario, size: str, changes: Sequence[str]) -> Result:
-    sheet, plan, commit = Sheet(), scenario.plan(size, changes), _commit()
+    sheet, plan = Sheet(), scenario.plan(size, changes)
     began, began_s, load = datetime.now(UTC), time.monotonic(), os.getloadavg()[0]
     try:
         with sheet.attempt(scenario.name):
@@ -74,7 +75,7 @@ def _run_here(scenario: Scenario, size: str, changes: Sequence[str]) -> Result:
         changes=tuple(changes),
         plan=dataclasses.asdict(plan),
         began=began.isoformat(timespec="seconds"),
-        commit=commit,
+        version=__version__,
         machine=_machine(),
         versions={"Python": platform.python_version()} | {tool: version_of(tool) for tool in scenario.tools},
         load=(round(load, 1), round(os.getloadavg()[0], 1)),
@@ -92,13 +93,6 @@ def _run_here(scenario: Scenario, size: str, changes: Sequence[str]) -> Result:
 def _own_peak_kib() -> int:
     """Return this process's peak RSS. getrusage(2) would report the parent's if that is larger."""
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
-
-
-def _commit() -> str:
-    status, name = subprocess.getstatusoutput("git log -1 --format=%h -- formation")
-    if status:
-        return "none"
-    return name + ("+changes" if subprocess.getoutput("git --no-optional-locks status --porcelain formation") else "")
 
 
 def _machine() -> str:

@@ -1,4 +1,4 @@
-"""Scenario files: each names a driver, gives its plan in three sizes, and selects the figures to plot and to headline."""
+"""Scenario files: each names a driver, gives its plan in three sizes, and selects the figures to plot and to publish."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     tools: tuple[str, ...] = ()
     axis: str = ""
     plots: tuple[str, ...] = ()
+    published: tuple[str, ...] = ()
     headlines: tuple[Headline, ...] = ()
     full: dict[str, Any]
     small: dict[str, Any]

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bench.__main__ import main
 from bench.macro.growth import messages_of
 from bench.macro.state_network import BulkClient
-from bench.pages import KEPT, headline_table, publish
+from bench.pages import KEPT, headline_table, publish, write_report
 from bench.plot import plot_curves
 from bench.report import as_text, compare, curves
 from bench.results import Result, ratio, read_results, summarise
@@ -139,6 +139,31 @@ def test_figures_page_matches_the_stored_results(tmp_path: Path) -> None:
     publish({}, tmp_path)
     for path in tmp_path.rglob("*.*"):
         assert path.read_text() == (ROOT / path.relative_to(tmp_path)).read_text(), "python -m bench report --publish"
+    plots = "docs/internals/figures"
+    assert {path.name for path in (ROOT / plots).iterdir()} == {path.name for path in (tmp_path / plots).iterdir()}
+    assert "| not measured" not in (tmp_path / "docs/internals/figures.md").read_text(), "a scenario names an unknown quantity"
+
+
+def test_page_shows_the_largest_size_and_every_fault(tmp_path: Path) -> None:
+    """The full report has the other sizes, and the scenarios that publish nothing."""
+    sheet, quantities = Sheet(), all_scenarios()["vms"].published
+    for count in (30, 2):
+        sheet.add(quantities[0], count * 1111, "s", at=count)
+    results = {
+        "vms": result_of(sheet),
+        "store": replace(result_of(Sheet()), faults=("a lost write",)),
+        "log": result_of(Sheet()),
+    }
+    (tmp_path / KEPT).parent.mkdir()
+    (tmp_path / KEPT).touch()
+    publish(results, tmp_path)
+    page, report = (tmp_path / "docs/internals/figures.md").read_text(), write_report(results, tmp_path / "all").read_text()
+    assert "(VMs per node: 30) | 33,300 s |" in page
+    assert f"| {quantities[1]} | not measured |" in page
+    assert "FAULT: a lost write" in page
+    for detail in ("2,220 s", "## log"):
+        assert detail in report
+        assert detail not in page
 
 
 def test_readme_figures_match_the_stored_results() -> None:
