@@ -1,4 +1,4 @@
-"""The example in docs/internals/contributing.md works as written."""
+"""docs/internals/contributing.md names every package, and its example works as written."""
 
 from __future__ import annotations
 
@@ -14,6 +14,12 @@ from formation.cli.framework.command import new_group
 from formation.cli.vm import inspect
 from tests.docs.documents import ROOT
 from tests.unit.cli.fake_node import FakeNode
+
+
+def test_the_layer_table_names_every_package() -> None:
+    table = (ROOT / "docs/internals/contributing.md").read_text().partition("| package | contents |\n")[2].partition("\n\n")[0]
+    packages = [path.parent.name for path in ROOT.glob("formation/*/__init__.py")]
+    assert sorted(re.findall(r"(?m)^\| `(\w+)` ", table)) == sorted(packages)
 
 
 def test_the_first_change_works(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
