@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-from itertools import groupby
 from pathlib import Path
 
 from formation.compose.app import load_app
 from formation.compose.mapping.extension import SERVICE_OPTIONS
-from formation.compose.mapping.keys import ROWS, SERVICE
+from formation.compose.mapping.keys import ROWS, SERVICE, Support
 from tests.docs.documents import ROOT
-from tests.docs.reference import REWRITE
+from tests.docs.reference import REWRITE, table
 
 PAGE = ROOT / "docs/reference/compose.md"
+_ORDER = (Support.REFUSED, Support.IGNORED, Support.PARTIAL, Support.FULL, Support.HARMLESS)
 
 
 def options_table() -> str:
@@ -23,19 +23,26 @@ def options_table() -> str:
     return "\n".join(lines)
 
 
-def keys_table() -> str:
-    lines = ["| in | keys | support | notes |", "|---|---|---|---|"]
-    for parent, rows in groupby(ROWS, lambda row: row.parent):
-        inner = parent.removeprefix(SERVICE).removeprefix(".").removesuffix(".*")
-        place = f"a service's `{inner}`" if parent.startswith(f"{SERVICE}.") else f"a {parent.removesuffix('s.*')}"
-        for index, row in enumerate(rows):
-            names = ", ".join(f"`{name}`" for name in row.names)
-            lines.append(f"| {'' if index else place if parent else 'the top level'} | {names} | {row.support} | {row.note} |")
-    return "\n".join(lines)
+def keys_table(*, of_service: bool) -> str:
+    """List the keys that do not simply work, with one row for those that are treated alike."""
+    paths: dict[tuple[Support, str], list[str]] = {}
+    for row in ROWS:
+        if row.parent.startswith(SERVICE) == of_service and (row.support is not Support.FULL or row.note):
+            parent = row.parent.removeprefix(SERVICE).replace(".*", "")
+            paths.setdefault((row.support, row.note), []).extend(f"{parent}.{name}".lstrip(".") for name in row.names)
+    rows = [
+        (", ".join(f"`{path}`" for path in paths[support, note]), f"{support}: {note}" if note else support)
+        for support, note in sorted(paths, key=lambda key: _ORDER.index(key[0]))
+    ]
+    return "\n".join(table(("keys", "support"), rows))
 
 
 def test_generated_tables_are_current() -> None:
-    tables = {"x-formation": options_table(), "keys": keys_table()}
+    tables = {
+        "x-formation": options_table(),
+        "service-keys": keys_table(of_service=True),
+        "top-level-keys": keys_table(of_service=False),
+    }
     text, count = re.subn(
         r"(?s)(<!-- generated: (\S+) -->\n).*?(<!-- end -->)",
         lambda found: f"{found[1]}\n{tables[found[2]]}\n\n{found[3]}",
