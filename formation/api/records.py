@@ -395,6 +395,21 @@ class NodeRecordJson(TypedDict):
     mesh: NotRequired[MeshEndJson | None]
 
 
+class MappedPortJson(TypedDict):
+    protocol: str
+    internal: int
+    external: NotRequired[int]
+    error: NotRequired[str]
+
+
+class PortMappingJson(TypedDict):
+    status: NotRequired[str]
+    text: NotRequired[str]
+    hint: NotRequired[str]
+    host: NotRequired[str]
+    ports: NotRequired[list[MappedPortJson]]
+
+
 class RunLogChunkJson(TypedDict):
     offset: int
     data: str

@@ -6,15 +6,18 @@ import threading
 import time
 from collections import deque
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from formation.api.events import EventGap, ShownEvent
+from formation.api.vms import LIST_VMS
 from formation.cli.actions.tracker import port_texts, short_id
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Format, key_column, paint, printable, to_json, to_json_line, to_yaml
 from formation.core.errors import FormationError, InterruptedByUserError
+from formation.core.units import format_count
 
 if TYPE_CHECKING:
     from formation.client.node import ServerEvent
@@ -33,6 +36,7 @@ EXAMPLES = (
     "formation events -o wide                        with positions, one line per level",
     "formation events --vm web -o jsonl              one VM's events, for scripts",
 )
+_VERB_STYLES = {"vm.ready": "green", "vm.failed": "red", "vm.stopped": "dim", "vm.gone": "dim"}
 _DETAIL_KEYS = ("reason", "why", "name", "image_name", "hypervisor", "desired", "boot_ms", "pulled_bytes", "label", "range")
 
 
@@ -83,11 +87,11 @@ def show_events(
     from formation.cli.actions.lookup import find_vm
     from formation.cli.actions.signing import node_names
 
-    object_id = str(find_vm(cli, vm)["vm_id"]) if vm else object_
+    object_id = find_vm(cli, vm)["vm_id"] if vm else object_
     named = (("topic", topic), ("record", record), ("account", account), ("node", node), ("level", level))
     query: dict[str, str | list[str]] = {name: values for name, values in named if values}
     query |= {name: value for name, value in (("trace", trace), ("object", object_id)) if value}
-    names = {str(row.get("vm_id")): str((row.get("spec") or {}).get("name", "")) for row in cli.client.rows("/v1/vms", "vms")}
+    names = {row["vm_id"]: row["spec"]["name"] for row in cli.client.fetch(LIST_VMS)}
     with_renewals = all_ or "claim" in (*(topic or ()), *(record or ()))
     show = _Lines(cli, names | node_names(cli), is_all=since is None and not follow, with_renewals=with_renewals)
     if not follow:
@@ -130,20 +134,20 @@ def _follow(cli: Cli, query: Mapping[str, str | list[str]], since: str, show: _L
 SEEN_COUNT_MAX = 500
 
 
-def event_key(data: Mapping[str, Any]) -> tuple[Any, ...]:
+def event_key(data: ShownEvent) -> tuple[object, ...]:
     """Return a key that is the same for the reports of one event at different levels."""
     return tuple(data.get(name) for name in ("verb", "object_id", "node_id", "account", "at_ms", "void"))
 
 
-def has_happened(data: Mapping[str, Any]) -> bool:
+def has_happened(data: ShownEvent) -> bool:
     """Return whether the event's outcome is known at this level. An ordered event must be final or void."""
     from formation.core.event import EVENT_BY_VERB, OpClass
 
-    event = EVENT_BY_VERB.get(str(data.get("verb", "")))
+    event = EVENT_BY_VERB.get(data.get("verb", ""))
     return event is None or event.op_class is not OpClass.ORDERED or data.get("level") == "final" or bool(data.get("void"))
 
 
-def is_lease_renewal(data: Mapping[str, Any]) -> bool:
+def is_lease_renewal(data: ShownEvent) -> bool:
     """Return whether the event is a routine lease renewal. A void one is not, because it can mean that the lease was lost."""
     return data.get("verb") == "claim.renewed" and not data.get("void")
 
@@ -157,8 +161,8 @@ class _Lines:
         self._is_all = is_all
         self._hides_renewals = not with_renewals and cli.out.format is Format.TABLE and not cli.out.quiet
         self._names = names
-        self._all: list[Any] = []
-        self._seen: deque[tuple[Any, ...]] = deque(maxlen=SEEN_COUNT_MAX)
+        self._all: list[object] = []
+        self._seen: deque[tuple[object, ...]] = deque(maxlen=SEEN_COUNT_MAX)
         self.count = 0
         self.was_open = False
         self.cursor = ""
@@ -167,18 +171,18 @@ class _Lines:
     def event(self, event: ServerEvent) -> None:
         """Print an event. Without --follow, JSON output is collected until `end`; the node's history bounds its size."""
         self.cursor = event.cursor or self.cursor
-        if not event.kind or (self._hides_renewals and is_lease_renewal(event.data)):
+        kind, data, change = event.kind, event.data, cast("ShownEvent", event.data)
+        if not kind or (self._hides_renewals and is_lease_renewal(change)):
             return
-        kind, data = event.kind, event.data
         self.count += 1
         out = self._cli.out
         if kind == "gap" and (out.quiet or out.format in (Format.TABLE, Format.WIDE, Format.CSV, Format.NAME)):
-            out.remark(gap_text(data, is_all=self._is_all))
+            out.remark(gap_text(cast("EventGap", data), is_all=self._is_all))
             return
         if kind == "gap":
             data = {"kind": "gap", **data}
         if out.quiet or out.format is Format.NAME:
-            out.line(printable(str(data.get("position", ""))))
+            out.line(printable(str(change["position"])))
         elif out.format is Format.CSV:
             out.record(data, _CSV_COLUMNS, name="position")
             out.headers = False
@@ -188,9 +192,9 @@ class _Lines:
             out.line(to_json_line(data)) if self.was_open else self._all.append(data)
         elif out.format is Format.JSONL:
             out.line(to_json_line(data))
-        elif out.format is Format.WIDE or (has_happened(data) and event_key(data) not in self._seen):
-            self._seen.append(event_key(data))
-            out.styled_line(event_line(data, self._names, color=out.color_out, wide=out.format is Format.WIDE))
+        elif out.format is Format.WIDE or (has_happened(change) and event_key(change) not in self._seen):
+            self._seen.append(event_key(change))
+            out.styled_line(event_line(change, self._names, color=out.color_out, wide=out.format is Format.WIDE))
 
     def end(self) -> None:
         """Finish the output after the last event."""
@@ -200,54 +204,39 @@ class _Lines:
             self._cli.out.remark("No events.")
 
 
-def gap_text(data: Mapping[str, Any], *, is_all: bool) -> str:
+def gap_text(gap: EventGap, *, is_all: bool) -> str:
     """Describe a gap in the event stream."""
-    count, last = data.get("missed", "?"), data.get("position", "?")
-    events = "1 event" if count == 1 else f"{count} events"
+    events, first, last = format_count(gap["missed"], "event"), gap["first_position"], gap["position"]
     if is_all:
         return f"({events} before these are no longer stored.)"
-    first = data.get("first_position", "?")
     return f"Missed {events}, positions {first} to {last}; for the current state: formation status, formation vm list"
 
 
-def event_line(data: Mapping[str, Any], names: Mapping[str, str], *, color: bool, wide: bool = False) -> str:
+def event_line(data: ShownEvent, names: Mapping[str, str], *, color: bool, wide: bool = False) -> str:
     """Format an event as `12:03:04.123  vm.ready  vm-…  node2  …`."""
-    at_ms = data.get("at_ms")
-    clock = clock_text(at_ms) if isinstance(at_ms, int) else "-"
-    verb = str(data.get("verb", ""))
-    node_id = str(data.get("node_id", ""))
-    object_id = str(data.get("object_id", ""))
+    verb, node_id, object_id = data["verb"], data["node_id"], data["object_id"]
     known = names.get(object_id) or (object_id if wide else short_id(object_id))
     parts = [
-        clock,
-        paint(printable(f"{verb:<16}"), verb_style(verb, data), color=color),
+        clock_text(data["at_ms"]),
+        paint(printable(f"{verb:<16}"), "dim" if data["void"] else _VERB_STYLES.get(verb, ""), color=color),
         printable(f"{known:<19}"),
         printable(f"{names.get(node_id) or short_id(node_id):<10}"),
         printable(event_detail(data)),
     ]
     if wide:
-        parts.insert(0, printable(f"{data.get('position', '')!s:>7}  {data.get('level', ''):<9}"))
+        parts.insert(0, printable(f"{data['position']:>7}  {data['level']:<9}"))
     return "  ".join(parts).rstrip()
 
 
-def event_detail(data: Mapping[str, Any]) -> str:
+def event_detail(data: ShownEvent) -> str:
     """Summarise an event's most useful fields."""
-    fields = data.get("fields")
-    if not isinstance(fields, Mapping):
-        return ""
     if data.get("void"):
         return f"void: {data['void']}"
+    fields = data.get("fields") or {}
     texts = [f"{key}={fields[key]}" for key in _DETAIL_KEYS if fields.get(key)]
     if fields.get("is_configured") is False:
         texts.append("failed: the guest runs without its IPv4 address")
     return " ".join([*texts, *port_texts(fields)])
-
-
-def verb_style(verb: str, data: Mapping[str, Any]) -> str:
-    """Return the style for a verb: green for success, red for failure, dim for stopped VMs and void events."""
-    if data.get("void"):
-        return "dim"
-    return {"vm.ready": "green", "vm.failed": "red", "vm.stopped": "dim", "vm.gone": "dim"}.get(verb, "")
 
 
 def clock_text(at_ms: int) -> str:

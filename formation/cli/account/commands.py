@@ -8,16 +8,18 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Literal
 
 import typer
 
-from formation.cli.actions.lookup import account_record, find_account, own_id
-from formation.cli.actions.signing import submit_event
+from formation.api.accounts import GET_ACCOUNT, ShownAccount, ShownDelegation
+from formation.api.cells import IMPORT_ACCOUNT, ImportedAccount
+from formation.cli.actions.lookup import find_account, own_id
+from formation.cli.actions.signing import node_names, submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.client.keystore import Signer
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UsageError
 from formation.core.units import format_duration, format_size, parse_duration_s
@@ -32,23 +34,23 @@ _FOLLOW_PAUSE_S = 0.1
 Account = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account id (did:key:…) or handle.")]
 Node = Annotated[str, typer.Argument(metavar="NODE", help="Node name, id or id prefix.")]
 
-ACCOUNT_FIELDS = (
-    Column("Account", lambda account: str(account["account_id"])),
-    Column("Label", lambda account: str(account["label"])),
-    Column("Handle", lambda account: str(account["handle"])),
+ACCOUNT_FIELDS: tuple[Column[ShownAccount], ...] = (
+    Column("Account", lambda account: account["account_id"]),
+    Column("Label", lambda account: account["label"]),
+    Column("Handle", lambda account: account["handle"]),
     Column("Current key", lambda account: _key(account), released="Key in force"),
-    Column("Recovery key", lambda account: str(account["recovery_key"]) or "none: a lost key cannot be replaced"),
+    Column("Recovery key", lambda account: account["recovery_key"] or "none: a lost key cannot be replaced"),
     Column("Delegations", lambda account: "\n".join(map(_delegation, account["delegations"])) or "none"),
     Column(
         "Usage",
-        lambda account: f"{account['object_count']} objects, {format_size(int(account['size_bytes']))}",
+        lambda account: f"{account['object_count']} objects, {format_size(account['size_bytes'])}",
         released="Uses",
     ),
 )
-IMPORT_FIELDS = (
-    Column("Account", lambda account: str(account["account_id"])),
-    Column("Current key", lambda account: str(account["key"]), released="Key in force"),
-    Column("Recovery key", lambda account: str(account["recovery_key"]) or "none"),
+IMPORT_FIELDS: tuple[Column[ImportedAccount], ...] = (
+    Column("Account", lambda account: account["account_id"]),
+    Column("Current key", lambda account: account["key"], released="Key in force"),
+    Column("Recovery key", lambda account: account["recovery_key"] or "none"),
     Column("As of", lambda account: f"height {account['root_height']} of the root cell"),
 )
 
@@ -59,7 +61,7 @@ def show_account(
 ) -> None:
     """Show an account's keys and usage."""
     account_id = own_id(cli) if account is None else find_account(cli, account)
-    shown = account_record(cli, account_id)
+    shown = cli.client.fetch(GET_ACCOUNT, account_id)
     cli.out.record(shown, ACCOUNT_FIELDS, name="account_id")
     if account is None:
         _hint_keys(cli, shown)
@@ -156,10 +158,8 @@ def import_account(
     The account's keys are verified with a proof. After a rotation in the root cell, run this in each cell that uses the
     account.
     """
-    from formation.client.node import segment
-
     account_id = own_id(cli) if account is None else find_account(cli, account)
-    shown = cli.client.post_json(f"/v1/accounts/{segment(account_id)}/import", {})
+    shown = cli.client.post(IMPORT_ACCOUNT, account_id, body={})
     cli.out.record(shown, IMPORT_FIELDS, name="account_id")
 
 
@@ -190,7 +190,7 @@ def set_recovery(
         raise UsageError("give either a key file or --none", hint="formation account recovery FILE")
     store = cli.keystore
     account_id = store.account_id()
-    before = account_record(cli, account_id)
+    before = cli.client.fetch(GET_ACCOUNT, account_id)
     if before["recovery_key"] and with_ is None:
         raise DeniedError("only the current recovery key can replace it", hint="formation account recovery FILE --with CURRENT")
     if file is not None and not file.exists():
@@ -236,7 +236,7 @@ def delegate(
             raise UsageError(f"{each[:40]!r} cannot be delegated", hint=f"delegable verbs: {', '.join(allowed)}")
     account_id = own_id(cli)
     # Expiry is checked against spine time, which does not advance in an idle cluster. Use the later of the two clocks.
-    now_ms = max(int(time.time() * _MS_PER_S), int(account_record(cli, account_id)["spine_time_ms"]))
+    now_ms = max(int(time.time() * _MS_PER_S), cli.client.fetch(GET_ACCOUNT, account_id)["spine_time_ms"])
     expires_ms = now_ms + int(parse_duration_s(for_, what="--for") * _MS_PER_S)
     node_id = _find_node(cli, node)
     event = DelegationGiven(node_id=node_id, verbs=tuple(verb), prefix=prefix, expires_ms=expires_ms)
@@ -270,7 +270,7 @@ def set_handle(
     account_id = own_id(cli)
     if release == (name is not None):
         raise UsageError("give either a name or --release", hint="formation account handle NAME")
-    handle = account_record(cli, account_id)["handle"]
+    handle = cli.client.fetch(GET_ACCOUNT, account_id)["handle"]
     if name is not None:
         if handle not in ("", check_label(name, what="NAME")):
             raise ConflictError(
@@ -285,20 +285,20 @@ def set_handle(
     _print_account(cli, account_id, f"The handle {handle} is released.")
 
 
-def _record_while_rotating(cli: Cli, account_id: str) -> dict[str, Any]:
-    """Like `account_record`, but retry with the next key: over TLS, only that key is accepted once the rotation is final."""
-    from formation.client.node import Client, segment
+def _record_while_rotating(cli: Cli, account_id: str) -> ShownAccount:
+    """Fetch the account, retrying with the next key: over TLS, only that key is accepted once the rotation is final."""
+    from formation.client.node import Client
 
     try:
-        return account_record(cli, account_id)
+        return cli.client.fetch(GET_ACCOUNT, account_id)
     except DeniedError:
         if not cli.keystore.next_path.exists():
             raise
     client = Client(cli.address, find_signer=lambda: Signer(account_id, cli.keystore.next_key()))
-    return dict(client.get(f"/v1/accounts/{segment(account_id)}"))
+    return client.fetch(GET_ACCOUNT, account_id)
 
 
-def _await_account(cli: Cli, account_id: str, field: str, value: str) -> None:
+def _await_account(cli: Cli, account_id: str, field: Literal["key", "recovery_key"], value: str) -> None:
     """Wait until the node shows the change, because only then may the key files change. Raises QuorumError on timeout."""
     deadline_s = time.monotonic() + FOLLOW_TIMEOUT_S
     while _record_while_rotating(cli, account_id)[field] != value:
@@ -309,7 +309,7 @@ def _await_account(cli: Cli, account_id: str, field: str, value: str) -> None:
         time.sleep(_FOLLOW_PAUSE_S)
 
 
-def _check_signs(account: Row, public_key: str, *, is_recovery: bool) -> None:
+def _check_signs(account: ShownAccount, public_key: str, *, is_recovery: bool) -> None:
     wanted = account["recovery_key"] if is_recovery else account["key"]
     if public_key == wanted:
         return
@@ -324,8 +324,7 @@ def _check_signs(account: Row, public_key: str, *, is_recovery: bool) -> None:
 def _find_node(cli: Cli, wanted: str) -> str:
     from formation.core.ids import pick_by_name_or_prefix
 
-    nodes = cli.client.rows("/v1/nodes", "nodes")
-    candidates = [(str(node["node_id"]), str(node["name"])) for node in nodes]
+    candidates = node_names(cli).items()
     try:
         return pick_by_name_or_prefix(wanted, candidates=candidates, what="node")
     except NotFoundError as exc:
@@ -336,10 +335,10 @@ def _print_account(cli: Cli, account_id: str, text: str) -> None:
     if cli.out.is_for_people:
         cli.out.line(text)
     else:
-        cli.out.record(account_record(cli, account_id), (), name="account_id")
+        cli.out.record(cli.client.fetch(GET_ACCOUNT, account_id), (), name="account_id")
 
 
-def _hint_keys(cli: Cli, account: Row) -> None:
+def _hint_keys(cli: Cli, account: ShownAccount) -> None:
     store = cli.keystore
     if store.next_path.exists() and store.next_key().public_key.hex() == account["key"]:
         cli.out.hint("\nA key rotation is final but incomplete on this machine. Finish it: formation account rotate")
@@ -347,12 +346,12 @@ def _hint_keys(cli: Cli, account: Row) -> None:
         cli.out.hint(f"\nThe key in {store.where} is no longer valid: it was rotated on another machine.")
 
 
-def _key(account: Row) -> str:
-    return f"{account['key']}" + ("" if not account["is_rotated"] else "\nrotated: the account id derives from an earlier key")
+def _key(account: ShownAccount) -> str:
+    return account["key"] + ("" if not account["is_rotated"] else "\nrotated: the account id derives from an earlier key")
 
 
-def _delegation(given: Row) -> str:
-    left_s = (int(given["expires_ms"]) - time.time() * _MS_PER_S) / _MS_PER_S
+def _delegation(given: ShownDelegation) -> str:
+    left_s = (given["expires_ms"] - time.time() * _MS_PER_S) / _MS_PER_S
     end = "ended" if given["has_ended"] or left_s <= 0 else f"expires in {format_duration(left_s)}"
     about = f" for {given['prefix']}…" if given["prefix"] else ""
     return f"{given['name']}: {', '.join(given['verbs'])}{about}, {end}"

@@ -12,7 +12,7 @@ import typer
 
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, Row
 from formation.client.keystore import Keystore, read_key_copy, read_passphrase
 from formation.core.errors import FormationError, UsageError
 
@@ -21,13 +21,13 @@ group = root_group("key")
 ACCOUNT = "account"
 _SUFFIX = ".key"
 
-KEY_COLUMNS = (
+KEY_COLUMNS: tuple[Column[Row], ...] = (
     Column("NAME", lambda key: str(key["name"])),
     Column("ACCOUNT", lambda key: str(key["account_id"]) or "unusable", whole=True),
     Column("FILE", lambda key: str(key["path"]), whole=True),
     Column("PROBLEM", lambda key: str(key["problem"]), whole=True),
 )
-KEY_FIELDS = (
+KEY_FIELDS: tuple[Column[Row], ...] = (
     Column("Name", lambda key: str(key["name"])),
     Column("Account", lambda key: str(key["account_id"])),
     Column("Public key", lambda key: str(key["public_key"])),

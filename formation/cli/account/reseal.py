@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from formation.api.accounts import GET_ACCOUNT
 from formation.cli.framework.context import Cli
 from formation.client.backup_keys import reseal
 from formation.client.backup_sets import list_sets
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
-from formation.client.node import Client, segment
+from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import Event
@@ -29,7 +30,7 @@ def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> 
     except NotFoundError:
         # A node of version 0.1.0 has no backups.
         return 0, []
-    account = client.get(f"/v1/accounts/{segment(signer.account_id)}")
+    account = client.fetch(GET_ACCOUNT, signer.account_id)
     recipients = [bytes.fromhex(key) for key in (account["key"], account["recovery_key"]) if key]
     opened_count, unopened = 0, []
     for backup_set in sets:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from formation.api.host import LIST_USAGE
 from formation.cli.account.commands import group
 from formation.cli.actions.lookup import find_account
 from formation.cli.actions.usage_columns import ACCOUNT_COLUMN, AMOUNT_COLUMNS, NODE_COLUMN
@@ -30,6 +31,6 @@ def show_usage(
 
     account_id = account and find_account(cli, account)
     node_id = node and pick_by_name_or_prefix(node, candidates=node_names(cli).items(), what="node")
-    rows = [row for row in cli.client.rows("/v1/usage", "usage") if account_id in ("", row["account"])]
+    rows = [row for row in cli.client.fetch(LIST_USAGE) if account_id in ("", row["account"])]
     rows = [row for row in rows if node_id in ("", row["node_id"])]
     cli.out.rows(rows, (ACCOUNT_COLUMN, NODE_COLUMN, *AMOUNT_COLUMNS), name="account", empty="Nothing is in use.")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import base64
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 
+from formation.api.accounts import GET_VALUE, LIST_CLAIMS, LIST_VALUES, ShownClaim, ShownValue
 from formation.cli.actions.lookup import find_account, own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.files.user_file import read_user_bytes
@@ -23,31 +24,30 @@ claim_group = root_group("claim")
 
 # The limit of `ValuePut`.
 VALUE_SIZE_MAX_BYTES = 32 * 1024
-_SEEN_COUNT_MAX = 64
 _MS_PER_S = 1000
 
 Key = Annotated[str, typer.Argument(metavar="KEY", help="1 to 128 printable characters.")]
 Of = Annotated[str | None, typer.Option("--account", metavar="ACCOUNT", help="Read another account, by id or handle.")]
 At = Annotated[Literal["observed", "certified", "final"], typer.Option("--level", help="Consistency level of the read.")]
 
-VALUE_COLUMNS = (
-    Column("KEY", lambda value: str(value["key"])),
+VALUE_COLUMNS: tuple[Column[ShownValue], ...] = (
+    Column("KEY", lambda value: value["key"]),
     Column("VALUE", lambda value: _text(value)),
     Column("COUNT", lambda value: str(value["count"]) if value["count"] else ""),
 )
-VALUE_FIELDS = (
-    Column("Key", lambda value: str(value["key"])),
+VALUE_FIELDS: tuple[Column[ShownValue], ...] = (
+    Column("Key", lambda value: value["key"]),
     Column("Value", lambda value: _text(value)),
     Column("Count", lambda value: str(value["count"])),
 )
-CLAIM_COLUMNS = (
-    Column("SPACE", lambda claim: str(claim["space"])),
-    Column("KEY", lambda claim: str(claim["key"])),
-    Column("HELD BY", lambda claim: str(claim["owner_name"]) or str(claim["owner"])),
+CLAIM_COLUMNS: tuple[Column[ShownClaim], ...] = (
+    Column("SPACE", lambda claim: claim["space"]),
+    Column("KEY", lambda claim: claim["key"]),
+    Column("HELD BY", lambda claim: claim["owner_name"] or claim["owner"]),
     Column("FENCE", lambda claim: ".".join(map(str, claim["fence"]))),
     Column("EXPIRES", lambda claim: _end(claim), released="ENDS"),
-    Column("OWNER", lambda claim: str(claim["owner"]), wide=True, whole=True),
-    Column("NOTE", lambda claim: str(claim["note"]), wide=True),
+    Column("OWNER", lambda claim: claim["owner"], wide=True, whole=True),
+    Column("NOTE", lambda claim: claim["note"], wide=True),
 )
 
 
@@ -113,7 +113,7 @@ def list_values(
 ) -> None:
     """List an account's values."""
     query = {"account": _account(cli, account), "prefix": prefix, "level": level}
-    rows = cli.client.rows("/v1/values", "values", query)
+    rows = cli.client.fetch(LIST_VALUES, query=query)
     cli.out.rows(rows, VALUE_COLUMNS, name="key", empty="No values. Write one: formation value put KEY VALUE")
 
 
@@ -132,16 +132,13 @@ def remove(cli: Cli, key: Key) -> None:
 
 def remove_value(cli: Cli, key: str) -> None:
     """Remove the writes to one of the account's values that the node has seen. Raises NotFoundError if there are none."""
-    from formation.core.event import ValueRemoved
+    from formation.client.intents import network_id_of, put_value
 
-    account_id = own_id(cli)
-    seen = tuple(bytes.fromhex(dot) for dot in _value(cli, account_id, key, "certified")["seen"])
-    if not seen:
+    if not _value(cli, own_id(cli), key, "certified")["seen"]:
         raise NotFoundError(
             f"{key!r} has no value to remove, only a count", hint="to reset a count of N: formation value count KEY -- -N"
         )
-    for first in range(0, len(seen), _SEEN_COUNT_MAX):
-        submit_event(cli, ValueRemoved(seen=seen[first : first + _SEEN_COUNT_MAX]), f"{account_id}/{key}")
+    put_value(cli.client, cli.signer(), network_id_of(cli.own_client), key, None)
 
 
 @command(
@@ -185,16 +182,16 @@ def list_claims(
     and fence.
     """
     query = {key: value for key, value in (("space", space), ("owner", owner)) if value}
-    cli.out.rows(cli.client.rows("/v1/claims", "claims", query), CLAIM_COLUMNS, name="id", empty="Nothing is claimed.")
+    claims = cli.client.fetch(LIST_CLAIMS, query=query)
+    cli.out.rows(claims, CLAIM_COLUMNS, name="id", empty="Nothing is claimed.")
 
 
 def _account(cli: Cli, account: str | None) -> str:
     return own_id(cli) if account is None else find_account(cli, account)
 
 
-def _value(cli: Cli, account_id: str, key: str, level: str) -> dict[str, Any]:
-    value: dict[str, Any] = cli.client.get("/v1/values", {"account": account_id, "key": key, "level": level})
-    return value
+def _value(cli: Cli, account_id: str, key: str, level: str) -> ShownValue:
+    return cli.client.fetch(GET_VALUE, query={"account": account_id, "key": key, "level": level})
 
 
 def _checked(key: str) -> str:
@@ -216,14 +213,14 @@ def _print_result(cli: Cli, key: str, text: str) -> None:
         cli.out.record(_value(cli, own_id(cli), key, "observed"), VALUE_FIELDS, name="key")
 
 
-def _text(value: Row) -> str:
+def _text(value: ShownValue) -> str:
     if value["value_base64"] is None:
         return ""
     if value["text"] is not None:
-        return str(value["text"])
+        return value["text"]
     return f"{len(base64.b64decode(value['value_base64']))} bytes"
 
 
-def _end(claim: Row) -> str:
+def _end(claim: ShownClaim) -> str:
     left_ms = claim["left_ms"]
-    return "never" if left_ms is None else f"in {format_duration(int(left_ms) / _MS_PER_S)}"
+    return "never" if left_ms is None else f"in {format_duration(left_ms / _MS_PER_S)}"

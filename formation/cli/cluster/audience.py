@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from formation.api.records import PortMappingJson
 
 if TYPE_CHECKING:
     from formation.core.model.join_token import JoinToken
@@ -28,7 +30,7 @@ class Audience:
     text: str
 
 
-def audience_of(token: JoinToken, evidence: Mapping[str, str], *, mapping: Mapping[str, Any] | None, port: int) -> Audience:
+def audience_of(token: JoinToken, evidence: Mapping[str, str], *, mapping: PortMappingJson | None, port: int) -> Audience:
     """Judge a token.
 
     Args:

@@ -5,14 +5,26 @@ from __future__ import annotations
 import base64
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.cells import (
+    FETCH_CELL_LINKS,
+    GET_CELL,
+    GET_ROOT,
+    LIST_CELLS,
+    READ_CELL,
+    SET_ROOT,
+    CellItem,
+    CellProof,
+    RootCell,
+    ShownCell,
+)
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row, to_json_line
+from formation.cli.framework.output import Column, to_json_line
 from formation.core.errors import EXIT_PENDING, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import check_label
 from formation.core.units import format_duration, parse_duration_s
@@ -38,31 +50,31 @@ RootFile = Annotated[
     Path | None, typer.Option("--root", metavar="FILE", help="The root cell's manifest, if this cluster has no root set.")
 ]
 
-CELL_COLUMNS = (
-    Column("CELL", lambda cell: str(cell["name"])),
-    Column("NETWORK", lambda cell: str(cell["network"])),
-    Column("ID", lambda cell: str(cell["network_id"])[:16]),
+CELL_COLUMNS: tuple[Column[ShownCell], ...] = (
+    Column("CELL", lambda cell: cell["name"]),
+    Column("NETWORK", lambda cell: cell["network"]),
+    Column("ID", lambda cell: cell["network_id"][:16]),
     Column("EPOCH", lambda cell: str(cell["epoch"])),
     Column("VOTERS", lambda cell: str(len(cell["voters"]))),
-    Column("OWNER", lambda cell: str(cell["owner"]), wide=True, whole=True),
+    Column("OWNER", lambda cell: cell["owner"], wide=True, whole=True),
     Column("SERVERS", lambda cell: " ".join(cell["servers"]), wide=True, whole=True),
 )
-CELL_FIELDS = (
-    Column("Cell", lambda cell: str(cell["name"])),
+CELL_FIELDS: tuple[Column[ShownCell], ...] = (
+    Column("Cell", lambda cell: cell["name"]),
     Column("Cluster", lambda cell: f"{cell['network']}\n{cell['network_id']}", released="Network"),
-    Column("Owner", lambda cell: str(cell["owner"])),
+    Column("Owner", lambda cell: cell["owner"]),
     Column("Committee", lambda cell: f"epoch {cell['epoch']}: {len(cell['voters'])} voters, quorum {cell['quorum_size']}"),
     Column("Voters", lambda cell: "\n".join(cell["voters"])),
     Column("Servers", lambda cell: "\n".join(cell["servers"])),
     Column("Verified", lambda cell: _known(cell), released="Known"),
 )
-READ_FIELDS = (
-    Column("Cell", lambda found: f"{found['cell']}, cluster {str(found['network_id'])[:16]}…"),
+READ_FIELDS: tuple[Column[CellItem], ...] = (
+    Column("Cell", lambda found: f"{found['cell']}, cluster {found['network_id'][:16]}…"),
     Column("Record", lambda found: f"{found['kind']} {found['id']}"),
     Column("Value", lambda found: _value(found)),
     Column("Proof", lambda found: _proof(found["proof"])),
 )
-ROOT_FIELDS = (
+ROOT_FIELDS: tuple[Column[RootCell], ...] = (
     Column("Root", lambda root: f"{root['network']}\n{root['network_id']}" if root["network_id"] else "not set"),
     Column("Committee", lambda root: f"epoch {root['epoch']}: {len(root['voters'])} voters" if root["network_id"] else ""),
     Column("Servers", lambda root: "\n".join(root["servers"])),
@@ -100,7 +112,7 @@ def add_cell(
     for links in _links(cli, found, server, name):
         event = CellRecorded(manifest=found.to_cbor(), servers=servers, links=links)
         submit_event(cli, event, f"cell/{name}")
-    _show_cell(cli, _cell(cli, name))
+    _show_cell(cli, name)
     cli.out.hint(f"\nRead from it: formation cell read {name} value ACCOUNT/KEY")
 
 
@@ -123,7 +135,7 @@ def remove_cell(cli: Cli, name: Name) -> None:
 @command(group, "list", examples=("formation cell list", "formation cell list -o wide"), aliases=("ls",))
 def list_cells(cli: Cli) -> None:
     """List this cluster's registered cells."""
-    rows = cli.client.rows("/v1/cells", "cells")
+    rows = cli.client.fetch(LIST_CELLS)
     cli.out.rows(rows, CELL_COLUMNS, name="name", empty="No cells are registered. Add one: formation cell add NAME MANIFEST")
 
 
@@ -133,7 +145,7 @@ def show_cell(cli: Cli, name: Name, max_age: MaxAge = None) -> None:
 
     Outside the root cell, the record is verified with a proof from the root.
     """
-    _show_cell(cli, _cell(cli, name, max_age))
+    _show_cell(cli, name, max_age)
 
 
 @command(
@@ -166,7 +178,7 @@ def read_cell(
 
     if name != _ROOT:
         check_label(name, what="cell name")
-    request: dict[str, Any] = {"cell": name, "kind": kind, "id": id_}
+    request: dict[str, object] = {"cell": name, "kind": kind, "id": id_}
     if max_age is not None:
         request["max_age_ms"] = _age_ms(max_age)
     if root is not None:
@@ -174,7 +186,7 @@ def read_cell(
         request["root_base64"] = base64.b64encode(root_manifest.to_cbor()).decode()
         if servers := _hinted_servers(root_manifest):
             request["root_servers"] = servers
-    found = cli.client.post_json("/v1/cells/read", request)
+    found = cli.client.post(READ_CELL, body=request)
     if not found["is_there"] and cli.out.is_for_people:
         proof = found["proof"]
         raise NotFoundError(
@@ -206,14 +218,14 @@ def root_cell(
     from formation.core.manifest import read_manifest
 
     if manifest is None:
-        cli.out.record(cli.client.get("/v1/root"), ROOT_FIELDS, name="network_id")
+        cli.out.record(cli.client.fetch(GET_ROOT), ROOT_FIELDS, name="network_id")
         return 0
     found = read_manifest(manifest)
     server = server or _hinted_servers(found)
-    body: dict[str, Any] = {"manifest_base64": base64.b64encode(found.to_cbor()).decode(), "servers": server}
+    body = {"manifest_base64": base64.b64encode(found.to_cbor()).decode(), "servers": server}
     for links in _links(cli, found, server, _ROOT):
         encoded = [base64.b64encode(link).decode() for link in links]
-        shown = cli.client.post_json("/v1/root", body | {"links_base64": encoded})
+        shown = cli.client.post(SET_ROOT, body=body | {"links_base64": encoded})
         if shown["agreed_count"]:
             # The next group of links builds on this one, so it must wait until a quorum has approved.
             break
@@ -244,13 +256,9 @@ def _hinted_servers(manifest: Manifest) -> list[str]:
 
 def _links(cli: Cli, manifest: Manifest, servers: list[str], name: str) -> list[tuple[bytes, ...]]:
     """Fetch the proof chain to a cluster's newest committee, one group per operation; one empty group if it is unreachable."""
-    request = {
-        "manifest_base64": base64.b64encode(manifest.to_cbor()).decode(),
-        "servers": servers,
-        "name": name,
-    }
+    request = {"manifest_base64": base64.b64encode(manifest.to_cbor()).decode(), "servers": servers, "name": name}
     try:
-        groups = cli.client.post_json("/v1/cells/links", request)["groups"]
+        groups = cli.client.post(FETCH_CELL_LINKS, body=request)["groups"]
     except UnavailableError as exc:
         cli.out.remark(
             f"Cannot fetch the cell's current committee, so the founding or last recorded one is used: {exc.message}"
@@ -259,17 +267,10 @@ def _links(cli: Cli, manifest: Manifest, servers: list[str], name: str) -> list[
     return [tuple(base64.b64decode(link) for link in group) for group in groups] or [()]
 
 
-def _cell(cli: Cli, name: str, max_age: str | None = None) -> dict[str, Any]:
-    from formation.client.node import segment
-
+def _show_cell(cli: Cli, name: str, max_age: str | None = None) -> None:
     check_label(name, what="cell name")
     query = {} if max_age is None else {"max_age_ms": str(_age_ms(max_age))}
-    shown: dict[str, Any] = cli.client.get(f"/v1/cells/{segment(name)}", query)
-    return shown
-
-
-def _show_cell(cli: Cli, cell: Row) -> None:
-    cli.out.record(cell, CELL_FIELDS, name="name")
+    cli.out.record(cli.client.fetch(GET_CELL, name, query=query), CELL_FIELDS, name="name")
 
 
 def _seat(text: str) -> Seat:
@@ -287,12 +288,12 @@ def _age_ms(text: str) -> int:
     return 0 if text == "0" else int(parse_duration_s(text, what="--max-age") * _MS_PER_S)
 
 
-def _since(proof: Row) -> str:
-    return format_duration(int(proof["age_ms"]) / _MS_PER_S)
+def _since(proof: CellProof) -> str:
+    return format_duration(proof["age_ms"] / _MS_PER_S)
 
 
-def _proof(proof: Row) -> str:
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(int(proof["time_ms"]) / _MS_PER_S))
+def _proof(proof: CellProof) -> str:
+    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(proof["time_ms"] / _MS_PER_S))
     return (
         f"height {proof['height']}, {at} ({_since(proof)} ago)\n"
         f"signed by {len(proof['signers'])} voters of epoch {proof['epoch']}, {proof['quorum_size']} needed\n"
@@ -300,11 +301,11 @@ def _proof(proof: Row) -> str:
     )
 
 
-def _known(cell: Row) -> str:
+def _known(cell: ShownCell) -> str:
     return "final in this cluster" if cell["proof"] is None else f"by a proof from the root cell\n{_proof(cell['proof'])}"
 
 
-def _value(found: Row) -> str:
+def _value(found: CellItem) -> str:
     value = found["value"]
     if value is None:
         return "none (proven absent)"
@@ -313,5 +314,5 @@ def _value(found: Row) -> str:
     return to_json_line(value)
 
 
-def _agreed(root: Row) -> str:
+def _agreed(root: RootCell) -> str:
     return f"{', '.join(root['agreed'])}: {root['agreed_count']} of {root['needed_count']}" if root["agreed_count"] else ""

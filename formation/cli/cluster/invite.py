@@ -7,16 +7,26 @@ import contextlib
 import re
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.cluster import (
+    GET_VOTERS,
+    LIST_INVITATIONS,
+    STORE_OWNER_KEY,
+    WRITE_INVITATION,
+    InvitationResult,
+    ReachableMember,
+    ShownInvitation,
+)
+from formation.api.node import GET_STATUS
 from formation.cli.actions.ownership import claim_node
 from formation.cli.cluster.audience import audience_of
 from formation.cli.cluster.network import group
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
@@ -26,17 +36,16 @@ if TYPE_CHECKING:
 
 _MS_PER_S = 1000
 _S_PER_DAY = 24 * 3600
-_PATH = "/v1/invitations"
 
-COLUMNS = (
-    Column("ID", lambda row: str(row["id"]), whole=True),
-    Column("STATUS", lambda row: str(row["status"])),
+COLUMNS: tuple[Column[ShownInvitation], ...] = (
+    Column("ID", lambda row: row["id"], whole=True),
+    Column("STATUS", lambda row: row["status"]),
     Column("ROLE", lambda row: "voter" if row["is_voter"] else "member"),
     Column("EXPIRES", lambda row: _expiry(row)),
-    Column("ISSUER", lambda row: str(row["issuer_name"])),
-    Column("USED BY", lambda row: str(row["node_name"])),
-    Column("ACCOUNT", lambda row: str(row["account"]), wide=True, whole=True),
-    Column("DIALLED AT", lambda row: str(row.get("dial", "")), wide=True, whole=True),
+    Column("ISSUER", lambda row: row["issuer_name"]),
+    Column("USED BY", lambda row: row["node_name"]),
+    Column("ACCOUNT", lambda row: row["account"], wide=True, whole=True),
+    Column("DIALLED AT", lambda row: row.get("dial", ""), wide=True, whole=True),
 )
 
 
@@ -115,13 +124,13 @@ def invite(
         with contextlib.suppress(DeniedError):
             claim_node(cli)
     audience = audience_of(token, issued.get("evidence", {}), mapping=issued.get("port_mapping"), port=port)
-    shown = {"token": format_token(token), "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter}
-    shown["audience"] = audience.name
+    text = format_token(token)
     if not cli.out.is_for_people:
-        cli.out.record(shown, (Column("TOKEN", lambda row: str(row["token"]), whole=True),), name="token")
+        shown = {"token": text, "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter, "audience": audience.name}
+        cli.out.record(shown, (Column("TOKEN", lambda _: text, whole=True),), name="token")
         cli.out.remark(audience.text)
         return
-    cli.out.line(str(shown["token"]))
+    cli.out.line(text)
     cli.out.hint(
         f"\nOn the new machine, run: formation join TOKEN\nThe token is secret, works once, and expires in {expires}. "
         f"To revoke it: formation cluster revoke {issued['id']}"
@@ -146,7 +155,7 @@ def _with_account_key(cli: Cli, token: JoinToken) -> JoinToken:
     sealed = seal_owner_key(OwnerKey(text=store.text(), is_saved=store.is_saved()), invitation)
     body = {"key": _base64(invitation.public_key), "account_key": _base64(store.public_key()), "sealed": _base64(sealed)}
     try:
-        cli.client.post_json(f"{_PATH}/owner-key", body)
+        cli.client.post(STORE_OWNER_KEY, body=body)
     except NotFoundError as error:
         raise ConflictError("--same-owner needs version 0.3.0 on this node", hint="upgrade it, and restart it") from error
     return OwnerToken(**asdict(token), account_key=store.public_key())
@@ -158,7 +167,7 @@ def list_invitations(cli: Cli) -> None:
 
     An invitation stays listed for at least a day after it expires. Tokens are not stored, and cannot be shown again.
     """
-    rows = cli.client.rows(_PATH, "invitations")
+    rows = cli.client.fetch(LIST_INVITATIONS)
     cli.out.rows(rows, COLUMNS, name="id", empty="No invitations. Create one with: formation cluster invite")
 
 
@@ -177,15 +186,15 @@ def revoke(
     key = bytes.fromhex(row["key"])
     statement = revoke_statement(network_id_of(cli.client), invitation=key)
     _post(cli, {"key": _base64(key), "is_revocation": True}, _signer(cli), lambda _: statement)
-    cli.out.rows([{**row, "status": "revoked"}], COLUMNS, name="id")
+    cli.out.rows([row | {"status": "revoked"}], COLUMNS, name="id")
 
 
-def _find(cli: Cli, wanted: str) -> Row:
+def _find(cli: Cli, wanted: str) -> ShownInvitation:
     from formation.core.crypto.keys import KeyPair
     from formation.core.model.join_token import parse_token
 
     prefix = KeyPair(parse_token(wanted).seed).public_key.hex() if "fmjoin" in wanted else wanted
-    found = [row for row in cli.client.rows(_PATH, "invitations") if prefix and str(row["key"]).startswith(prefix)]
+    found = [row for row in cli.client.fetch(LIST_INVITATIONS) if prefix and row["key"].startswith(prefix)]
     if not found:
         raise NotFoundError(f"no invitation matches {prefix[:12]!r}", hint="formation cluster invitations lists them")
     if len(found) > 1:
@@ -193,13 +202,15 @@ def _find(cli: Cli, wanted: str) -> Row:
     return found[0]
 
 
-def _post(cli: Cli, body: dict[str, Any], signer: Signer | None, statement_for: Callable[[str], bytes]) -> tuple[str, Any]:
+def _post(
+    cli: Cli, body: dict[str, object], signer: Signer | None, statement_for: Callable[[str], bytes]
+) -> tuple[str, InvitationResult]:
     """Send a request to this node if it votes, or else to each online voter. Return this node's id and the response."""
-    node_id, seats = cli.client.get("/v1/status")["node"]["id"], cli.client.get("/v1/voters")["seats"]
+    node_id, seats = cli.client.fetch(GET_STATUS)["node"]["id"], cli.client.fetch(GET_VOTERS)["seats"]
 
-    def post(voter: str) -> Any:
+    def post(voter: str) -> InvitationResult:
         signed = {"account": signer.account_id, "signature": _base64(signer.key.sign(statement_for(voter)))} if signer else {}
-        return cli.client.post_json(_PATH, body | signed | {"voter": voter})
+        return cli.client.post(WRITE_INVITATION, body=body | signed | {"voter": voter})
 
     if any(seat["node_id"] == node_id for seat in seats):
         return node_id, post(node_id)
@@ -247,7 +258,7 @@ def _dial_address(text: str) -> str:
     return address
 
 
-def _members(rows: list[Row], node_id: str, extra: list[str]) -> tuple[Member, ...]:
+def _members(rows: list[ReachableMember], node_id: str, extra: list[str]) -> tuple[Member, ...]:
     from formation.core.ids import public_key_of_node
     from formation.core.model.join_token import ADDRESS_COUNT_MAX, MEMBER_COUNT_MAX, Member
 
@@ -268,6 +279,6 @@ def _base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def _expiry(row: Row) -> str:
+def _expiry(row: ShownInvitation) -> str:
     left_s = row["expires_ms"] / _MS_PER_S - time.time()
     return f"in {format_duration(left_s)}" if row["status"] == "open" and left_s > 0 else ""

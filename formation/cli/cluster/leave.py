@@ -17,6 +17,7 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.api.cluster import LEAVE_CLUSTER, PLAN_VOTERS, LeavingNode
 from formation.cli.actions.setup import NODE_KEY_NAME, Setup
 from formation.cli.cluster.network import group
 from formation.cli.cluster.voter import change_voters, show_proposal
@@ -135,10 +136,10 @@ def _remote_accounts(cli: Cli) -> str:
     return ", ".join(key for key in ("node.admins", "node.operators", "node.users") if had.get(key))
 
 
-def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None:
+def _describe(cli: Cli, data_dir: Path, *, force: bool) -> LeavingNode | None:
     """Ask the node whether it can leave, and for its paths. For a stopped node, use the settings; None if there is none."""
     try:
-        node: dict[str, Any] = cli.client.post_json("/v1/leave", {"dry_run": True, "force": force})
+        return cli.client.post(LEAVE_CLUSTER, body={"dry_run": True, "force": force})
     except UnavailableError as exc:
         manifest = cli.path("node.manifest")
         is_resumed = (data_dir / DEPARTURE_FILE_NAME).exists()
@@ -151,7 +152,6 @@ def _describe(cli: Cli, data_dir: Path, *, force: bool) -> dict[str, Any] | None
             raise UnavailableError(exc.message, hint=hint) from exc
         key = cli.setting("node.network_key") and str(cli.path("node.network_key").absolute())
         return {"data_dir": str(data_dir), "manifest": str(manifest.absolute()), "network_key": key}
-    return node
 
 
 def _check_writable(*directories: Path) -> None:
@@ -160,7 +160,7 @@ def _check_writable(*directories: Path) -> None:
             raise DeniedError(f"cannot write to {directory}", hint="run the command as the node's user, or with sudo")
 
 
-def _confirm(cli: Cli, node: dict[str, Any], *, force: bool) -> bool:
+def _confirm(cli: Cli, node: LeavingNode, *, force: bool) -> bool:
     cluster = f"cluster {node['cluster']}" if "cluster" in node else "its cluster"
     question = (
         f"Shut down this node's VMs and leave {cluster}, which will count the node as failed?"
@@ -170,12 +170,12 @@ def _confirm(cli: Cli, node: dict[str, Any], *, force: bool) -> bool:
     return is_confirmed(cli, question, refusal=UsageError("leaving needs a confirmation", hint="add --yes"))
 
 
-def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
+def _leave(cli: Cli, node: LeavingNode, *, timeout_s: float) -> bool:
     """Do the steps in the cluster. Return False while other voters must approve."""
     removal = {"action": "propose", "add": [], "remove": [node["node_id"]], "force": False}
     if node["is_voter"]:
         # Fail before the drain if the remaining voters could not carry on.
-        cli.client.post_json("/v1/voters", removal | {"dry_run": True})
+        cli.client.post(PLAN_VOTERS, body=removal | {"dry_run": True})
     if node["may_write"]:
         deadline_s = time.monotonic() + timeout_s
         _, staying = drain(cli, timeout_s=timeout_s)
@@ -188,7 +188,7 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
         _hand_over_backups(cli, deadline_s=deadline_s)
     if node["is_voter"]:
         # The drain may have left retained disks.
-        cli.client.post_json("/v1/leave", {"dry_run": True})
+        cli.client.post(LEAVE_CLUSTER, body={"dry_run": True})
         voters, is_done = change_voters(cli, removal)
         if not is_done:
             for proposal in voters["proposals"]:
@@ -200,14 +200,14 @@ def _leave(cli: Cli, node: dict[str, Any], *, timeout_s: float) -> bool:
         if len(voters["seats"]) == 2:
             cli.out.warn("the two remaining voters survive no loss: writes need both")
     # The next committee orders this write, which proves that it no longer depends on this node.
-    cli.client.post_json("/v1/leave", {})
+    cli.client.post(LEAVE_CLUSTER, body={})
     return True
 
 
 def _hand_over_backups(cli: Cli, *, deadline_s: float) -> None:
     """Refuse to interrupt a handover. Backups that no node takes must not keep an operator from leaving."""
     sole = hand_over_backups(cli, deadline_s=deadline_s)
-    if names := sorted(str(one["name"]) for one in sole if one["handover"] == "running"):
+    if names := sorted(one["name"] for one in sole if one["handover"] == "running"):
         raise ConflictError(
             f"the backups of {format_names(names, count_max=_NAMED_COUNT_MAX)} have not reached another node yet",
             hint="run the command again, with a longer --timeout; --force leaves now, without telling the cluster",
@@ -215,7 +215,7 @@ def _hand_over_backups(cli: Cli, *, deadline_s: float) -> None:
     warn_of_sole_backups(cli, sole)
 
 
-def _begin_departure(data_dir: Path, node: dict[str, Any]) -> Departure:
+def _begin_departure(data_dir: Path, node: LeavingNode) -> Departure:
     from formation.core.files.atomic_write import replace_durably
 
     path = data_dir / DEPARTURE_FILE_NAME

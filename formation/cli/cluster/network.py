@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.api.cluster import GET_VOTERS
+from formation.api.node import GET_STATUS
 from formation.cli.actions.setup import NODE_KEY_NAME
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, Row
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.quorum import byzantine_count_max, offline_count_max
 
@@ -28,7 +30,7 @@ DataDir = Annotated[
     Path | None, typer.Option("--data-dir", metavar="DIR", help="The node's data directory, which contains its key.")
 ]
 
-NETWORK_FIELDS = (
+NETWORK_FIELDS: tuple[Column[Row], ...] = (
     Column("Cluster", lambda network: f"{network['name']}\n{network['network_id']}", released="Network"),
     Column("Voters", lambda network: _voters(network)),
     Column("Signed", lambda network: _signed(network)),
@@ -136,7 +138,7 @@ def show_network(
 
 def _fetch_cluster(cli: Cli) -> dict[str, Any]:
     """Fetch the cluster's name, id and current voters from the node."""
-    network, voters = cli.client.get("/v1/status")["network"], cli.client.get("/v1/voters")
+    network, voters = cli.client.fetch(GET_STATUS)["network"], cli.client.fetch(GET_VOTERS)
     now = {"epoch": voters["epoch"], "voters": [seat["name"] for seat in voters["seats"]]}
     return {"name": network["name"], "network_id": network["id"], "now": now}
 
@@ -145,7 +147,7 @@ def _current_voters(cli: Cli, founding: Founding) -> dict[str, Any] | None:
     """Fetch the current epoch and voters; None if the node is unreachable or belongs to another cluster."""
     try:
         fetched = _fetch_cluster(cli)
-    except (FormationError, KeyError, TypeError):
+    except FormationError:
         return None
     return dict(fetched["now"]) if fetched["network_id"] == founding.network_id.hex() else None
 
@@ -202,13 +204,13 @@ def _umask() -> int:
     return mask
 
 
-def _voters(network: Any) -> str:
+def _voters(network: Row) -> str:
     count = len(network["voters"])
     seats = (f"{voter['name']}: {voter['node_id']} {', '.join(voter['addresses'])}" for voter in network["voters"])
     return "\n".join([f"{count}, tolerates {offline_count_max(count)} down, {byzantine_count_max(count)} malicious", *seats])
 
 
-def _signed(network: Any) -> str:
+def _signed(network: Row) -> str:
     if network["is_complete"]:
         return "by all founders"
     return "\n".join(f"{voter['name']}: {_CONDITIONS[voter['signature']]}" for voter in network["voters"])
@@ -217,6 +219,6 @@ def _signed(network: Any) -> str:
 _CONDITIONS = {"valid": "valid", "missing": "MISSING", "invalid": "INVALID: the file was changed after this signature"}
 
 
-def _now(network: Any) -> str:
+def _now(network: Row) -> str:
     now = network["now"]
     return "" if now is None else f"epoch {now['epoch']}: {', '.join(now['voters'])}"

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from formation.api.state import GET_OP, ShownOp
 from formation.cli.events import clock_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
@@ -21,21 +22,21 @@ Ref = Annotated[
     typer.Argument(metavar="ID", help="LANE-SEQ-INDEX (`op` in formation events -o json), or a trace id prefix."),
 ]
 
-OP_FIELDS = (
-    Column("Operation", lambda op: str(op["op"])),
+OP_FIELDS: tuple[Column[ShownOp], ...] = (
+    Column("Operation", lambda op: op["op"]),
     Column("Event", lambda op: f"{op['verb']} {op['object_id']}", released="Says"),
     Column("", lambda op: "\n".join(f"  {key}: {value}" for key, value in op["fields"].items())),
     Column("Written by", lambda op: _writer(op)),
-    Column("At", lambda op: clock_text(int(op["at_ms"]))),
+    Column("At", lambda op: clock_text(op["at_ms"])),
     Column("Level", lambda op: _level(op)),
     Column("Acked by", lambda op: _acked(op)),
     Column("Position", lambda op: _position(op)),
     Column("Effect", lambda op: _effect(op), style=lambda op: "red" if op["void"] else ""),
     Column("Received", lambda op: f"by gossipsub, on the topic {topic}" if (topic := op.get("gossip_topic")) else ""),
 )
-EVIDENCE_FIELDS = (
+EVIDENCE_FIELDS: tuple[Column[Row], ...] = (
     Column("Cluster", lambda op: f"{op['network']}\n{op['network_id']}", released="Network"),
-    Column("Operation", lambda op: str(op["op"])),
+    Column("Operation", lambda op: op["op"]),
     Column("Event", lambda op: f"{op['verb']} {op['object_id']}", released="Says"),
     Column("", lambda op: "\n".join(f"  {key}: {value}" for key, value in op["fields"].items())),
     Column("Written by", lambda op: str(op["node_id"]) + (f"\nfor {op['account']}" if op["account"] else "")),
@@ -59,7 +60,7 @@ def show_op(cli: Cli, ref: Ref) -> None:
 
     Shows its writer, level, acknowledgements, position in the final order, and the reason if it is void.
     """
-    cli.out.record(cli.client.get(f"/v1/ops/{_segment(ref)}"), OP_FIELDS, name="op")
+    cli.out.record(cli.client.fetch(GET_OP, ref), OP_FIELDS, name="op")
 
 
 @command(group, "bundle", examples=("formation op bundle 0011aabb22ccdd33 --out op.cborseq",))
@@ -73,12 +74,13 @@ def save_bundle(
     Anyone can verify the operation's level from the file, without a node.
     """
     from formation.cli.actions.download import download
+    from formation.client.node import segment
 
     if out.exists():
         raise HostError(f"{out} already exists", hint="choose another name")
-    size_bytes = download(cli, f"/v1/ops/{_segment(ref)}/bundle", out)
+    size_bytes = download(cli, f"/v1/ops/{segment(ref)}/bundle", out)
     shown = {"path": str(out), "size_bytes": size_bytes}
-    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {row['size_bytes']} bytes"),), name="path")
+    cli.out.record(shown, (Column("Wrote", lambda _: f"{out}, {size_bytes} bytes"),), name="path")
     cli.out.hint(f"Verify it on any machine: formation op verify {out}")
 
 
@@ -103,13 +105,7 @@ def verify_bundle(
         cli.out.hint("To confirm that this is your cluster, compare the id or give --manifest.")
 
 
-def _segment(ref: str) -> str:
-    from formation.client.node import segment
-
-    return segment(ref)
-
-
-def _writer(op: Row) -> str:
+def _writer(op: ShownOp) -> str:
     text = f"{op['node']} ({op['node_id']})"
     if not op["account"]:
         return text
@@ -117,30 +113,30 @@ def _writer(op: Row) -> str:
     return f"{text}\nfor {op['account']}, {how}" + (f", trace {op['trace_id']}" if op["trace_id"] else "")
 
 
-def _level(op: Row) -> str:
+def _level(op: ShownOp) -> str:
     meaning = {
         "observed": "its block is valid, but no quorum has acknowledged it yet",
         "certified": "a quorum has stored it, so it cannot be replaced; not final yet",
         "final": "its position in the total order is fixed",
     }
-    return f"{op['level']}: {meaning.get(str(op['level']), '')}"
+    return f"{op['level']}: {meaning.get(op['level'], '')}"
 
 
-def _acked(op: Row) -> str:
+def _acked(op: ShownOp) -> str:
     signers = op["signers"]
     if signers:
         return f"{', '.join(signers)} ({len(signers)}; a certificate needs {op['quorum_size']})"
     return "this node no longer stores its acks" if op["level"] == "final" else "no voter yet"
 
 
-def _position(op: Row) -> str:
+def _position(op: ShownOp) -> str:
     if op["height"]:
         text = f"height {op['height']}, operation {op['final_index']}"
         return text + (f"\nfinalised by {', '.join(op['final_signers'])}" if op["final_signers"] else "")
     return "before the checkpoint: no longer known" if op["level"] == "final" else "not final yet"
 
 
-def _effect(op: Row) -> str:
+def _effect(op: ShownOp) -> str:
     if op["void"]:
         return f"none, it is void: {op['void']}"
     if op["level"] == "final":

@@ -6,27 +6,28 @@ from typing import Annotated
 
 import typer
 
+from formation.api.cluster import BAN_PEER, GET_PEER, LIST_PEERS, UNBAN_PEER, ShownPeer
 from formation.cli.actions.ping import Count, ping_repeatedly
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
-from formation.core.units import format_duration
+from formation.cli.framework.output import Column
+from formation.core.units import format_count, format_duration
 
 group = root_group("peer")
 
 Peer = Annotated[str, typer.Argument(metavar="PEER", help="Peer name, id or id prefix, or the full id of any node.")]
 
-LIST_COLUMNS = (
-    Column("PEER", lambda peer: str(peer["name"])),
-    Column("NODE", lambda peer: str(peer["node_id"]), whole=True),
+LIST_COLUMNS: tuple[Column[ShownPeer], ...] = (
+    Column("PEER", lambda peer: peer["name"]),
+    Column("NODE", lambda peer: peer["node_id"], whole=True),
     Column("VOTES", lambda peer: "yes" if peer["is_voter"] else "no"),
     Column("STATE", lambda peer: _condition(peer), style=lambda peer: _style(peer), released="IS"),
-    Column("SINCE", lambda peer: _duration(peer.get("since_s"))),
+    Column("SINCE", lambda peer: _duration(peer["since_s"])),
     Column("SCORE", lambda peer: f"{peer['score']:.0f}"),
-    Column("LAST OFFENCE", lambda peer: str(peer["last_offence"]) or "-"),
+    Column("LAST OFFENCE", lambda peer: peer["last_offence"] or "-"),
     Column("ADDRESSES", lambda peer: ", ".join(peer["addresses"]), wide=True, whole=True),
 )
-SHOW_FIELDS = (
+SHOW_FIELDS: tuple[Column[ShownPeer], ...] = (
     Column("Peer", lambda peer: f"{peer['name']}{', voter' if peer['is_voter'] else ''}\n{peer['node_id']}"),
     Column("State", lambda peer: _connection(peer), style=lambda peer: _style(peer), released="Is"),
     Column("Addresses", lambda peer: "\n".join(peer["addresses"]) or "none known"),
@@ -54,18 +55,18 @@ def list_peers(
     ] = "",
 ) -> None:
     """List known, connected and penalised peers."""
-    peers = cli.client.rows("/v1/peers", "peers", {"role": role} if role else None)
+    peers = cli.client.fetch(LIST_PEERS, query={"role": role} if role else None)
     empty = f"No peer declares the role {role}." if role else "No peers."
     cli.out.rows(peers, LIST_COLUMNS, name="node_id", empty=empty)
     if cli.out.is_for_people and peers:
-        connected_count = sum(bool(peer["connected"]) for peer in peers)
+        connected_count = sum(peer["connected"] for peer in peers)
         cli.out.hint(f"{connected_count} of {len(peers)} connected.")
 
 
 @command(group, "show", examples=("formation peer show node2", "formation peer show 12D3KooW… -o json"), forwarded=True)
 def show_peer(cli: Cli, peer: Peer) -> None:
     """Show a peer's addresses and score."""
-    cli.out.record(cli.client.get(f"/v1/peers/{_segment(peer)}"), SHOW_FIELDS, name="node_id")
+    cli.out.record(cli.client.fetch(GET_PEER, peer), SHOW_FIELDS, name="node_id")
 
 
 @command(group, "ban", examples=("formation peer ban 12D3KooW…",))
@@ -74,7 +75,7 @@ def ban_peer(cli: Cli, peer: Peer) -> None:
 
     The ban applies only on this node, and lasts across restarts until you lift it.
     """
-    banned = cli.client.post_json(f"/v1/peers/{_segment(peer)}/ban", {})
+    banned = cli.client.post(BAN_PEER, peer, body={})
     if not cli.out.is_for_people:
         cli.out.record(banned, (), name="node_id")
         return
@@ -87,7 +88,7 @@ def ban_peer(cli: Cli, peer: Peer) -> None:
 @command(group, "unban", examples=("formation peer unban 12D3KooW…",))
 def unban_peer(cli: Cli, peer: Peer) -> None:
     """Unban a peer, resetting its score."""
-    freed = cli.client.post_json(f"/v1/peers/{_segment(peer)}/unban", {})
+    freed = cli.client.post(UNBAN_PEER, peer, body={})
     if not cli.out.is_for_people:
         cli.out.record(freed, (), name="node_id")
         return
@@ -105,48 +106,40 @@ def ping_peer(cli: Cli, peer: Peer, count: Count = 3) -> None:
         cli.out.record(shown, (), name="node_id")
 
 
-def _segment(peer: str) -> str:
-    # Imported late, so that `--help` does not load the HTTP client.
-    from formation.client.node import segment
-
-    return segment(peer)
-
-
-def _condition(peer: Row) -> str:
+def _condition(peer: ShownPeer) -> str:
     if peer["connected"]:
         return "linked" if peer["linked"] else "connected"
     return {"": "AWAY", "ban": "BANNED", "score": "BANNED"}.get(peer["refused_by"], "REFUSED")
 
 
-def _style(peer: Row) -> str:
+def _style(peer: ShownPeer) -> str:
     return "" if peer["connected"] else "red"
 
 
-def _connection(peer: Row) -> str:
-    since = _duration(peer.get("since_s"))
+def _connection(peer: ShownPeer) -> str:
+    since = _duration(peer["since_s"])
     return _condition(peer) + (f" for {since}" if since != "-" else "")
 
 
-def _score(peer: Row) -> str:
+def _score(peer: ShownPeer) -> str:
     count = peer["offence_count"]
     if not count:
         return "0, no offences"
-    times = "1 offence" if count == 1 else f"{count} offences"
-    return f"{peer['score']:.1f}, {times}, the last: {peer['last_offence']}"
+    return f"{peer['score']:.1f}, {format_count(count, 'offence')}, the last: {peer['last_offence']}"
 
 
-def _allowed_text(peer: Row) -> str:
+def _allowed_text(peer: ShownPeer) -> str:
     match peer["refused_by"]:
         case "":
             return "yes"
         case "ban":
             return f"no, banned manually; formation peer unban {peer['node_id']}"
         case "score":
-            left = _duration(peer.get("banned_for_s"))
+            left = _duration(peer["banned_for_s"])
             return f"no, banned for another {left} because of its score; formation peer unban {peer['node_id']}"
         case setting:
             return f"no, blocked by the setting node.{setting}"
 
 
-def _duration(seconds: object) -> str:
-    return format_duration(float(seconds)) if isinstance(seconds, int | float) else "-"
+def _duration(seconds: float | None) -> str:
+    return "-" if seconds is None else format_duration(seconds)

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.cluster import RECOVER_CLUSTER, AffectedVm, NamedNode, RecoveryPlan
+from formation.api.node import GET_STATUS
 from formation.cli.cluster.network import group
 from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import DeniedError, UnavailableError, UsageError
 from formation.core.units import format_count, format_duration, parse_duration_s
 
-_PATH = "/v1/cluster/recover"
-# The node dials every member, and may fetch a whole state from each.
-_REQUEST_TIMEOUT_S = 900.0
 _POLL_S = 0.2
 _CHANGES = {
     "deleted": "deleted by its owner; its disks will be deleted",
@@ -55,14 +54,14 @@ def recover_cluster(
     """
     timeout_s, request = parse_duration_s(timeout, what="--timeout"), {"exclude": exclude or [], "follow": follow}
     cli.out.hint("Looking for the other nodes…")
-    plan = cli.client.post_json(_PATH, request, timeout_s=_REQUEST_TIMEOUT_S)
+    plan = cli.client.post(RECOVER_CLUSTER, body=request)
     if cli.out.is_for_people or not (yes or plan["is_done"]):
         cli.out.record(plan, PLAN_FIELDS, name="network_id")
     if not plan["is_done"]:
         refusal = UsageError("the recovery was not confirmed; nothing was changed", hint="confirm it: --yes")
         if not yes and not is_confirmed(cli, _question(plan), refusal=refusal):
             return 1
-        plan = cli.client.post_json(_PATH, request | {"confirm": plan["plan"]}, timeout_s=_REQUEST_TIMEOUT_S)
+        plan = cli.client.post(RECOVER_CLUSTER, body=request | {"confirm": plan["plan"]})
         _wait_for_restart(cli, plan, timeout_s)
     if not cli.out.is_for_people and (yes or plan["action"] == "none"):
         cli.out.record(plan, PLAN_FIELDS, name="network_id")
@@ -70,20 +69,19 @@ def recover_cluster(
     return 0
 
 
-def _question(plan: Row) -> str:
+def _question(plan: RecoveryPlan) -> str:
     if plan["action"] == "found":
         return "\nContinue only if the lost voters cannot be brought back. Found a successor cluster?"
     return f"\nFollowing means trusting {_names(plan['voters'])} with the cluster's state. Follow this successor?"
 
 
-def _wait_for_restart(cli: Cli, plan: Row, timeout_s: float) -> None:
+def _wait_for_restart(cli: Cli, plan: RecoveryPlan, timeout_s: float) -> None:
     """Wait until the node runs in the successor."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         # A new socket is closed to the operators' group for a moment.
         with suppress(UnavailableError, DeniedError):
-            status = cli.client.get("/v1/status")
-            if status["network"]["id"] == plan["network_id"]:
+            if cli.client.fetch(GET_STATUS)["network"]["id"] == plan["network_id"]:
                 return
         time.sleep(_POLL_S)
     raise UnavailableError(
@@ -92,7 +90,7 @@ def _wait_for_restart(cli: Cli, plan: Row, timeout_s: float) -> None:
     )
 
 
-def _print_next_steps(cli: Cli, plan: Row) -> None:
+def _print_next_steps(cli: Cli, plan: RecoveryPlan) -> None:
     if plan["action"] != "none":
         cli.out.hint(f"\nThis node now runs in cluster {plan['network_id'][:16]}…, whose manifest is {plan['manifest']}")
         cli.out.hint(f"The old state is kept in {plan['old_state']}")
@@ -109,18 +107,18 @@ def _print_next_steps(cli: Cli, plan: Row) -> None:
         cli.out.hint("This node is the only voter. Add more: formation voter add NAME, or formation cluster invite --voter")
 
 
-def _names(nodes: Any) -> str:
+def _names(nodes: list[NamedNode]) -> str:
     return ", ".join(node["name"] for node in nodes)
 
 
-def _action(plan: Row) -> str:
+def _action(plan: RecoveryPlan) -> str:
     if plan["action"] == "found":
         return f"found a successor of cluster {plan['name']}"
     verb = "follow the" if plan["action"] == "follow" else "none: this node is already in the"
     return f"{verb} successor of cluster {plan['name']}\n{plan['network_id']}"
 
 
-def _state(plan: Row) -> str:
+def _state(plan: RecoveryPlan) -> str:
     text = f"from height {plan['last_height']}"
     if plan["pending_count"]:
         text += f", and {format_count(plan['pending_count'], 'pending operation')}"
@@ -129,19 +127,19 @@ def _state(plan: Row) -> str:
     return text
 
 
-def _kept(plan: Row) -> str:
+def _kept(plan: RecoveryPlan) -> str:
     nouns = {"vms": "VM", "images": "image", "accounts": "account", "values": "value"}
     return ", ".join(format_count(plan["kept"][key], noun) for key, noun in nouns.items())
 
 
-def _lost_vm(vm: Row) -> str:
+def _lost_vm(vm: AffectedVm) -> str:
     if not vm["failover_s"]:
         return f"{vm['name']} on {vm['node']}: waits for that node, or for formation vm recover"
-    disks = "from its newest copy" if vm.get("has_points") else "with EMPTY disks"
+    disks = "from its newest copy" if vm["has_points"] else "with EMPTY disks"
     return f"{vm['name']} on {vm['node']}: starts elsewhere {disks} after {format_duration(vm['failover_s'])}"
 
 
-PLAN_FIELDS = (
+PLAN_FIELDS: tuple[Column[RecoveryPlan], ...] = (
     Column("Action", _action),
     Column("State", _state),
     Column("Kept", _kept),

@@ -5,10 +5,21 @@ from __future__ import annotations
 import time
 from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.state import (
+    CREATE_CHECKPOINT,
+    DIFF_STATE,
+    GET_STATE,
+    BannedNode,
+    LaneDiff,
+    LaneHead,
+    ShownCheckpoint,
+    ShownLane,
+    ShownState,
+)
 from formation.cli.actions.download import download
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
@@ -25,26 +36,26 @@ Manifest = Annotated[
 ]
 File = Annotated[Path, typer.Argument(metavar="FILE", help="A file from formation state export.")]
 
-LANE_COLUMNS = (
-    Column("LANE OF", lambda lane: str(lane["name"])),
-    Column("LANE", lambda lane: str(lane["lane"]), wide=True, whole=True),
+LANE_COLUMNS: tuple[Column[ShownLane], ...] = (
+    Column("LANE OF", lambda lane: lane["name"]),
+    Column("LANE", lambda lane: lane["lane"], wide=True, whole=True),
     Column("OPENED", lambda lane: _when(lane["opened_ms"])),
     Column("HEAD", lambda lane: str(lane["head_seq"])),
     Column("CERTIFIED", lambda lane: str(lane["certified_seq"])),
     Column("FINAL", lambda lane: str(lane["final_seq"])),
     Column("LAG", lambda lane: _lag(lane)),
-    Column("STATE", lambda lane: str(lane["condition"]), released="LANE IS"),
+    Column("STATE", lambda lane: lane["condition"], released="LANE IS"),
 )
-DIFF_COLUMNS = (
-    Column("LANE OF", lambda lane: str(lane["name"])),
-    Column("LANE", lambda lane: str(lane["lane"]), wide=True, whole=True),
+DIFF_COLUMNS: tuple[Column[LaneDiff], ...] = (
+    Column("LANE OF", lambda lane: lane["name"]),
+    Column("LANE", lambda lane: lane["lane"], wide=True, whole=True),
     Column("LOCAL", lambda lane: _head(lane["here"]), released="HERE"),
     Column("REMOTE", lambda lane: _head(lane["there"]), released="THERE"),
     Column("BRANCH", lambda lane: "FORKED" if lane["is_forked"] else "same"),
 )
-CHECKPOINT_FIELDS = (
+CHECKPOINT_FIELDS: tuple[Column[ShownCheckpoint], ...] = (
     Column("Height", lambda made: str(made["height"])),
-    Column("Root", lambda made: str(made["root"])),
+    Column("Root", lambda made: made["root"]),
     Column("Time", lambda made: _when(made["time_ms"])),
 )
 _REPAIRS = {
@@ -53,14 +64,14 @@ _REPAIRS = {
     "rejoin": "fetch what is lost from the other members at the next start, and do not vote until then",
     "found": "continue from all that is readable, in a successor cluster with a new id",
 }
-REPAIR_FIELDS = (
+REPAIR_FIELDS: tuple[Column[Row], ...] = (
     Column("Damage", lambda report: "\n".join(report["damage"])),
     Column("Action", lambda report: _REPAIRS[report["action"]]),
     Column("Lost", lambda report: "\n".join(report["lost"]) or "nothing"),
     Column("Members", lambda report: ", ".join(report["members"])),
     Column("Old files", lambda report: str(report["kept_in"])),
 )
-EVIDENCE_FIELDS = (
+EVIDENCE_FIELDS: tuple[Column[Row], ...] = (
     Column("Cluster", lambda found: f"{found['network']}\n{found['network_id']}", released="Network"),
     Column("Height", lambda found: str(found["height"])),
     Column("Root", lambda found: str(found["root"])),
@@ -81,7 +92,7 @@ def show_state(cli: Cli) -> None:
 
     Shows the voters, the spine (the consensus log), the checkpoint, bans, disk usage, and each lane with its lag.
     """
-    state = cli.client.get("/v1/state")
+    state = cli.client.fetch(GET_STATE)
     cli.out.record(state, STATE_FIELDS, name="network_id")
     if not cli.out.is_for_people:
         return
@@ -91,8 +102,7 @@ def show_state(cli: Cli) -> None:
     more = state["lane_count"] - len(state["lanes"])
     if more > 0:
         cli.out.remark(f"and {more} more lanes with less lag")
-    ahead_ms = int(state.get("clock_ahead_ms") or 0)
-    if ahead_ms > _CLOCK_AHEAD_WARNING_MS:
+    if (ahead_ms := state["clock_ahead_ms"]) > _CLOCK_AHEAD_WARNING_MS:
         cli.out.warn(f"a block is {format_duration(ahead_ms / _MS_PER_S)} in the future, so a clock is wrong")
         cli.out.hint("Hint: enable NTP on this machine and on the nodes listed above")
 
@@ -103,7 +113,7 @@ def show_diff(cli: Cli, peer: Annotated[str, typer.Argument(metavar="PEER", help
 
     Compares lanes and heights. Exits with status 1 if they differ.
     """
-    diff = cli.client.get("/v1/state/diff", {"peer": peer})
+    diff = cli.client.fetch(DIFF_STATE, query={"peer": peer})
     if not cli.out.is_for_people:
         cli.out.record(diff, (), name="is_same")
     else:
@@ -127,7 +137,7 @@ def make_checkpoint(cli: Cli) -> None:
 
     Run this on a voter's machine, before an export or for readers in other cells.
     """
-    cli.out.record(cli.client.post_json("/v1/state/checkpoint", {}), CHECKPOINT_FIELDS, name="root")
+    cli.out.record(cli.client.post(CREATE_CHECKPOINT, body={}), CHECKPOINT_FIELDS, name="root")
 
 
 @command(group, "export", examples=("formation state export backup.cborseq",))
@@ -140,7 +150,7 @@ def export_state(cli: Cli, file: Annotated[Path, typer.Argument(metavar="FILE", 
         raise HostError(f"{file} already exists", hint="choose another name")
     size_bytes = download(cli, "/v1/state/export", file)
     shown = {"path": str(file), "size_bytes": size_bytes}
-    cli.out.record(shown, (Column("Wrote", lambda row: f"{row['path']}, {format_size(size_bytes)}"),), name="path")
+    cli.out.record(shown, (Column("Wrote", lambda _: f"{file}, {format_size(size_bytes)}"),), name="path")
     cli.out.hint(f"Verify it on any machine: formation state verify {file}")
 
 
@@ -154,7 +164,10 @@ def verify_state(cli: Cli, file: File, manifest: Manifest = None) -> None:
     """Verify a state export offline."""
     found = import_module("formation.cli.offline").verify_state_file(file, manifest)
     cli.out.record(found, EVIDENCE_FIELDS, name="root")
-    _hint_trust(cli, found)
+    if not found["is_checked_against"]:
+        cli.out.hint(
+            "The file is valid for the cluster with this id. To confirm that it is yours, compare the id or give --manifest."
+        )
 
 
 @command(
@@ -225,25 +238,16 @@ def repair_state(
         cli.out.hint("Then, on each other machine: formation cluster recover")
 
 
-def _hint_trust(cli: Cli, found: Row) -> None:
-    if not found["is_checked_against"]:
-        cli.out.hint(
-            "The file is valid for the cluster with this id. To confirm that it is yours, compare the id or give --manifest."
-        )
+def _when(at_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / _MS_PER_S)) if at_ms else "-"
 
 
-def _when(at_ms: object) -> str:
-    if not isinstance(at_ms, int) or not at_ms:
-        return "-"
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / _MS_PER_S))
+def _lag(lane: ShownLane) -> str:
+    count = lane["lag_count"]
+    return f"{count} in {format_duration(lane['lag_ms'] / _MS_PER_S)}" if count else "-"
 
 
-def _lag(lane: Row) -> str:
-    count = int(lane["lag_count"])
-    return f"{count} in {format_duration(int(lane['lag_ms']) / _MS_PER_S)}" if count else "-"
-
-
-def _head(row: Any) -> str:
+def _head(row: LaneHead | None) -> str:
     if row is None:
         return "unknown"
     return f"{row['head_seq']}, certified {row['certified_seq']}" + (", frozen" if row["is_frozen"] else "")
@@ -255,11 +259,11 @@ def _signed(found: Row) -> str:
 
 
 def _items(found: Row) -> str:
-    lines = [f"{found['item_count']}, {format_size(int(found['size_bytes']))}"]
+    lines = [f"{found['item_count']}, {format_size(found['size_bytes'])}"]
     return "\n".join([*lines, *(f"{count} {section}" for section, count in found["items"].items())])
 
 
-def _spine_text(state: Row) -> str:
+def _spine_text(state: ShownState) -> str:
     spine = state["spine"]
     lines = [f"height {spine['height']}, view {spine['view']}, epoch {state['epoch']}, time {_when(spine['time_ms'])}"]
     if spine["is_waiting"] and spine["silent"]:
@@ -267,7 +271,7 @@ def _spine_text(state: Row) -> str:
     return "\n".join(lines)
 
 
-def _counts_text(state: Row) -> str:
+def _counts_text(state: ShownState) -> str:
     lines = [
         f"{state['final_count']} final, {state['certified_count']} certified, {state['observed_count']} observed",
         f"{state['uncertified_count']} blocks await a quorum, {state['uncovered_count']} certified blocks await the spine",
@@ -275,14 +279,14 @@ def _counts_text(state: Row) -> str:
     return "\n".join(lines)
 
 
-def _checkpoint_text(state: Row) -> str:
-    checkpoint = state.get("checkpoint")
+def _checkpoint_text(state: ShownState) -> str:
+    checkpoint = state["checkpoint"]
     if not checkpoint:
         return "none yet"
     return f"height {checkpoint['height']}, {format_duration(checkpoint['age_ms'] / _MS_PER_S)} old\n{checkpoint['root']}"
 
 
-def _voters_text(state: Row) -> str:
+def _voters_text(state: ShownState) -> str:
     silent = [voter["name"] for voter in state["voters"] if not voter["online"]]
     online = len(state["voters"]) - len(silent)
     word = "ok" if state["has_quorum"] else "NO QUORUM, writes are blocked"
@@ -290,25 +294,25 @@ def _voters_text(state: Row) -> str:
     return text + (f"\nsilent: {', '.join(silent)}" if silent else "")
 
 
-def _banned_text(state: Row) -> str:
-    def one(node: Row) -> str:
+def _banned_text(state: ShownState) -> str:
+    def one(node: BannedNode) -> str:
         where = f", final at height {node['height']}" if node["height"] else ""
         return f"{node['name']} (signed {node['why']}{where})"
 
     return "\n".join(map(one, state["banned"]))
 
 
-def _node_text(state: Row) -> str:
+def _node_text(state: ShownState) -> str:
     word = "votes" if state["is_voter"] else "follower with write access" if state["may_write"] else "read-only follower"
     return f"{state['name']}, {word}" + ("" if state["is_level"] else "; behind its peers")
 
 
-STATE_FIELDS = (
+STATE_FIELDS: tuple[Column[ShownState], ...] = (
     Column("Node", _node_text),
     Column("Voters", _voters_text, style=lambda state: "green" if state["has_quorum"] else "red"),
     Column("Operations", _counts_text),
     Column("Spine", _spine_text),
     Column("Checkpoint", _checkpoint_text),
     Column("Banned", _banned_text, style=lambda _: "red"),
-    Column("Disk", lambda state: format_size(int(state["disk_size_bytes"]))),
+    Column("Disk", lambda state: format_size(state["disk_size_bytes"])),
 )

@@ -16,7 +16,7 @@ from formation.client.vms.stranded import Stranded, StrandedRecovery
 from formation.core.errors import EXIT_PENDING, FormationError, UsageError
 from formation.core.units import format_duration
 
-_COLUMNS = (
+_COLUMNS: tuple[Column[Row], ...] = (
     Column("KIND", lambda row: str(row["kind"])),
     Column("NAME", lambda row: str(row["name"]), whole=True),
     Column("WAS ON", lambda row: str(row["node"])),

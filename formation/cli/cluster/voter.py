@@ -9,9 +9,19 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.api.cluster import (
+    CHANGE_VOTERS,
+    GET_VOTERS,
+    PLAN_VOTERS,
+    ShownVoters,
+    VoterChange,
+    VoterMotion,
+    VoterProposal,
+    VoterSeat,
+)
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import EXIT_PENDING, ConflictError, NotFoundError, UsageError
 from formation.core.units import format_count, format_duration
 
@@ -27,17 +37,17 @@ _NODE_ID_PREFIX = "12D3KooW"
 Force = Annotated[bool, typer.Option("--force", help="Proceed even if the next committee may have no quorum.")]
 Dismiss = Annotated[bool, typer.Option("--dismiss", help="Also end the old voter's membership, as for a dead machine.")]
 
-SEAT_COLUMNS = (
-    Column("VOTER", lambda seat: str(seat["name"])),
-    Column("NODE", lambda seat: str(seat["node_id"]), whole=True),
+SEAT_COLUMNS: tuple[Column[VoterSeat], ...] = (
+    Column("VOTER", lambda seat: seat["name"]),
+    Column("NODE", lambda seat: seat["node_id"], whole=True),
     Column(
         "ONLINE",
         lambda seat: "yes" if seat["online"] else "SILENT",
         style=lambda seat: "" if seat["online"] else "red",
         released="ANSWERS",
     ),
-    Column("LAST ACK", lambda seat: _age(seat.get("last_ack_age_s"))),
-    Column("ADDRESSES", lambda seat: ", ".join(seat.get("addresses") or []), wide=True, whole=True),
+    Column("LAST ACK", lambda seat: _age(seat["last_ack_age_s"])),
+    Column("ADDRESSES", lambda seat: ", ".join(seat["addresses"]), wide=True, whole=True),
 )
 
 
@@ -47,7 +57,7 @@ def list_voters(cli: Cli) -> None:
 
     Also shows the pending changes with their approvals, and the followers that may write.
     """
-    _show(cli, cli.client.get("/v1/voters"))
+    _show(cli, cli.client.fetch(GET_VOTERS))
 
 
 @command(
@@ -102,7 +112,7 @@ def approve(
 
     An approval lasts for a week. The exit status is 8 while other voters must still approve, or the new voter is not ready.
     """
-    before = cli.client.get("/v1/voters")
+    before = cli.client.fetch(GET_VOTERS)
     voters, is_done = change_voters(cli, {"action": "approve", "nodes": nodes, "force": force}, before=before)
     if is_done and any(proposal.get("is_dismissal") for proposal in before["proposals"]):
         _name_admitted(cli, voters, before=before)
@@ -149,7 +159,7 @@ def admit(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="No
 
     The node can then run VMs, build images and accept requests. One voter's approval is enough.
     """
-    _show(cli, cli.client.post_json("/v1/voters", {"action": "admit", "node": node}))
+    _show(cli, cli.client.post(CHANGE_VOTERS, body={"action": "admit", "node": node}))
 
 
 @command(group, "dismiss", examples=("formation voter dismiss attic",))
@@ -158,7 +168,7 @@ def dismiss(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="
 
     One voter's decision is enough.
     """
-    voters = cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node})
+    voters = cli.client.post(CHANGE_VOTERS, body={"action": "dismiss", "node": node})
     _show(cli, voters)
     _name_admitted(cli, voters, before=voters)
     for seat in voters["seats"]:
@@ -167,13 +177,13 @@ def dismiss(cli: Cli, node: Annotated[str, typer.Argument(metavar="NODE", help="
 
 
 def _remove(cli: Cli, request: dict[str, Any], *, dismiss: bool) -> int:
-    before = cli.client.get("/v1/voters")
+    before = cli.client.fetch(GET_VOTERS)
     voters, is_done = change_voters(cli, request | ({"dismiss": True} if dismiss else {}), before=before)
     former = {seat["node_id"] for seat in before["seats"]} - {seat["node_id"] for seat in voters["seats"]}
     for node in voters["admitted"] if is_done else ():
         if node["node_id"] in former and dismiss:
             # The other operators did not ask for the dismissal.
-            voters = cli.client.post_json("/v1/voters", {"action": "dismiss", "node": node["node_id"]})
+            voters = cli.client.post(CHANGE_VOTERS, body={"action": "dismiss", "node": node["node_id"]})
         elif node["node_id"] in former or (dismiss and {node["name"], node["node_id"]} & set(request["remove"])):
             cli.out.hint(
                 f"{node['name']} is still a member. To end that, on {node['by']}: formation voter dismiss {node['node_id']}"
@@ -183,7 +193,7 @@ def _remove(cli: Cli, request: dict[str, Any], *, dismiss: bool) -> int:
     return _finish(cli, voters, is_done)
 
 
-def _name_admitted(cli: Cli, voters: Row, *, before: Row) -> None:
+def _name_admitted(cli: Cli, voters: ShownVoters, *, before: ShownVoters) -> None:
     """Say what became of the nodes that former members admitted. The thief of a voter's key may have admitted some."""
     seated = {seat["node_id"] for seat in voters["seats"]}
     members = seated | {node["node_id"] for node in voters["admitted"]}
@@ -202,32 +212,32 @@ def _name_admitted(cli: Cli, voters: Row, *, before: Row) -> None:
             )
 
 
-def _finish(cli: Cli, voters: Row, is_done: bool) -> int:
+def _finish(cli: Cli, voters: ShownVoters, is_done: bool) -> int:
     _show(cli, voters)
     return 0 if is_done else EXIT_PENDING
 
 
-def change_voters(cli: Cli, request: dict[str, Any], *, before: Row | None = None) -> tuple[Row, bool]:
+def change_voters(cli: Cli, request: dict[str, Any], *, before: ShownVoters | None = None) -> tuple[ShownVoters, bool]:
     """Send a request to `POST /v1/voters`, signed by the account if there is one. Return the voters, and whether it is done."""
-    before = before or cli.client.get("/v1/voters")
+    before = before or cli.client.fetch(GET_VOTERS)
     if "height" not in before:
         # The node runs version 0.1.0.
-        voters = cli.client.post_json("/v1/voters", request)
+        voters = cli.client.post(CHANGE_VOTERS, body=request)
         return voters, voters["epoch"] != before["epoch"] or voters["decided"] is not None
-    plan = cli.client.post_json("/v1/voters", request | {"dry_run": True})
+    plan = cli.client.post(PLAN_VOTERS, body=request | {"dry_run": True})
     motions = plan["motions"]
     is_withdrawal = request["action"] == "withdraw"
     if not motions and not is_withdrawal:
         cli.out.remark("Nothing to change: the committee is already so.")
-        return _wait(cli, cli.client.get("/v1/voters"), [])
+        return _wait(cli, cli.client.fetch(GET_VOTERS), [])
     for motion in motions:
         cli.out.remark(f"{'Withdrawing' if is_withdrawal else 'Approving'}: {_change_text(motion)}")
     intents = _signed(cli, request, motions) if plan["can_sign"] else []
-    voters = cli.client.post_json("/v1/voters", {"action": "submit", "intents": intents} if intents else request)
+    voters = cli.client.post(CHANGE_VOTERS, body={"action": "submit", "intents": intents} if intents else request)
     return (voters, True) if is_withdrawal else _wait(cli, voters, motions)
 
 
-def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[Row]) -> list[str]:
+def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[VoterMotion]) -> list[str]:
     """Sign the motions, so that they count at the other voters that the account administers; none without an account."""
     from formation.client.intents import build_signed_intent, network_id_of
     from formation.core.event.voters import MOTION_VERB
@@ -241,7 +251,7 @@ def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[Row]) -> lis
     return [base64.b64encode(intent.signed.raw).decode() for intent in intents]
 
 
-def _checked(request: Mapping[str, Any], shown: Row) -> bytes:
+def _checked(request: Mapping[str, Any], shown: VoterMotion) -> bytes:
     """Return a motion's bytes, if they say what was asked for and shown. The signature gives this one node more power."""
     from formation.core.codec import decode
     from formation.core.event.voters import Motion
@@ -271,7 +281,7 @@ def _could_name(texts: Sequence[str], node_ids: Sequence[str]) -> bool:
     return sum(not node_id.startswith(prefixes) for node_id in node_ids) <= len(given) - len(prefixes)
 
 
-def _wait(cli: Cli, voters: Row, motions: Sequence[Row]) -> tuple[Row, bool]:
+def _wait(cli: Cli, voters: ShownVoters, motions: Sequence[VoterMotion]) -> tuple[ShownVoters, bool]:
     """Wait while the changes can go through without anybody's help."""
     wanted, epoch, since_s = {motion["change_id"] for motion in motions}, voters["epoch"], time.monotonic()
     while True:
@@ -283,22 +293,22 @@ def _wait(cli: Cli, voters: Row, motions: Sequence[Row]) -> tuple[Row, bool]:
             seated = {seat["node_id"] for seat in voters["seats"]}
             return voters, not open_ and all(_is_made(motion, seated) for motion in motions)
         time.sleep(_POLL_S)
-        voters = cli.client.get("/v1/voters")
+        voters = cli.client.fetch(GET_VOTERS)
         if voters["epoch"] != epoch:
             epoch, since_s = voters["epoch"], time.monotonic()
 
 
-def _is_made(motion: Row, seated: set[str]) -> bool:
+def _is_made(motion: VoterMotion, seated: set[str]) -> bool:
     added = {seat["node_id"] for seat in motion["add"]}
     return added <= seated and seated.isdisjoint({seat["node_id"] for seat in motion["remove"]} - added)
 
 
-def _change_text(change: Row) -> str:
-    verbs = {"add": "add", "remove": "remove and dismiss" if change["is_dismissal"] else "remove"}
-    return ", ".join(f"{verb} {seat['name']} ({seat['node_id']})" for key, verb in verbs.items() for seat in change[key])
+def _change_text(change: VoterChange) -> str:
+    parts = (("add", change["add"]), ("remove and dismiss" if change["is_dismissal"] else "remove", change["remove"]))
+    return ", ".join(f"{verb} {seat['name']} ({seat['node_id']})" for verb, seats in parts for seat in seats)
 
 
-def _show(cli: Cli, voters: Row) -> None:
+def _show(cli: Cli, voters: ShownVoters) -> None:
     out = cli.out
     if not out.is_for_people:
         if out.quiet or out.format.value == "name":
@@ -309,8 +319,7 @@ def _show(cli: Cli, voters: Row) -> None:
     out.rows(voters["seats"], SEAT_COLUMNS, name="node_id")
     seats = format_count(len(voters["seats"]), "voter")
     out.line(f"\nEpoch {voters['epoch']}: {seats}, {voters['quorum_size']} needed for a quorum.")
-    decided = voters.get("decided")
-    if decided:
+    if decided := voters["decided"]:
         out.line(f"Decided at height {decided['height']}, in progress: {decided['command']}")
     for proposal in voters["proposals"]:
         show_proposal(cli, proposal)
@@ -322,7 +331,7 @@ def _show(cli: Cli, voters: Row) -> None:
         out.warn("two voters survive no loss: writes need both. Add a third, or a witness: formation cluster invite --voter")
 
 
-def show_proposal(cli: Cli, proposal: Row) -> None:
+def show_proposal(cli: Cli, proposal: VoterProposal) -> None:
     """Print a pending change, who has approved it, and what it waits for."""
     agreed, needed, by = proposal["agreed_count"], proposal["needed_count"], ", ".join(proposal["by"])
     if "change_id" in proposal:
@@ -339,5 +348,5 @@ def show_proposal(cli: Cli, proposal: Row) -> None:
         cli.out.hint(f"Run {what} on {needed - agreed} more of {', '.join(proposal['missing'])}:\n  {proposal['command']}")
 
 
-def _age(age_s: object) -> str:
-    return f"{format_duration(float(age_s))} ago" if isinstance(age_s, int | float) else "none yet"
+def _age(age_s: float | None) -> str:
+    return "none yet" if age_s is None else f"{format_duration(age_s)} ago"

@@ -20,12 +20,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
+from formation.api.node import GET_STATUS
 from formation.cli.offline import remove_mesh_of
 from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import HostError, UnavailableError
+from formation.core.ids import NodeId
 from formation.core.manifest import Draft, Manifest, found_network
 
 # A node takes a second or two to import libp2p, and four may do so at once on a busy two-core machine.
@@ -150,13 +151,13 @@ class LocalCluster:
                 time.sleep(_POLL_S)
 
     @staticmethod
-    def _sees(node: LocalNode, others: set[Any]) -> bool:
+    def _sees(node: LocalNode, others: set[NodeId]) -> bool:
         try:
-            status = node.client.get("/v1/status")
+            status = node.client.fetch(GET_STATUS)
         except UnavailableError:
             return False
         linked = {peer["node_id"] for peer in status["peers"] if peer["connected"] and peer["linked"]}
-        return others <= linked and bool(status["state"]["has_quorum"])
+        return others <= linked and status["state"]["has_quorum"]
 
     def kill(self, node: LocalNode) -> None:
         """Kill a node with SIGKILL."""

@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from formation.api.node import LIST_NODES
+from formation.api.state import GET_STATE
 from formation.cli.actions.setup import NEW_NODE_SETTINGS
 from formation.cli.demo.local_network import (
     START_TIMEOUT_S,
@@ -139,11 +141,11 @@ class Machines:
 
 def _has_joined(node: LocalNode, *, is_voter: bool) -> bool:
     try:
-        state = node.client.get("/v1/state")
-        is_listed = any(row["node_id"] == node.key.node_id for row in node.client.get("/v1/nodes"))
+        state = node.client.fetch(GET_STATE)
+        is_listed = any(row["node_id"] == node.key.node_id for row in node.client.fetch(LIST_NODES))
     except UnavailableError:
         return False
-    return bool(is_listed and state["has_quorum"] and state["is_voter" if is_voter else "may_write"])
+    return is_listed and state["has_quorum"] and (state["is_voter"] if is_voter else state["may_write"])
 
 
 def _run(arguments: Sequence[str], env: dict[str, str]) -> str:

@@ -18,6 +18,9 @@ from typing import NoReturn
 from urllib.error import URLError
 from urllib.request import urlopen
 
+from formation.api.node import GET_STATUS
+from formation.api.state import GET_OP
+from formation.api.vms import GET_VM
 from formation.cli.demo.local_network import LocalCluster, LocalNode, end_processes_of
 from formation.cli.demo.machines import Machines
 from formation.cli.framework.bundled import bundled_path
@@ -85,10 +88,10 @@ class _Demo:
             voters, worker = self._invite(draft)
         names, quorum_size = (
             ", ".join(node.name for node in voters),
-            voters[0].client.get("/v1/status")["network"]["quorum_size"],
+            voters[0].client.fetch(GET_STATUS)["network"]["quorum_size"],
         )
         _print(f"Cluster {draft.name}: voters {names}; quorum {quorum_size} of {len(voters)}; {worker.name} does not vote")
-        for warning in network.nodes[0].client.get("/v1/status")["warnings"]:
+        for warning in network.nodes[0].client.fetch(GET_STATUS)["warnings"]:
             if "sandbox" in warning["text"]:
                 _print(f"warning: {warning['text']}\n  → {warning['hint']}")
         with self._step("image built"):
@@ -133,9 +136,9 @@ class _Demo:
         """Create a VM through the founder, and show how the worker that runs it learnt of it."""
         for _ in range(GOSSIP_ATTEMPT_COUNT):
             self._formation("vm", "create", "hello", name, "--require", f"node={worker.name}")
-            trace_id = worker.client.get(f"/v1/vms/{name}")["trace_id"]
+            trace_id = worker.client.fetch(GET_VM, name)["trace_id"]
             self._formation("op", "show", trace_id, host=worker)
-            if worker.client.get(f"/v1/ops/{trace_id}")["gossip_topic"]:
+            if worker.client.fetch(GET_OP, trace_id)["gossip_topic"]:
                 return
             _print(f"\n{worker.name} fetched this request by sync before the gossip arrived. Trying again.")
             self._formation("vm", "delete", name, "--force", "--yes")
@@ -168,7 +171,7 @@ class _Demo:
         return all(node.client.get("/v1/net/mesh")["peers"] for node in self._network.nodes)
 
     def _show_page(self, name: str) -> None:
-        vm = self._network.nodes[0].client.get(f"/v1/vms/{name}")
+        vm = self._network.nodes[0].client.fetch(GET_VM, name)
         if not vm["status"]["ports"]:
             raise HostError(f"{name} publishes no port", hint="examples/hello/Formfile should EXPOSE one")
         port = vm["status"]["ports"][0][2]
@@ -182,9 +185,9 @@ class _Demo:
             _print(f"  … {len(lines) - 8} more lines, {len(page)} bytes in all")
 
     def _await_caught_up(self, victim: LocalNode) -> None:
-        goal = self._network.nodes[0].client.get("/v1/status")["state"]["final_count"]
+        goal = self._network.nodes[0].client.fetch(GET_STATUS)["state"]["final_count"]
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
-        while (has := victim.client.get("/v1/status")["state"]["final_count"]) < goal:
+        while (has := victim.client.fetch(GET_STATUS)["state"]["final_count"]) < goal:
             if time.monotonic() > deadline:
                 raise HostError(f"{victim.name} has {has} of {goal} final operations after {CATCH_UP_TIMEOUT_S:.0f} s")
             time.sleep(0.1)

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from formation import __version__
+from formation.api.host import RUN_DOCTOR
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, to_json, to_json_line
 from formation.core.config import settings_to_toml
@@ -50,7 +51,7 @@ _HEX = re.compile(rb"\b(?:[0-9a-fA-F]{2}){16,}\b")
 
 _API_PATHS = {
     "status": "/v1/status",
-    "doctor": "/v1/doctor",
+    "doctor": RUN_DOCTOR.path,
     "state": "/v1/state",
     "voters": "/v1/voters",
     "peers": "/v1/peers",
@@ -75,7 +76,7 @@ def write_report(cli: Cli, out: Path | None) -> None:
     except OSError as exc:
         raise HostError(f"cannot write {path}: {exc.strerror}", hint="choose another path with --out") from exc
     shown = {"path": str(path), "files": sorted(files), "size_bytes": path.stat().st_size}
-    cli.out.record(shown, (Column("Written", lambda row: str(row["path"])),), name="path")
+    cli.out.record(shown, (Column("Written", lambda _: str(path)),), name="path")
     cli.out.hint("The report names nodes, accounts, VMs and addresses. Review it before sending: tar -xOf FILE | less")
 
 
@@ -91,7 +92,8 @@ def _texts(cli: Cli) -> Iterator[tuple[str, str]]:
 
 
 def _fetch(cli: Cli, path: str) -> str:
-    return to_json(redact_fields(cli.client.get(path)))
+    timeout_s = RUN_DOCTOR.timeout_s if path == RUN_DOCTOR.path else None
+    return to_json(redact_fields(cli.client.get(path, timeout_s=timeout_s)))
 
 
 def _collect(name: str, read_text: Callable[[], str]) -> tuple[str, str]:

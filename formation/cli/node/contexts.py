@@ -7,9 +7,10 @@ from typing import Annotated
 
 import typer
 
+from formation.api.node import GET_STATUS
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, Row
 from formation.client.contexts import LOCAL, Contexts, address_of, load_contexts, save_contexts
 from formation.core.errors import UnavailableError, UsageError
 
@@ -20,7 +21,7 @@ PROBE_TIMEOUT_S = 10.0
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The context's name.")]
 
-COLUMNS = (
+COLUMNS: tuple[Column[Row], ...] = (
     Column("NAME", lambda row: str(row["name"])),
     Column("IN USE", lambda row: "yes" if row["is_current"] else ""),
     Column("ADDRESS", lambda row: str(row["address"]), whole=True),
@@ -54,7 +55,7 @@ def add_context(
     if name == LOCAL:
         raise UsageError(f"the name {LOCAL} is reserved for this machine's node", hint="choose another name")
     address = _checked_address(name, address)
-    status = Client(address, find_signer=cli.signer, may_ask=cli.may_ask).get("/v1/status")
+    status = Client(address, find_signer=cli.signer, may_ask=cli.may_ask).fetch(GET_STATUS)
     _change(cli, name, address)
     cli.out.line(f"{name}: node {status['node']['name']} of cluster {status['network']['name']}; now in use")
 

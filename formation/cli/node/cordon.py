@@ -7,6 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.api.node import GET_STATUS, SoleBackup
+from formation.api.vms import LIST_VMS, ShownVm
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
@@ -55,7 +57,7 @@ def drain_node(
     stopped and started elsewhere instead. Backups that only this node holds are copied to another node, or named in a warning.
     """
     timeout_s = parse_duration_s(timeout, what="--timeout")
-    name, deadline_s = str(cli.client.get("/v1/status")["node"]["name"]), time.monotonic() + timeout_s
+    name, deadline_s = cli.client.fetch(GET_STATUS)["node"]["name"], time.monotonic() + timeout_s
     moved_count, staying = drain(cli, timeout_s=timeout_s)
     if staying:
         raise ConflictError(
@@ -73,35 +75,34 @@ def drain_node(
 def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     """Drain the node. Return how many VMs moved, and the names of those that stay, with the reasons."""
     deadline_s = time.monotonic() + timeout_s
-    node = cli.client.get("/v1/status")["node"]
-    name = str(node["name"])
+    node = cli.client.fetch(GET_STATUS)["node"]
     _set(cli, "draining")
     reported: set[str] = set()
-    while moving := _migrating_vms(cli, node["id"]):
+    while moving := [vm for vm in _vms_of(cli, node["id"]) if not vm["stays"]]:
         for vm in moving:
-            if (label := str(vm["spec"]["name"])) not in reported:
+            if (label := vm["spec"]["name"]) not in reported:
                 reported.add(label)
                 cli.out.remark(f"{label} is moving")
         if time.monotonic() > deadline_s:
-            names = ", ".join(str(vm["spec"]["name"]) for vm in moving)
+            names = ", ".join(vm["spec"]["name"] for vm in moving)
             raise QuorumError(
-                f"VMs remain on {name} after {format_duration(timeout_s)}: {names}",
+                f"VMs remain on {node['name']} after {format_duration(timeout_s)}: {names}",
                 hint=f"formation vm why {moving[0]['spec']['name']}   or undo the drain: formation uncordon",
             )
         time.sleep(_POLL_S)
-    staying = {str(vm["spec"]["name"]): vm["stays"] for vm in _vms_of(cli, node["id"])}
+    staying = {vm["spec"]["name"]: vm["stays"] for vm in _vms_of(cli, node["id"])}
     moved_count = len(reported - staying.keys())
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
     return moved_count, staying
 
 
-def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[dict[str, Any]]:
+def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[SoleBackup]:
     """Wait until other nodes hold the backups of this draining node, and return those that none holds yet."""
     chosen_by_s = time.monotonic() + _CHOICE_WAIT_S
     reported: set[str] = set()
     while True:
-        sole: list[dict[str, Any]] = cli.client.get("/v1/status").get("sole_backups", [])
+        sole = cli.client.fetch(GET_STATUS).get("sole_backups", [])
         awaited = ("running", "possible") if time.monotonic() < chosen_by_s else ("running",)
         if time.monotonic() > deadline_s or not any(one["handover"] in awaited for one in sole):
             return sole
@@ -112,10 +113,10 @@ def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[dict[str, Any]]:
         time.sleep(_POLL_S)
 
 
-def warn_of_sole_backups(cli: Cli, sole: list[dict[str, Any]]) -> None:
+def warn_of_sole_backups(cli: Cli, sole: list[SoleBackup]) -> None:
     """Name the backups that are unavailable without this node."""
     if sole:
-        names = format_names(sorted(str(one["name"]) for one in sole), count_max=_NAMED_COUNT_MAX)
+        names = format_names(sorted(one["name"] for one in sole), count_max=_NAMED_COUNT_MAX)
         cli.out.warn(f"only this node holds backups of {names}. Their owners can save them with formation backup export")
 
 
@@ -130,10 +131,6 @@ def _set(cli: Cli, cordon: str) -> None:
     cli.client.post_json("/v1/cordon", {"cordon": cordon})
 
 
-def _vms_of(cli: Cli, node_id: str) -> list[dict[str, Any]]:
-    vms = cli.client.rows("/v1/vms", "vms")
-    return [vm for vm in vms if (vm.get("placement") or {}).get("node_id") == node_id or vm.get("stays")]
-
-
-def _migrating_vms(cli: Cli, node_id: str) -> list[dict[str, Any]]:
-    return [vm for vm in _vms_of(cli, node_id) if not vm["stays"]]
+def _vms_of(cli: Cli, node_id: str) -> list[ShownVm]:
+    vms = cli.client.fetch(LIST_VMS)
+    return [vm for vm in vms if (vm["placement"] and vm["placement"]["node_id"] == node_id) or vm["stays"]]

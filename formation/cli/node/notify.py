@@ -8,24 +8,29 @@ from typing import Annotated
 
 import typer
 
+from formation.api.host import (
+    ADD_DESTINATION,
+    LIST_DESTINATIONS,
+    REMOVE_DESTINATION,
+    TEST_DESTINATIONS,
+    ShownDestination,
+    ShownDestinations,
+)
 from formation.cli.actions.ownership import claim_node
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row, printable
+from formation.cli.framework.output import Column, printable
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
 
 group = root_group("notify")
 
-_PATH = "/v1/notifications"
-# The node calls up to eight destinations in turn, each for at most 45 seconds.
-_TIMEOUT_S = 400.0
 # Above the node's limit for a URL, also in UTF-16.
 _FILE_SIZE_MAX_BYTES = 10 * 1024
 
-COLUMNS = (
-    Column("NAME", lambda row: str(row["name"]), whole=True),
+COLUMNS: tuple[Column[ShownDestination], ...] = (
+    Column("NAME", lambda row: row["name"], whole=True),
     Column("GETS", lambda row: "heartbeats" if row["is_heartbeat"] else "messages"),
-    Column("LAST RESULT", lambda row: "not tried yet" if row["error"] is None else str(row["error"] or "delivered")),
+    Column("LAST RESULT", lambda row: "not tried yet" if row["error"] is None else row["error"] or "delivered"),
 )
 
 
@@ -49,7 +54,8 @@ def add_destination(
     Your nodes send one message when a problem begins, and one when it ends. A dead machine sends nothing, so with only one,
     also add the heartbeat URL of an outside monitor. URLs are secrets, and are never shown again.
     """
-    shown = _post(cli, "", {"url": _read_url(cli, url, file).strip(), "is_heartbeat": heartbeat})
+    body = {"url": _read_url(cli, url, file).strip(), "is_heartbeat": heartbeat}
+    shown = cli.client.post(ADD_DESTINATION, claim_node(cli), body=body)
     _print(cli, shown)
     if cli.out.is_for_people:
         cli.out.hint("To try it: formation notify test")
@@ -65,13 +71,13 @@ def list_destinations(cli: Cli) -> None:
 
     The last result is that of this node, since it started.
     """
-    _print(cli, cli.client.get(f"{_PATH}/{claim_node(cli)}"))
+    _print(cli, cli.client.fetch(LIST_DESTINATIONS, claim_node(cli)))
 
 
 @command(group, "remove", examples=("formation notify remove ntfys-3fa2",), output=False)
 def remove_destination(cli: Cli, name: Annotated[str, typer.Argument(metavar="NAME", help="Its name or URL.")]) -> None:
     """Remove a destination."""
-    _warn_behind(cli, _post(cli, "/remove", {"name": name}))
+    _warn_behind(cli, cli.client.post(REMOVE_DESTINATION, claim_node(cli), body={"name": name}))
     cli.out.remark("Removed the destination.")
 
 
@@ -80,7 +86,7 @@ def try_destinations(
     cli: Cli, name: Annotated[str, typer.Argument(metavar="[NAME]", help="A destination. Default: all.")] = ""
 ) -> None:
     """Send a test message from this node."""
-    rows = _post(cli, "/test", {"name": name})["destinations"]
+    rows = cli.client.post(TEST_DESTINATIONS, claim_node(cli), body={"name": name})["destinations"]
     if not rows:
         raise NotFoundError("there is no destination to test", hint="formation notify add URL")
     cli.out.rows(rows, COLUMNS, name="name")
@@ -107,18 +113,13 @@ def _read_url(cli: Cli, url: str, file: Path | None) -> str:
     raise UsageError("no URL was given", hint="formation notify add URL, or - for stdin")
 
 
-def _post(cli: Cli, action: str, body: Row) -> Row:
-    shown: Row = cli.client.post_json(f"{_PATH}/{claim_node(cli)}{action}", body, timeout_s=_TIMEOUT_S)
-    return shown
-
-
-def _print(cli: Cli, shown: Row) -> None:
+def _print(cli: Cli, shown: ShownDestinations) -> None:
     cli.out.rows(shown["destinations"], COLUMNS, name="name", empty="No destinations. To add one: formation notify add URL")
     if shown["destinations"] and cli.out.is_for_people:
         cli.out.remark(printable(f"Your nodes that send: {', '.join(shown['nodes'])}"))
     _warn_behind(cli, shown)
 
 
-def _warn_behind(cli: Cli, shown: Row) -> None:
+def _warn_behind(cli: Cli, shown: ShownDestinations) -> None:
     if shown["nodes_behind"]:
         cli.out.warn(f"these nodes get changes only when they are reachable again: {', '.join(shown['nodes_behind'])}")

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from formation.api.host import ShownFinding
 from formation.cli.framework.terminal_text import DataWriter, printable
 from formation.cli.node.deferred_imports import deferred_imports
 from formation.cli.node.deferred_methods import deferred_dataclass_methods
@@ -153,7 +154,7 @@ def shut_down_guests(flags: dict[str, Any], *, config: Path | None, is_quiet: bo
         raise HostError(f"{len(failed)} of {len(ends)} guests may still be running", hint=failed[0].hint)
 
 
-def examine(*, config: Path | None) -> list[dict[str, str]]:
+def examine(*, config: Path | None) -> list[ShownFinding]:
     """Run the doctor's host checks without a node. Raises UsageError if the settings are invalid."""
     from formation.node.observability.doctor import examine_host
     from formation.node.observability.logs import set_up_logs
@@ -167,7 +168,7 @@ def examine(*, config: Path | None) -> list[dict[str, str]]:
     return [*_examine_state(settings, config), *trio.run(examine_host, node_settings(settings))]
 
 
-def _examine_state(settings: dict[str, Value], config: Path | None) -> list[dict[str, str]]:
+def _examine_state(settings: dict[str, Value], config: Path | None) -> list[ShownFinding]:
     """Report a lost key or store, which keeps the node from starting. Other checks report what cannot be read."""
     from formation.node.cluster.state_repair import check_store
     from formation.node.settings import node_settings

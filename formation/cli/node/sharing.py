@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, cast
 
 import typer
 
+from formation.api.host import CHANGE_ACCESS, EVICT_VM, GET_SHARING, EvictionResult, ShownPolicy
+from formation.api.node import GET_STATUS
+from formation.api.vms import LIST_VMS, ShownVm
 from formation.cli.actions.flags import Names, whole_units
-from formation.cli.actions.lookup import find_account, find_vm, label_of, own_account
+from formation.cli.actions.lookup import find_account, find_vm, own_account
 from formation.cli.actions.usage_columns import ACCOUNT_COLUMN, AMOUNT_COLUMNS, account_text
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
@@ -19,19 +22,15 @@ from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
 from formation.core.units import GIB, MIB
 
 _UNLIMITED = "unlimited"
-# The node's limits for waiting until a VM is ready and for migrating it, plus a margin.
-_EVICT_TIMEOUT_S = 4500.0
-# The node waits a few seconds for a quorum to confirm the change.
-_CHANGE_TIMEOUT_S = 60.0
 
 Account = Annotated[str, typer.Argument(metavar="[ACCOUNT]", help="Account id (did:key:…) or handle.")]
 Others = Annotated[bool, typer.Option("--others", help="The accounts that are not listed.")]
 
-RESULT_COLUMNS = (
-    Column("NAME", lambda row: str(row["name"])),
-    Column("OUTCOME", lambda row: str(row["outcome"])),
-    Column("NODE", lambda row: str(row["node"])),
-    Column("REASON", lambda row: str(row["reason"])),
+RESULT_COLUMNS: tuple[Column[EvictionResult], ...] = (
+    Column("NAME", lambda row: row["name"]),
+    Column("OUTCOME", lambda row: row["outcome"]),
+    Column("NODE", lambda row: row["node"]),
+    Column("REASON", lambda row: row["reason"]),
 )
 
 
@@ -97,7 +96,7 @@ def show_policy(cli: Cli) -> None:
 
     Amounts are shown as used/limit. For other nodes: formation account usage.
     """
-    _print_policy(cli, cli.client.get("/v1/sharing"))
+    _print_policy(cli, cli.client.fetch(GET_SHARING))
 
 
 @command(
@@ -123,20 +122,24 @@ def evict_vms(
     """
     if bool(vms) == bool(account):
         raise UsageError("give either VMs or --account", hint="formation node evict web")
-    shown = cli.client.get("/v1/sharing")
-    node_id, every = cli.client.get("/v1/status")["node"]["id"], cli.client.rows("/v1/vms", "vms")
+    shown = cli.client.fetch(GET_SHARING)
+    node_id, every = cli.client.fetch(GET_STATUS)["node"]["id"], cli.client.fetch(LIST_VMS)
     here = [vm for vm in every if vm["disks_on"] == node_id]
     account_id = account and find_account(cli, account)
     found = [vm for vm in here if vm["owner"] == account_id] if account else [_find(cli, name, here) for name in vms or ()]
-    results = {vm["vm_id"]: _request(cli, vm, "move") for vm in found}
+    results: dict[str, EvictionResult] = {}
+    for vm in found:
+        if vm["phase"] == "running":
+            cli.out.remark(f"Trying to migrate {vm['spec']['name']}")
+        results[vm["vm_id"]] = _request(cli, vm["vm_id"], "move")
     unmovable = [vm for vm in found if results[vm["vm_id"]]["outcome"] == "unmovable"]
     if unmovable:
-        names = ", ".join(map(label_of, unmovable))
+        names = ", ".join(vm["spec"]["name"] for vm in unmovable)
         refusal = UsageError(f"not evicted: {names}", hint="to stop what cannot move and keep its disks here: --yes")
         question = f"Stop {names} and keep the disks on this node?"
         if not yes and not is_confirmed(cli, question, refusal=refusal, declined=f"Not evicted: {names}."):
             return 1
-        results |= {vm["vm_id"]: _request(cli, vm, "stop") for vm in unmovable}
+        results |= {vm["vm_id"]: _request(cli, vm["vm_id"], "stop") for vm in unmovable}
     if not cli.out.is_for_people or not results:
         cli.out.rows(list(results.values()), RESULT_COLUMNS, name="vm_id", empty="The account has no VMs on this node.")
     policy = shown["policy"]
@@ -151,28 +154,25 @@ def permit_vms(cli: Cli, vms: Names) -> None:
 
     A stopped VM stays stopped until its owner starts it.
     """
-    evicted = cli.client.get("/v1/sharing")["policy"]["evicted"]
-    known = [vm for vm in cli.client.rows("/v1/vms", "vms") if vm["vm_id"] in evicted]
-    found = [{"vm_id": name} if name in evicted else _find(cli, name, known) for name in vms]
-    results = [_request(cli, vm, "permit") for vm in found]
+    evicted = cli.client.fetch(GET_SHARING)["policy"]["evicted"]
+    known = [vm for vm in cli.client.fetch(LIST_VMS) if vm["vm_id"] in evicted]
+    found = [name if name in evicted else _find(cli, name, known)["vm_id"] for name in vms]
+    results = [_request(cli, vm_id, "permit") for vm_id in found]
     if not cli.out.is_for_people:
         cli.out.rows(results, RESULT_COLUMNS, name="vm_id")
 
 
-def _find(cli: Cli, wanted: str, candidates: list[dict[str, Any]]) -> dict[str, Any]:
+def _find(cli: Cli, wanted: str, candidates: list[ShownVm]) -> ShownVm:
     """Look up a VM. A name means one of the candidates, not the caller's own VM of that name as in other commands."""
-    named = [vm for vm in candidates if label_of(vm) == wanted]
+    named = [vm for vm in candidates if vm["spec"]["name"] == wanted]
     if len(named) > 1:
         choices = ", ".join(f"{vm['vm_id']} of {vm['owner_handle'] or vm['owner']}" for vm in named)
         raise ConflictError(f"several accounts have a VM named {wanted}: {choices}", hint="give the VM's id")
-    return named[0] if named else find_vm(cli, wanted)
+    return named[0] if named else cast("ShownVm", find_vm(cli, wanted))
 
 
-def _request(cli: Cli, vm: dict[str, Any], action: str) -> dict[str, Any]:
-    if action == "move" and vm["phase"] == "running":
-        cli.out.remark(f"Trying to migrate {label_of(vm)}")
-    body = {"vm": vm["vm_id"], "action": action}
-    result: dict[str, Any] = cli.client.post_json("/v1/sharing/evictions", body, timeout_s=_EVICT_TIMEOUT_S)
+def _request(cli: Cli, vm_id: str, action: str) -> EvictionResult:
+    result = cli.client.post(EVICT_VM, body={"vm": vm_id, "action": action})
     name = result["name"] or result["vm_id"]
     texts = {
         "moved": f"{name} is evicted, and has moved to {result['node']}",
@@ -203,14 +203,13 @@ def _limit(text: str, flag: str) -> int | None:
     return whole_units(text, flag, MIB, "MiB") if flag == "--memory" else whole_units(text, flag, GIB, "GiB")
 
 
-def _change(cli: Cli, account: str, access: str, limits: dict[str, int | None]) -> dict[str, Any]:
-    body = {"account": account, "access": access, **limits}
-    shown: dict[str, Any] = cli.client.post_json("/v1/sharing/accounts", body, timeout_s=_CHANGE_TIMEOUT_S)
+def _change(cli: Cli, account: str, access: str, limits: dict[str, int | None]) -> ShownPolicy:
+    shown = cli.client.post(CHANGE_ACCESS, body={"account": account, "access": access, **limits})
     _print_policy(cli, shown)
     return shown
 
 
-def _print_policy(cli: Cli, shown: dict[str, Any]) -> None:
+def _print_policy(cli: Cli, shown: ShownPolicy) -> None:
     policy, rows = shown["policy"], shown["usage"]
     if cli.out.format in ("json", "jsonl", "yaml") and not cli.out.quiet:
         cli.out.record(shown, (), name="node")
@@ -221,7 +220,7 @@ def _print_policy(cli: Cli, shown: dict[str, Any]) -> None:
     if not cli.out.is_for_people:
         return
     if policy["evicted"]:
-        names = {vm["vm_id"]: f"{label_of(vm)} ({vm['vm_id']})" for vm in cli.client.rows("/v1/vms", "vms")}
+        names = {vm["vm_id"]: f"{vm['spec']['name']} ({vm['vm_id']})" for vm in cli.client.fetch(LIST_VMS)}
         cli.out.line(f"Evicted: {', '.join(names.get(vm_id, vm_id) for vm_id in policy['evicted'])}")
     if shown["unpublished"]:
         cli.out.remark(f"This node enforces the policy, but other nodes do not know it yet: {shown['unpublished']}")

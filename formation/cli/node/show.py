@@ -7,38 +7,40 @@ from typing import Annotated, Literal
 
 import typer
 
+from formation.api.host import GET_LOG_LEVEL, SET_LOG_LEVEL
+from formation.api.node import LIST_NODES, ShownNode
 from formation.cli.actions.flags import Follow, Lines, Since, log_query
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_nodes
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.node.command import group
 
 
-def _condition(node: Row) -> str:
+def _condition(node: ShownNode) -> str:
     cordon = node.get("cordon", "open")
     return ("live" if node["live"] else "SILENT") + ("" if cordon == "open" else f", {cordon}")
 
 
-def _promised(node: Row, what: str) -> str:
+def _promised(node: ShownNode, what: Literal["vcpus", "memory_mib"]) -> str:
     millis = node["promised"].get("cpu_millis") if what == "vcpus" else None
     return f"{millis / 1000 if millis else node['promised'][what]}/{node['capacity'][what]}"
 
 
-NODE_COLUMNS = (
-    Column("NODE", lambda node: str(node["name"])),
+NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
+    Column("NODE", lambda node: node["name"]),
     Column("STATE", _condition, style=lambda node: "green" if node["live"] else "red", released="IS"),
-    Column("VERSION", lambda node: str(node["version"])),
+    Column("VERSION", lambda node: node["version"]),
     Column("VMS", lambda node: str(node["vms"])),
     Column("CPUS", lambda node: _promised(node, "vcpus")),
     Column("MEMORY", lambda node: _promised(node, "memory_mib") + "MiB"),
-    Column("HYPERVISOR", lambda node: str(node["hypervisor"])),
+    Column("HYPERVISOR", lambda node: node["hypervisor"]),
     Column("LABELS", lambda node: ", ".join(map("=".join, node.get("labels", {}).items())), wide=True),
-    Column("ID", lambda node: str(node["node_id"]), wide=True),
+    Column("ID", lambda node: node["node_id"], wide=True),
 )
-_ARCHITECTURE = Column("ARCHITECTURE", lambda node: str(node.get("architecture", "")))
-NODE_FIELDS = (
+_ARCHITECTURE: Column[ShownNode] = Column("ARCHITECTURE", lambda node: node.get("architecture", ""))
+NODE_FIELDS: tuple[Column[ShownNode], ...] = (
     *(replace(c, title={"VMS": "VMs", "CPUS": "CPUs", "IS": "State"}.get(c.title, c.title.capitalize())) for c in NODE_COLUMNS),
     replace(_ARCHITECTURE, title="Architecture"),
     Column("Addresses", lambda node: "\n".join(node["addresses"])),
@@ -51,7 +53,8 @@ def list_nodes(cli: Cli) -> None:
 
     CPUS and MEMORY show reserved and total capacity. ARCHITECTURE appears unless all nodes run amd64 VMs.
     """
-    nodes = sorted(cli.client.rows("/v1/nodes", "nodes"), key=lambda node: str(node["name"]))
+    nodes = cli.client.fetch(LIST_NODES)
+    nodes.sort(key=lambda node: node["name"])
     is_mixed = any("architecture" in node for node in nodes)
     columns = (*NODE_COLUMNS, _ARCHITECTURE) if is_mixed else NODE_COLUMNS
     cli.out.rows(nodes, columns, name="node_id", empty="No node has announced itself yet. See: formation status")
@@ -65,8 +68,8 @@ def show_node(
     """Show a node."""
     from formation.core.ids import pick_by_name_or_prefix
 
-    nodes = {str(each["node_id"]): each for each in cli.client.rows("/v1/nodes", "nodes")}
-    known = [(node_id, str(each["name"])) for node_id, each in nodes.items()]
+    nodes = {each["node_id"]: each for each in cli.client.fetch(LIST_NODES)}
+    known = [(node_id, each["name"]) for node_id, each in nodes.items()]
     cli.out.record(nodes[pick_by_name_or_prefix(node, candidates=known, what="node")], NODE_FIELDS, name="node_id")
 
 
@@ -92,6 +95,5 @@ def log_level(
 
     A change lasts until the node restarts.
     """
-    path = "/v1/log/level"
-    shown = cli.client.get(path) if level is None else cli.client.post_json(path, {"level": level})
-    cli.out.record(shown, (Column("Level", lambda row: str(row["level"])),), name="level")
+    shown = cli.client.fetch(GET_LOG_LEVEL) if level is None else cli.client.post(SET_LOG_LEVEL, body={"level": level})
+    cli.out.record(shown, (Column("Level", lambda row: row["level"]),), name="level")

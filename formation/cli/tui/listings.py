@@ -24,10 +24,10 @@ def fetch_listing(client: Client, pane: Pane, account_id: str) -> Listing:
                 rows = client.rows("/v1/networks", "networks", {"account": account_id}) if account_id else []
                 return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.get("/v1/net/mesh"))])
             case Pane.PEERS:
-                return _listing(client.rows("/v1/peers", "peers"), [column for column in LIST_COLUMNS if not column.whole])
+                return _listing(client.rows("/v1/peers", "peers"), [column for column in LIST_COLUMNS if not column.whole])  # type: ignore[misc]
             case Pane.LANES:
                 state = client.get("/v1/state")
-                return _listing(state["lanes"], LANE_COLUMNS, record_lines(state, STATE_FIELDS, color=False))
+                return _listing(state["lanes"], LANE_COLUMNS, record_lines(state, STATE_FIELDS, color=False))  # type: ignore[arg-type]
     except FormationError as error:
         return Listing(head=(error.message,))
     return Listing()

@@ -185,10 +185,10 @@ def with_listing(model: Model, pane: Pane, listing: Listing) -> Model:
 
 def with_event(model: Model, event: Record) -> Model:
     """Add an event once, when it takes effect, and skip lease renewals. A cursor below the newest stays on its event."""
-    key = event_key(event)
-    if is_lease_renewal(event) or not has_happened(event):
+    key = event_key(event)  # type: ignore[arg-type]
+    if is_lease_renewal(event) or not has_happened(event):  # type: ignore[arg-type]
         return model
-    if any(event_key(known) == key for known in model.events[-_TWICE_WITHIN_COUNT:]):
+    if any(event_key(known) == key for known in model.events[-_TWICE_WITHIN_COUNT:]):  # type: ignore[arg-type]
         return model
     events = (*model.events, event)[-EVENT_COUNT_MAX:]
     model = replace(model, events=events)
@@ -287,7 +287,7 @@ def event_cells(model: Model, event: Record) -> tuple[str, ...]:
         str(event.get("verb", "")),
         model.names.get(object_id) or short_id(object_id),
         model.names.get(node_id) or short_id(node_id),
-        event_detail(event),
+        event_detail(event),  # type: ignore[arg-type]
     )
 
 

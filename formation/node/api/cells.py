@@ -10,16 +10,31 @@ import base64
 from collections.abc import Mapping
 from typing import Any
 
+from formation.api.cells import (
+    FETCH_CELL_LINKS,
+    GET_CELL,
+    GET_ROOT,
+    IMPORT_ACCOUNT,
+    LIST_CELLS,
+    READ_CELL,
+    SET_ROOT,
+    CellItem,
+    CellLinks,
+    CellProof,
+    ImportedAccount,
+    RootCell,
+    ShownCell,
+)
 from formation.core.codec import decode
 from formation.core.errors import DecodeError, DeniedError, NotFoundError, UsageError
 from formation.core.event import RootNamed
 from formation.core.event.state import Seat
 from formation.core.ids import check_label, node_id_of, public_key_of_account
 from formation.core.manifest import Hints, Manifest, parse_manifest
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.http.sse import json_fields
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import parse_seat, seat_text
+from formation.node.queries.state import parse_seat, seat_text, text_of
 from formation.node.submit import IntentSubmitter
 from formation.state.cell_proof import ID_LENGTH_MAX, SECTION_LENGTH_MAX
 from formation.state.cell_reader import (
@@ -68,16 +83,16 @@ class CellApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/cells", self.get_cells, answer=ROWS, listed_by="name"),
-            ApiRoute("POST", "/v1/cells/read", self.post_read, body=dict[str, Any]),
-            ApiRoute("POST", "/v1/cells/links", self.post_links, body=dict[str, Any]),
-            ApiRoute("GET", "/v1/cells/{name}", self.get_cell, query=("max_age_ms",)),
-            ApiRoute("GET", "/v1/root", self.get_root),
-            ApiRoute("POST", "/v1/root", self.post_root, body=dict[str, Any]),
-            ApiRoute("POST", "/v1/accounts/{id}/import", self.post_import),
+            json_route(LIST_CELLS, self.get_cells, listed_by="name"),
+            json_route(READ_CELL, self.post_read, body=dict[str, Any]),
+            json_route(FETCH_CELL_LINKS, self.post_links, body=dict[str, Any]),
+            json_route(GET_CELL, self.get_cell, query=("max_age_ms",)),
+            json_route(GET_ROOT, self.get_root),
+            json_route(SET_ROOT, self.post_root, body=dict[str, Any]),
+            json_route(IMPORT_ACCOUNT, self.post_import),
         )
 
-    async def get_cells(self, _: RouteRequest) -> RouteResponse:
+    async def get_cells(self, _: RouteRequest) -> list[ShownCell]:
         """List the cells registered in this cluster."""
         names = sorted(self._cells.cells.ids())
         if len(names) > LISTED_COUNT_MAX:
@@ -91,7 +106,7 @@ class CellApi:
             found.append(self._shown(FoundCell(RecordedCell(name, record), None)))
         return found
 
-    async def get_cell(self, request: RouteRequest) -> RouteResponse:
+    async def get_cell(self, request: RouteRequest) -> ShownCell:
         """Get a cell's record, from this cluster's final state or with a proof from the root cell.
 
         Raises:
@@ -102,7 +117,7 @@ class CellApi:
             await self._cells.find(_name(request.path["name"]), age_ms_max=_age(request.query.get("max_age_ms")))
         )
 
-    def _shown(self, found: FoundCell) -> dict[str, Any]:
+    def _shown(self, found: FoundCell) -> ShownCell:
         cell = found.cell
         record, manifest = cell.record, cell.manifest
         owner = ""
@@ -122,7 +137,7 @@ class CellApi:
             "proof": None if found.proven is None else self._proof(found.proven),
         }
 
-    async def post_read(self, request: RouteRequest) -> RouteResponse:
+    async def post_read(self, request: RouteRequest) -> CellItem:
         """Read an item of another cluster's state and verify its proof.
 
         Body: `{"cell": NAME, "kind": KIND or section, "id": ID}`. The name `@root` means the root cell. Optional fields are
@@ -168,7 +183,7 @@ class CellApi:
         found = await self._cells.find(_name(name), root=root, age_ms_max=age_ms_max)
         return target_of_cell(found.cell), found
 
-    def _proof(self, found: RemoteItem) -> dict[str, Any]:
+    def _proof(self, found: RemoteItem) -> CellProof:
         item = found.item
         return {
             "height": item.height,
@@ -183,7 +198,7 @@ class CellApi:
             "server_node_id": node_id_of(found.server.public_key),
         }
 
-    async def post_links(self, request: RouteRequest) -> RouteResponse:
+    async def post_links(self, request: RouteRequest) -> CellLinks:
         """Fetch the proofs of a cluster's committee changes, grouped so that each group fits in one operation.
 
         The chain runs from the recorded committee, or else the founders, to the newest one. Body: `{"manifest_base64": …,
@@ -214,7 +229,7 @@ class CellApi:
             "proof": self._proof(found),
         }
 
-    async def get_root(self, _: RouteRequest) -> RouteResponse:
+    async def get_root(self, _: RouteRequest) -> RootCell:
         """Get this cluster's root cell.
 
         Raises:
@@ -222,7 +237,7 @@ class CellApi:
         """
         return self._root()
 
-    def _root(self) -> dict[str, Any]:
+    def _root(self) -> RootCell:
         state = self._reads.state.replica.state
         link, committee = state.root_link, state.committee
         names = {seat.public_key: seat.name for seat in committee.seats}
@@ -232,18 +247,18 @@ class CellApi:
             raise NotFoundError(
                 "this cluster has no root cell", hint="run formation cell root MANIFEST on each voter's machine"
             )
-        shown = {"agreed": supporters, "agreed_count": len(supporters), "needed_count": committee.committee.quorum_size}
-        if root is None:
-            return {"network_id": "", "network": "", "epoch": None, "voters": [], "servers": []} | shown
         return {
-            "network_id": root.network_id.hex(),
-            "network": root.manifest.name,
-            "epoch": root.committee.epoch,
-            "voters": [node_id_of(key) for key in root.committee.voters],
-            "servers": [seat_text(seat) for seat in root.addresses()],
-        } | shown
+            "network_id": "" if root is None else root.network_id.hex(),
+            "network": "" if root is None else root.manifest.name,
+            "epoch": None if root is None else root.committee.epoch,
+            "voters": [] if root is None else [node_id_of(key) for key in root.committee.voters],
+            "servers": [] if root is None else [seat_text(seat) for seat in root.addresses()],
+            "agreed": supporters,
+            "agreed_count": len(supporters),
+            "needed_count": committee.committee.quorum_size,
+        }
 
-    async def post_root(self, request: RouteRequest) -> RouteResponse:
+    async def post_root(self, request: RouteRequest) -> RootCell:
         """Vote for a root cell as this voter, and wait until the vote is final.
 
         Body: `{"manifest_base64": …, "servers": […], "links_base64": […]}`.
@@ -271,7 +286,7 @@ class CellApi:
         await self._submitter.write_event(event, ROOT_ID)
         return self._root()
 
-    async def post_import(self, request: RouteRequest) -> RouteResponse:
+    async def post_import(self, request: RouteRequest) -> ImportedAccount:
         """Import an account's keys from the root cell, and wait until the import is final.
 
         Raises:
@@ -324,13 +339,8 @@ def _cell(kind: str, cell: ObjectState) -> dict[str, Any]:
     shown: dict[str, Any] = {"owner": cell.owner, "is_deleted": cell.is_deleted}
     if kind == "value":
         data = None if cell.value is None else cell.value.read()
-        text = None
-        try:
-            text = None if data is None else data.decode()
-        except UnicodeDecodeError:
-            pass
         encoded = None if data is None else base64.b64encode(data).decode()
-        return {"value_base64": encoded, "text": text, "count": 0 if cell.count is None else cell.count.read()}
+        return {"value_base64": encoded, "text": text_of(data), "count": 0 if cell.count is None else cell.count.read()}
     fields = cell.fields.get("")
     shown["fields"] = json_fields({} if fields is None else fields.read())
     shown["holders"] = [] if cell.holders is None else list(cell.holders.read())

@@ -8,6 +8,7 @@ from functools import partial
 import trio
 
 from formation import __version__
+from formation.api.host import RUN_DOCTOR, ShownFinding
 from formation.core.clock import NS_PER_S
 from formation.core.event.pins import Pin
 from formation.core.failover import EMPTY_DISKS, reports_empty_disks
@@ -19,7 +20,7 @@ from formation.core.units import format_duration, format_names, format_size
 from formation.net.dns.server import format_endpoint
 from formation.net.host.resolver import HostFiles
 from formation.node.api.mesh import NAT_TEXTS, PORT_FIX
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.observability.doctor import Finding, Mark, examine_host, finding_json, ok
 from formation.node.observability.kernel_check import kernel_findings
 from formation.node.observability.network.checks import network_checks
@@ -54,11 +55,11 @@ class DoctorApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("GET", "/v1/doctor", self.get_doctor, answer=ROWS),)
+        return (json_route(RUN_DOCTOR, self.get_doctor),)
 
-    async def get_doctor(self, _: RouteRequest) -> RouteResponse:
-        """Run the node and host checks. Each finding has `name`, `mark` (ok, skip, note, warn or fail), `text` and `fix`."""
-        reads, host = self._reads, list[dict[str, str]]()
+    async def get_doctor(self, _: RouteRequest) -> list[ShownFinding]:
+        """Run the node and host checks."""
+        reads, host = self._reads, list[ShownFinding]()
 
         async def check_host() -> None:
             host.extend(await examine_host(reads.settings, reads.vmm.capabilities))

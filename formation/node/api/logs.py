@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import msgspec
 import structlog
 import trio
 
+from formation.api.host import GET_LOG_LEVEL, SET_LOG_LEVEL, ShownLogLevel
 from formation.core.clock import SystemClock
 from formation.core.errors import UsageError
 from formation.node.api.guests import parse_since_ms, parse_tail
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
 from formation.node.observability.logs import PROCESS_LOG, LogLevel
 
 log = structlog.get_logger(__name__)
@@ -28,12 +27,12 @@ class LogSetting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def log_routes() -> tuple[ApiRoute, ...]:
     """Return the HTTP routes."""
-    route = partial(ApiRoute, for_operators=True)
+    query = ("tail", "follow", "since")
     return (
         # The log quotes the last output of failed guests.
-        route("GET", "/v1/log", get_log, query=("tail", "follow", "since"), answer="text/plain", into_guest=True),
-        route("GET", "/v1/log/level", get_level, answer=LogSetting),
-        route("POST", "/v1/log/level", post_level, body=LogSetting, answer=LogSetting),
+        ApiRoute("GET", "/v1/log", get_log, query=query, answer="text/plain", into_guest=True, for_operators=True),
+        json_route(GET_LOG_LEVEL, get_level, for_operators=True),
+        json_route(SET_LOG_LEVEL, post_level, body=LogSetting, for_operators=True),
     )
 
 
@@ -59,12 +58,12 @@ async def get_log(request: RouteRequest) -> RouteResponse:
     return StreamedResponse("text/plain; charset=utf-8", run)
 
 
-async def get_level(_: RouteRequest) -> RouteResponse:
+async def get_level(_: RouteRequest) -> ShownLogLevel:
     """Get the node's log level."""
     return {"level": PROCESS_LOG.level}
 
 
-async def post_level(request: RouteRequest) -> RouteResponse:
+async def post_level(request: RouteRequest) -> ShownLogLevel:
     """Set the node's log level until it restarts.
 
     Raises:

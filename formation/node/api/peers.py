@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import trio
 
+from formation.api.cluster import BAN_PEER, GET_PEER, LIST_PEERS, PING_PEER, UNBAN_PEER, PeerPing, ShownPeer, UnbannedPeer
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId, check_label, pick_by_name_or_prefix, public_key_of_node
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.queries.node import NodeQueries
 from formation.p2p.kad.wire import role_key
 from formation.p2p.service import PeerState
@@ -31,14 +31,14 @@ class PeerApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/peers", self.get_peers, query=("role",), answer=ROWS, listed_by="node_id"),
-            ApiRoute("GET", "/v1/peers/{ref}", self.get_peer),
-            ApiRoute("POST", "/v1/peers/{ref}/ban", self.post_ban),
-            ApiRoute("POST", "/v1/peers/{ref}/unban", self.post_unban),
-            ApiRoute("POST", "/v1/peers/{ref}/ping", self.post_ping),
+            json_route(LIST_PEERS, self.get_peers, query=("role",), listed_by="node_id"),
+            json_route(GET_PEER, self.get_peer),
+            json_route(BAN_PEER, self.post_ban),
+            json_route(UNBAN_PEER, self.post_unban),
+            json_route(PING_PEER, self.post_ping),
         )
 
-    async def get_peers(self, request: RouteRequest) -> RouteResponse:
+    async def get_peers(self, request: RouteRequest) -> list[ShownPeer]:
         """List known, connected and penalised peers. With `role`, look up the peers that advertise that role instead.
 
         Raises:
@@ -50,41 +50,41 @@ class PeerApi:
         ids = sorted(states.keys() | {stands.node_id for stands in self._p2p.scores()})
         return [self._peer(node_id, states.get(node_id)) for node_id in ids]
 
-    async def _peers_of_role(self, role: str) -> list[dict[str, Any]]:
+    async def _peers_of_role(self, role: str) -> list[ShownPeer]:
         found: tuple[NodeId, ...] = ()
         with trio.move_on_after(ROLE_TIMEOUT_S):
             found = await self._p2p.find_providers(role_key(role), count_max=ROLE_PEER_COUNT_MAX)
         states = {state.node_id: state for state in self._p2p.peers()}
         return [self._peer(node_id, states.get(node_id)) for node_id in sorted(found)]
 
-    async def get_peer(self, request: RouteRequest) -> RouteResponse:
+    async def get_peer(self, request: RouteRequest) -> ShownPeer:
         """Get a peer."""
         return self._shown(self._find(request.path["ref"]))
 
-    async def post_ban(self, request: RouteRequest) -> RouteResponse:
+    async def post_ban(self, request: RouteRequest) -> ShownPeer:
         """Ban a peer. The ban persists across restarts.
 
         Raises:
           DeniedError: the caller is not an admin.
           UsageError: the peer is this node, or the ban list is full.
         """
-        _check_operator(request)
+        check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
         await self._p2p.ban(node_id)
         return self._shown(node_id)
 
-    async def post_unban(self, request: RouteRequest) -> RouteResponse:
+    async def post_unban(self, request: RouteRequest) -> UnbannedPeer:
         """Lift a peer's ban and reset its score to 0.
 
         Raises:
           DeniedError: the caller is not an admin.
         """
-        _check_operator(request)
+        check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
         was_banned = await self._p2p.unban(node_id)
-        return self._shown(node_id) | {"was_banned": was_banned}
+        return {**self._shown(node_id), "was_banned": was_banned}
 
-    async def post_ping(self, request: RouteRequest) -> RouteResponse:
+    async def post_ping(self, request: RouteRequest) -> PeerPing:
         """Measure the round-trip time to a peer, connecting first if necessary.
 
         Raises:
@@ -102,11 +102,11 @@ class PeerApi:
             )
         return {"node_id": node_id, "name": self._reads.node_name(node_id), "latency_ms": round(latency_s * 1000, 2)}
 
-    def _shown(self, node_id: NodeId) -> dict[str, Any]:
+    def _shown(self, node_id: NodeId) -> ShownPeer:
         states = {state.node_id: state for state in self._p2p.peers()}
         return self._peer(node_id, states.get(node_id))
 
-    def _peer(self, node_id: NodeId, state: PeerState | None) -> dict[str, Any]:
+    def _peer(self, node_id: NodeId, state: PeerState | None) -> ShownPeer:
         stands = self._p2p.score_of(node_id)
         addresses = () if state is None else state.addresses
         return {
@@ -144,7 +144,3 @@ class PeerApi:
                     exc.message, hint="formation peer list shows the known peers; for any other node, pass its full id"
                 ) from exc
         return NodeId(wanted)
-
-
-def _check_operator(request: RouteRequest) -> None:
-    check_admin(request, "ban or unban peers")

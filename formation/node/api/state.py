@@ -6,10 +6,32 @@ Requesting a checkpoint requires the unix socket or an account in `node.admins`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
 
 import trio
 
+from formation.api.accounts import (
+    GET_ACCOUNT,
+    GET_VALUE,
+    LIST_CLAIMS,
+    LIST_GRANTS,
+    ShownAccount,
+    ShownClaim,
+    ShownGrants,
+    ShownValue,
+)
+from formation.api.cluster import NamedNode
+from formation.api.state import (
+    CREATE_CHECKPOINT,
+    DIFF_STATE,
+    GET_OP,
+    GET_STATE,
+    LaneDiff,
+    LaneHead,
+    ShownCheckpoint,
+    ShownOp,
+    ShownState,
+    StateDiff,
+)
 from formation.core.codec import encode
 from formation.core.errors import (
     ConflictError,
@@ -23,14 +45,13 @@ from formation.core.event import CheckpointWanted
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_final
-from formation.node.http.route import ROWS, ApiRoute, Download, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, Download, RouteRequest, RouteResponse, check_admin, json_route
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries, names_of
+from formation.node.queries.state import StateQueries
 from formation.node.queries.storage import full_disk
 from formation.state.change_feed import Level
 from formation.state.checkpoint import BUCKET_COUNT, SnapshotAssembly, SnapshotHead
 from formation.state.consensus.finality_proof import parse_final_chain
-from formation.state.consensus.simplex import Spine
 from formation.state.log.block import Entry
 from formation.state.proofs import bundles, lookup
 from formation.state.replica import sync_wire
@@ -44,6 +65,8 @@ DIFFERING_COUNT_MAX = 256
 # Buckets exported at a time, about 1 MiB of a large state. Other tasks run between batches.
 EXPORT_BUCKET_COUNT = 64
 
+_Values = ShownValue | list[ShownValue]
+
 
 class StateApi:
     """Handlers for the state routes."""
@@ -56,26 +79,26 @@ class StateApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/state", self.get_state),
-            ApiRoute("GET", "/v1/state/diff", self.get_diff, query=("peer",)),
+            json_route(GET_STATE, self.get_state),
+            json_route(DIFF_STATE, self.get_diff, query=("peer",)),
             ApiRoute("GET", "/v1/state/export", self.get_export, answer="application/cbor-seq"),
-            ApiRoute("POST", "/v1/state/checkpoint", self.post_checkpoint),
+            json_route(CREATE_CHECKPOINT, self.post_checkpoint),
             *InvitationApi(self._reads).routes(),
-            ApiRoute("GET", "/v1/ops/{ref}", self.get_op),
+            json_route(GET_OP, self.get_op),
             ApiRoute("GET", "/v1/ops/{ref}/bundle", self.get_op_bundle, answer="application/cbor-seq"),
-            ApiRoute("GET", "/v1/accounts/{id}", self.get_account),
-            ApiRoute("GET", "/v1/vms/{ref}/grants", self.get_grants),
-            ApiRoute("GET", "/v1/values", self.get_values, query=("account", "key", "prefix", "level"), answer=Any),
-            ApiRoute("GET", "/v1/claims", self.get_claims, query=("space", "owner"), answer=ROWS, listed_by="id"),
+            json_route(GET_ACCOUNT, self.get_account),
+            json_route(LIST_GRANTS, self.get_grants),
+            ApiRoute("GET", GET_VALUE.path, self.get_values, query=("account", "key", "prefix", "level"), answer=_Values),
+            json_route(LIST_CLAIMS, self.get_claims, query=("space", "owner"), listed_by="id"),
         )
 
     # ── replication status ──
 
-    async def get_state(self, _: RouteRequest) -> RouteResponse:
+    async def get_state(self, _: RouteRequest) -> ShownState:
         """Get the replication status: lanes, consensus, voters, checkpoint and disk usage."""
         return self._queries.state()
 
-    async def get_diff(self, request: RouteRequest) -> RouteResponse:
+    async def get_diff(self, request: RouteRequest) -> StateDiff:
         """Compare this node's lanes and consensus height with a peer's.
 
         Raises:
@@ -95,29 +118,26 @@ class StateApi:
             assert isinstance(frontier, sync_wire.Frontier)
             theirs = frontier.rows
         rows = self._differing({row.lane: row for row in theirs}, buckets)
-        replica = self._state.replica
+        spine = self._state.replica.spine
+        own = NamedNode(node_id=self._reads.node_id, name=self._reads.settings.name)
         return {
-            "node": {"node_id": self._reads.node_id, "name": self._reads.settings.name} | _spine(replica.spine),
-            "peer": {"node_id": peer, "name": self._reads.node_name(peer)}
-            | {"epoch": hello.epoch, "height": hello.height, "view": hello.view},
-            "is_same": not rows and hello.height == replica.spine.final_height and hello.epoch == replica.spine.epoch,
+            "node": {**own, "epoch": spine.epoch, "height": spine.final_height, "view": spine.view},
+            "peer": {**self._queries.node(peer), "epoch": hello.epoch, "height": hello.height, "view": hello.view},
+            "is_same": not rows and hello.height == spine.final_height and hello.epoch == spine.epoch,
             "lane_count": len(rows),
             "lanes": rows[:DIFFERING_COUNT_MAX],
         }
 
-    def _differing(self, theirs: Mapping[bytes, sync_wire.FrontierRow], buckets: bytes) -> list[dict[str, Any]]:
+    def _differing(self, theirs: Mapping[bytes, sync_wire.FrontierRow], buckets: bytes) -> list[LaneDiff]:
         index = self._state.replica.lanes.index
         ours = {row.lane: row for row in index.rows(buckets)}
-        rows = []
+        rows: list[LaneDiff] = []
         for lane in sorted(ours.keys() | theirs.keys()):
             one, other = ours.get(lane), theirs.get(lane)
             if one != other:
-                node_id = node_id_of(lane[:32])
-                rows.append(
-                    {"lane": lane.hex(), "node_id": node_id, "name": self._reads.node_name(node_id)}
-                    | {"here": _row(one), "there": _row(other)}
-                    | {"is_forked": one is not None and other is not None and one.seq == other.seq and one.hash != other.hash}
-                )
+                node = self._queries.node(node_id_of(lane[:32]))
+                is_forked = one is not None and other is not None and one.seq == other.seq and one.hash != other.hash
+                rows.append({"lane": lane.hex(), **node, "here": _row(one), "there": _row(other), "is_forked": is_forked})
         return rows
 
     async def _query_peer(self, peer: NodeId, request: sync_wire.Request) -> sync_wire.Answer:
@@ -163,7 +183,7 @@ class StateApi:
                 raise UnavailableError("a newer checkpoint replaced the one that was being exported", hint="try again")
             yield bundles.bucket_values(held.items())
 
-    async def post_checkpoint(self, request: RouteRequest) -> RouteResponse:
+    async def post_checkpoint(self, request: RouteRequest) -> ShownCheckpoint:
         """Create a checkpoint, and wait until this node has stored it.
 
         Raises:
@@ -178,7 +198,7 @@ class StateApi:
         with trio.move_on_after(FINAL_TIMEOUT_S):
             while self._state.status().checkpoint_height < height:  # noqa: ASYNC110 - stored in a turn of its own, no event says so
                 await trio.sleep(CHECKPOINT_POLL_S)
-        shown = self._queries.state()["checkpoint"]
+        shown = self._queries.checkpoint()
         if shown is None or shown["height"] < height:
             if self._reads.vmm.conditions.is_full(self._reads.node_id):
                 disk = full_disk(self._reads, self._reads.node_id)
@@ -191,7 +211,7 @@ class StateApi:
 
     # ── operations ──
 
-    async def get_op(self, request: RouteRequest) -> RouteResponse:
+    async def get_op(self, request: RouteRequest) -> ShownOp:
         """Get an operation with its level, its signers, and the reason if it is void."""
         ref, entry = await self._find_op(request.path["ref"])
         replica = self._state.replica
@@ -202,7 +222,7 @@ class StateApi:
             if proofs.final:
                 votes = parse_final_chain(proofs.final).certificate.votes
                 committee = replica.committee_of(votes[0].vote.epoch)
-                signers = names_of(self._reads, (committee.node_ids[vote.vote.voter] for vote in votes))
+                signers = [self._reads.node_name(committee.node_ids[vote.vote.voter]) for vote in votes]
         return self._queries.op(found, final_signers=signers)
 
     async def get_op_bundle(self, request: RouteRequest) -> RouteResponse:
@@ -237,15 +257,15 @@ class StateApi:
 
     # ── accounts, values, claims ──
 
-    async def get_account(self, request: RouteRequest) -> RouteResponse:
+    async def get_account(self, request: RouteRequest) -> ShownAccount:
         """Get an account's current keys, delegations, handle and quota usage."""
         return self._queries.account(request.path["id"])
 
-    async def get_grants(self, request: RouteRequest) -> RouteResponse:
+    async def get_grants(self, request: RouteRequest) -> ShownGrants:
         """List the roles granted on a VM."""
         return self._queries.grants(self._reads.find_vm(request.path["ref"]).vm_id)
 
-    async def get_values(self, request: RouteRequest) -> RouteResponse:
+    async def get_values(self, request: RouteRequest) -> _Values:
         """Get one of an account's values by `key`, or all whose key starts with `prefix`."""
         account_id, key = request.query.get("account", ""), request.query.get("key", "")
         level = _level(request.query.get("level", Level.CERTIFIED.value))
@@ -253,7 +273,7 @@ class StateApi:
             return self._queries.value(account_id, key, level=level)
         return self._queries.values(account_id, prefix=request.query.get("prefix", ""), level=level)
 
-    async def get_claims(self, request: RouteRequest) -> RouteResponse:
+    async def get_claims(self, request: RouteRequest) -> list[ShownClaim]:
         """List the active claims, optionally filtered by space and owner."""
         return self._queries.claims(space=request.query.get("space", ""), owner=request.query.get("owner", ""))
 
@@ -265,11 +285,7 @@ def _level(text: str) -> Level:
         raise UsageError(f"unknown level {text[:20]!r}", hint=f"levels are {', '.join(Level)}") from exc
 
 
-def _spine(spine: Spine) -> dict[str, int]:
-    return {"epoch": spine.epoch, "height": spine.final_height, "view": spine.view}
-
-
-def _row(row: sync_wire.FrontierRow | None) -> dict[str, Any] | None:
+def _row(row: sync_wire.FrontierRow | None) -> LaneHead | None:
     if row is None:
         return None
     return {"head_seq": row.seq, "certified_seq": row.certified_seq, "is_frozen": row.is_frozen}

@@ -5,11 +5,12 @@ Only a voter can issue or revoke. Another node forwards the request, and the vot
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import trio
 
+from formation.api.cluster import LIST_INVITATIONS, WRITE_INVITATION, InvitationResult, ShownInvitation
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError, UsageError
@@ -23,7 +24,7 @@ from formation.core.model.peer_address import DirectAddress
 from formation.node.cluster.addresses import evidence_for, reachable_members
 from formation.node.cluster.dial_out import check_dial_count
 from formation.node.cluster.owner_keys import OwnerKeys
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.identity import read_network_key
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
@@ -67,8 +68,8 @@ class InvitationApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/invitations", self.get_invitations, answer=ROWS, listed_by="id"),
-            ApiRoute("POST", "/v1/invitations", self.post_invitation, body=InvitationRequest),
+            json_route(LIST_INVITATIONS, self.get_invitations, listed_by="id"),
+            json_route(WRITE_INVITATION, self.post_invitation, body=InvitationRequest),
             *OwnerKeys(self._reads).routes(),
         )
 
@@ -77,12 +78,12 @@ class InvitationApi:
         self._reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
         OwnerKeys(self._reads).serve()
 
-    async def get_invitations(self, _: RouteRequest) -> RouteResponse:
+    async def get_invitations(self, _: RouteRequest) -> list[ShownInvitation]:
         """List the invitations that are open or expired less than a day ago. They contain no secrets."""
         issued = self._reads.state.replica.state.invitations.issued
         return [self._row(each) for each in sorted(issued.values(), key=lambda each: (each.expires_ms, each.key))]
 
-    def _row(self, invitation: Invitation) -> dict[str, Any]:
+    def _row(self, invitation: Invitation) -> ShownInvitation:
         reads = self._reads
         return {
             "id": invitation.key.hex()[:ID_LENGTH],
@@ -98,7 +99,7 @@ class InvitationApi:
             "node_name": invitation.name,
         }
 
-    async def post_invitation(self, request: RouteRequest) -> RouteResponse:
+    async def post_invitation(self, request: RouteRequest) -> InvitationResult:
         """Issue or revoke an invitation, and wait until that is final. For admins only.
 
         After an issue, the response has the rest of a token, including the key of a private cluster.
@@ -115,19 +116,21 @@ class InvitationApi:
             raise UsageError(f"invalid request: {str(exc)[:200]}", hint="GET /v1/openapi.json describes the API") from exc
         if asked.voter not in self._reads.state.view.voter_ids():
             raise DeniedError(f"{asked.voter!r} is not a voter", hint="formation voter list shows the voters")
-        token_parts = {} if asked.is_revocation else self._token_parts()
+        invitation_id = asked.key.hex()[:ID_LENGTH]
+        result: InvitationResult = {"id": invitation_id} if asked.is_revocation else self._token_parts(invitation_id)
         await (self._write(asked) if asked.voter == self._reads.node_id else self._forward(asked))
-        return {"id": asked.key.hex()[:ID_LENGTH]} | token_parts
+        return result
 
-    def _token_parts(self) -> dict[str, Any]:
+    def _token_parts(self, invitation_id: str) -> InvitationResult:
         reads = self._reads
         committee, key_file = reads.state.replica.state.committee.committee, reads.settings.network_key
         members = reachable_members(reads, count_max=MEMBER_COUNT_MAX)
         mapping, listen = reads.p2p.reachability().mapping, reads.settings.listen
         return {
+            "id": invitation_id,
             "evidence": evidence_for(reads, members),
             "port": int(listen[0].split("/")[4]) if listen else 0,
-            "port_mapping": mapping and msgspec.to_builtins(mapping),
+            "port_mapping": msgspec.to_builtins(mapping),
             "members": [{"node_id": member.node_id, "addresses": list(member.addresses)} for member in members],
             "epoch": committee.epoch,
             "committee_hash": sha256(encode(committee)).hex(),

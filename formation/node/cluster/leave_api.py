@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
+from formation.api.cluster import LEAVE_CLUSTER, LeavingNode
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.voters import NodeLeft
 from formation.core.ids import NodeId, public_key_of_node
 from formation.core.spec import Cordon
 from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.queries.node import NodeQueries
 
 # VMs or disks named in one error.
@@ -34,9 +35,9 @@ class LeaveApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("POST", "/v1/leave", self.post_leave, body=LeaveRequest),)
+        return (json_route(LEAVE_CLUSTER, self.post_leave, body=LeaveRequest),)
 
-    async def post_leave(self, request: RouteRequest) -> RouteResponse:
+    async def post_leave(self, request: RouteRequest) -> LeavingNode:
         """End this node's membership, and wait until that is final. Idempotent. Returns the node's role and paths.
 
         Raises:

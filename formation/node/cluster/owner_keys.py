@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from formation.api.cluster import STORE_OWNER_KEY, OwnerKeyStored
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.owner_key import SEALED_SIZE_MAX_BYTES
@@ -26,7 +27,7 @@ from formation.core.event.state import PublicKey
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster import join_wire
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.queries.node import NodeQueries
 from formation.state.machine.members.invitations import Invitation, Status
 
@@ -62,7 +63,7 @@ class OwnerKeys:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("POST", "/v1/invitations/owner-key", self.post_owner_key, body=OwnerKeyDeposit),)
+        return (json_route(STORE_OWNER_KEY, self.post_owner_key, body=OwnerKeyDeposit),)
 
     def serve(self) -> None:
         """Register the protocol."""
@@ -79,7 +80,7 @@ class OwnerKeys:
                     if await self._read(path.name) is None:
                         path.unlink()
 
-    async def post_owner_key(self, request: RouteRequest) -> RouteResponse:
+    async def post_owner_key(self, request: RouteRequest) -> OwnerKeyStored:
         """Store an encrypted account key for the machine that redeems an invitation. For admins only.
 
         Raises:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import structlog
 import trio
 
+from formation.api.cluster import RECOVER_CLUSTER, RecoveryPlan
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, sha256, verify_ed25519
 from formation.core.crypto.keys import KeyPair
@@ -36,7 +37,7 @@ from formation.node.cluster.addresses import dialable_addresses
 from formation.node.cluster.recovery_choice import Action, Survey, choose, other_founders
 from formation.node.cluster.recovery_store import Successor, check_may_found, founder_seat, successor_of, switch_to
 from formation.node.cluster.recovery_summary import summarise
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 from formation.state.lineage import Answer
 from formation.state.log.block import LaneId
@@ -57,7 +58,6 @@ CONTENTION_COUNT_MAX = 10
 CONTENTION_PAUSE_S = 0.5
 # Followers that are asked besides the members: enough to find any state that only they have.
 FOLLOWER_COUNT_MAX = 16
-_PLANNED = ("action", "members", "lost", "lost_vms", "changed_vms")
 
 log = structlog.get_logger(__name__)
 
@@ -80,9 +80,9 @@ class RecoveryApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("POST", "/v1/cluster/recover", self.post_recover, body=RecoveryRequest, for_operators=True),)
+        return (json_route(RECOVER_CLUSTER, self.post_recover, body=RecoveryRequest, for_operators=True),)
 
-    async def post_recover(self, request: RouteRequest) -> RouteResponse:
+    async def post_recover(self, request: RouteRequest) -> RecoveryPlan:
         """Plan the move to a successor cluster. If `confirm` is the `plan` of an earlier response, move and restart.
 
         Raises:
@@ -103,7 +103,7 @@ class RecoveryApi:
                 raise UnavailableError("the node is restarting into the successor", hint="try again in a moment")
             return await self._recover(wanted)
 
-    async def _recover(self, wanted: RecoveryRequest) -> dict[str, Any]:
+    async def _recover(self, wanted: RecoveryRequest) -> RecoveryPlan:
         excluded = frozenset(map(self._find_node, wanted.exclude))
         follow = self._find_node(wanted.follow) if wanted.follow else None
         if self._key.node_id in (*excluded, follow):
@@ -295,10 +295,15 @@ class RecoveryApi:
             ) from exc
         return replica
 
-    def _describe(self, action: Action, source: NodeId, manifest: Manifest, new: Replica) -> dict[str, Any]:
+    def _describe(self, action: Action, source: NodeId, manifest: Manifest, new: Replica) -> RecoveryPlan:
         assert manifest.predecessor is not None
         data_dir, own = self._reads.settings.data_dir, self._reads.manifest
-        shown = summarise(self._state.replica, new, own_id=self._key.node_id) | {
+        summary = summarise(self._state.replica, new, own_id=self._key.node_id)
+        planned = [action.value, summary["members"], summary["lost"], summary["lost_vms"], summary["changed_vms"]]
+        # A founder's cluster id is not known in advance, because it covers the time and the operations still arriving.
+        followed = manifest.network_id if action is Action.FOLLOW else b""
+        return {
+            **summary,
             "action": action.value,
             "is_done": False,
             "name": manifest.name,
@@ -310,10 +315,8 @@ class RecoveryApi:
             "pending_count": 0,
             "manifest": str(data_dir / FOLDER / CURRENT / MANIFEST_NAME),
             "old_state": str(state_folder(data_dir, own)),
+            "plan": sha256(encode([own.network_id, followed, planned]))[:16].hex(),
         }
-        # A founder's cluster id is not known in advance, because it covers the time and the operations still arriving.
-        followed = manifest.network_id if action is Action.FOLLOW else b""
-        return shown | {"plan": sha256(encode([own.network_id, followed, [shown[name] for name in _PLANNED]]))[:16].hex()}
 
     async def _switch(self, action: Action, successor: Successor, survey: Survey) -> None:
         try:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from formation.api.cluster import AffectedVm, NamedNode, SuccessorSummary
 from formation.core.event import RecordKind
 from formation.core.event.pins import Pin
 from formation.core.spec import VmRecord
 from formation.state.replica.replica import Replica
 
 
-def summarise(old: Replica, new: Replica, *, own_id: str) -> dict[str, Any]:
+def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
     """Compare the successor's state with this node's: what is kept, which nodes are lost, and which VMs are affected."""
     members, vms = frozenset(new.view.member_ids()), new.view.vms()
     names = {node.node_id: node.name for view in (old.view, new.view) for node in view.nodes()}
@@ -21,10 +20,10 @@ def summarise(old: Replica, new: Replica, *, own_id: str) -> dict[str, Any]:
             if node_id not in names
         }
 
-    def nodes(node_ids: frozenset[str] | tuple[str, ...]) -> list[dict[str, str]]:
-        return sorted(({"node_id": each, "name": names.get(each, each)} for each in node_ids), key=lambda node: node["name"])
+    def nodes(node_ids: frozenset[str] | tuple[str, ...]) -> list[NamedNode]:
+        return sorted((NamedNode(node_id=each, name=names.get(each, each)) for each in node_ids), key=lambda node: node["name"])
 
-    def shown(vm: VmRecord) -> dict[str, Any]:
+    def shown(vm: VmRecord) -> AffectedVm:
         holder, backups = _holder(vm), new.view.backup_set(vm.vm_id)
         return {
             "vm_id": vm.vm_id,

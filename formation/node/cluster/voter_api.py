@@ -10,11 +10,21 @@ from __future__ import annotations
 import base64
 import contextlib
 from collections.abc import Collection, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import trio
 
+from formation.api.cluster import (
+    CHANGE_VOTERS,
+    GET_VOTERS,
+    NamedNode,
+    ShownVoters,
+    VoterChange,
+    VoterMotion,
+    VoterPlan,
+    VoterProposal,
+)
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
@@ -36,7 +46,7 @@ from formation.node.cluster.proposer import (
     write_final,
 )
 from formation.node.cluster.readiness import Obstacle, find_obstacle, online_voters
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin, json_object
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, command_of
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
@@ -84,8 +94,8 @@ class VoterApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/voters", self.get_voters),
-            ApiRoute("POST", "/v1/voters", self.post_voters, body=VoterRequest),
+            json_route(GET_VOTERS, self.get_voters),
+            ApiRoute("POST", CHANGE_VOTERS.path, self.post_voters, body=VoterRequest),
         )
 
     @property
@@ -94,7 +104,7 @@ class VoterApi:
 
     # ── reading ──
 
-    async def get_voters(self, _: RouteRequest) -> RouteResponse:
+    async def get_voters(self, _: RouteRequest) -> ShownVoters:
         """Get the committee, the pending changes with their approvals, and the admitted nodes."""
         obstacles: dict[str, Obstacle | None] = {}
 
@@ -117,14 +127,14 @@ class VoterApi:
         for seats, by in sorted(direct.items(), key=lambda item: -len(item[1])):
             row = self._row(motion_between(self._seats, seats, height=0), by, None, None)
             rows.append(row | {"command": command_of(self._seats, seats)})
-        return self._queries.voters() | {"height": state.height, "proposals": rows}
+        return self._queries.voters(rows)
 
-    def _row(self, motion: Motion, by: Collection[str], obstacle: Obstacle | None, expires_ms: int | None) -> dict[str, Any]:
+    def _row(self, motion: Motion, by: Collection[str], obstacle: Obstacle | None, expires_ms: int | None) -> VoterProposal:
         names = {node_id_of(seat.public_key): seat.name for seat in self._seats}
-        after = seats_after(self._seats, motion)
-        return self._described(motion) | {
+        return {
+            **self._described(motion),
             "command": self._command(motion),
-            "seats": [{"name": seat.name, "node_id": node_id_of(seat.public_key)} for seat in after],
+            "seats": [_named(seat) for seat in seats_after(self._seats, motion)],
             "by": sorted(name for node_id, name in names.items() if node_id in by),
             "agreed_count": len(by),
             "needed_count": self._reads.state.status().quorum_size,
@@ -133,18 +143,11 @@ class VoterApi:
             "waiting": None if obstacle is None else {"text": obstacle.text, "hint": obstacle.hint},
         }
 
-    def _described(self, motion: Motion) -> dict[str, Any]:
+    def _described(self, motion: Motion) -> VoterChange:
         return {
             "change_id": motion.change_id,
-            "add": [
-                {"name": seat.name, "node_id": node_id_of(seat.public_key), "addresses": without_placeholders(seat.addresses)}
-                for seat in motion.add
-            ],
-            "remove": [
-                {"name": seat.name, "node_id": node_id_of(seat.public_key)}
-                for seat in self._seats
-                if seat.public_key in motion.remove
-            ],
+            "add": [{**_named(seat), "addresses": list(without_placeholders(seat.addresses))} for seat in motion.add],
+            "remove": [_named(seat) for seat in self._seats if seat.public_key in motion.remove],
             "is_dismissal": motion.is_dismissal,
         }
 
@@ -161,7 +164,7 @@ class VoterApi:
 
     # ── writing ──
 
-    async def post_voters(self, request: RouteRequest) -> RouteResponse:
+    async def post_voters(self, request: RouteRequest) -> ShownVoters | VoterPlan:
         """Approve a committee change, withdraw an approval, or admit or dismiss a node, and wait until that is final.
 
         Raises:
@@ -184,7 +187,9 @@ class VoterApi:
         else:
             motions = await self._plan(body)
             if body.dry_run:
-                rows = [self._described(each) | {"motion": base64.b64encode(encode(each)).decode()} for each in motions]
+                rows: list[VoterMotion] = [
+                    {**self._described(each), "motion": base64.b64encode(encode(each)).decode()} for each in motions
+                ]
                 return {"motions": rows, "can_sign": not self._is_direct(motions)}
             if self._is_direct(motions) or (body.action == "withdraw" and not body.nodes and not motions):
                 await self._propose_directly(motions, is_withdrawal=body.action == "withdraw")
@@ -380,6 +385,10 @@ class VoterApi:
                 hint=f"run formation voter dismiss {node_id} on that voter, or on any voter once that one no longer votes",
             )
         await write_final(reads, NodeAdmitted() if body.action == "admit" else NodeDismissed(), node_id)
+
+
+def _named(seat: Seat) -> NamedNode:
+    return {"name": seat.name, "node_id": node_id_of(seat.public_key)}
 
 
 def _parse(body: bytes) -> VoterRequest:

@@ -11,6 +11,7 @@ from formation.core.model.sharing import SharingPolicy
 from formation.core.model.workload.runs import RunLogChunk
 from formation.core.model.workload.use import VmUse
 from formation.core.spec import AccountRecord, ImageRecord, NodeRecord, VmRecord
+from formation.p2p.nat.port_mapping import PortMapping
 
 RECORDS: tuple[type, ...] = (
     AccountRecord,
@@ -20,6 +21,7 @@ RECORDS: tuple[type, ...] = (
     ImageRecord,
     KernelBuild,
     NodeRecord,
+    PortMapping,
     RunLogChunk,
     SharingPolicy,
     VmRecord,

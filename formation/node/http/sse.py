@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from formation.api.events import EventGap, ShownEvent
 from formation.core.clock import hlc_ms
 from formation.core.event import EVENT_BY_VERB, event_fields
 from formation.state.service import Change, Cursor, Gap
@@ -23,7 +24,7 @@ STALL_TIMEOUT_S = 60.0
 FOLLOWER_COUNT_MAX = 64
 
 
-def change_json(change: Change, feed_id: str) -> dict[str, Any]:
+def change_json(change: Change, feed_id: str) -> ShownEvent:
     """Return a change's API representation."""
     return {
         "position": change.position,
@@ -62,7 +63,7 @@ def sse_change(change: Change, feed_id: str) -> bytes:
     return f"id: {Cursor(feed_id, change.position)}\nevent: {name}\ndata: {data}\n\n".encode()
 
 
-def gap_json(gap: Gap, feed_id: str) -> dict[str, Any]:
+def gap_json(gap: Gap, feed_id: str) -> EventGap:
     """Return the API representation of the changes that a subscriber missed."""
     return {
         "missed": gap.missed_count,

@@ -22,6 +22,7 @@ from pathlib import Path
 import trio
 
 from formation import __version__
+from formation.api.host import ShownFinding
 from formation.core.crypto.keys import read_key_file
 from formation.core.errors import FormationError, HostError
 from formation.core.linux import architecture, host_clock
@@ -99,8 +100,8 @@ def ok(text: str) -> Finding:
     return Finding(mark=Mark.OK, text=text)
 
 
-async def examine_host(settings: NodeSettings, can: Capabilities | None = None) -> list[dict[str, str]]:
-    """Run all checks and return each finding's `name`, `mark`, `text` and `fix`.
+async def examine_host(settings: NodeSettings, can: Capabilities | None = None) -> list[ShownFinding]:
+    """Run all checks and return their findings.
 
     Args:
       can: the running node's hypervisor capabilities, or None to detect them.
@@ -142,7 +143,7 @@ def _run_check(check: Callable[[Host], Finding], host: Host) -> Finding:
         return Finding(mark=Mark.WARN, text=f"the check failed: {exc}", fix="run formation doctor as the node's user")
 
 
-def finding_json(name: str, finding: Finding) -> dict[str, str]:
+def finding_json(name: str, finding: Finding) -> ShownFinding:
     """Convert a finding to its JSON form."""
     return {"name": name, "mark": finding.mark.value, "text": finding.text, "fix": finding.fix}
 

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
 from typing import TypeVar
 
 import msgspec
 
+from formation.api.host import (
+    ADD_DESTINATION,
+    CLAIM_NODE,
+    LIST_DESTINATIONS,
+    REMOVE_DESTINATION,
+    TEST_DESTINATIONS,
+    OwnedNodes,
+    ShownDestination,
+    ShownDestinations,
+)
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import DeniedError, UsageError
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, json_object
+from formation.node.http.route import ApiRoute, RouteRequest, json_object, json_route
 from formation.node.owner.notifier import Destination
 from formation.node.queries.node import NodeQueries
 
@@ -23,24 +32,6 @@ class DestinationChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     name: str = ""
 
 
-class ShownDestination(msgspec.Struct, frozen=True, kw_only=True):
-    """A destination of notifications."""
-
-    name: str
-    is_heartbeat: bool
-    error: str | None
-    """Why this node's latest call failed; empty if it succeeded, and null if there was none since the node started."""
-
-
-class ShownDestinations(msgspec.Struct, frozen=True, kw_only=True):
-    """Destinations, and the names of the account's nodes."""
-
-    destinations: list[ShownDestination]
-    nodes: list[str]
-    nodes_behind: list[str]
-    """The nodes that have not confirmed the latest change."""
-
-
 class OwnerApi:
     """Handlers for the owners' routes."""
 
@@ -49,16 +40,15 @@ class OwnerApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        route = partial(ApiRoute, for_operators=True, answer=ShownDestinations)
         return (
-            ApiRoute("POST", "/v1/owners", self.post_owner, body=Ownership, for_operators=True),
-            route("GET", "/v1/notifications/{ref}", self.get_destinations),
-            route("POST", "/v1/notifications/{ref}", self.post_destination, body=Destination),
-            route("POST", "/v1/notifications/{ref}/remove", self.remove_destination, body=DestinationChoice),
-            route("POST", "/v1/notifications/{ref}/test", self.test_destinations, body=DestinationChoice),
+            json_route(CLAIM_NODE, self.post_owner, body=Ownership, for_operators=True),
+            json_route(LIST_DESTINATIONS, self.get_destinations, for_operators=True),
+            json_route(ADD_DESTINATION, self.post_destination, body=Destination, for_operators=True),
+            json_route(REMOVE_DESTINATION, self.remove_destination, body=DestinationChoice, for_operators=True),
+            json_route(TEST_DESTINATIONS, self.test_destinations, body=DestinationChoice, for_operators=True),
         )
 
-    async def post_owner(self, request: RouteRequest) -> RouteResponse:
+    async def post_owner(self, request: RouteRequest) -> OwnedNodes:
         """Store an account's signature of this node's id. The node then gets the account's notification URLs, and calls them.
 
         Raises:
@@ -68,25 +58,25 @@ class OwnerApi:
         if not request.is_local:
             self._check_owner(request, ownership.account)
         await self._reads.owners.claim(ownership)
-        return {"nodes": self._reads.owners.nodes(ownership.account)}
+        return {"nodes": list(self._reads.owners.nodes(ownership.account))}
 
-    async def get_destinations(self, request: RouteRequest) -> RouteResponse:
+    async def get_destinations(self, request: RouteRequest) -> ShownDestinations:
         """List the notification destinations of an owner of this node."""
         account = self._owner(request)
         return self._shown(account, self._notifier.destinations(account))
 
-    async def post_destination(self, request: RouteRequest) -> RouteResponse:
+    async def post_destination(self, request: RouteRequest) -> ShownDestinations:
         """Add an Apprise URL or a heartbeat URL on all of the owner's nodes."""
         account = self._owner(request)
         return self._shown(account, [await self._notifier.add(account, _body(request, Destination))])
 
-    async def remove_destination(self, request: RouteRequest) -> RouteResponse:
+    async def remove_destination(self, request: RouteRequest) -> ShownDestinations:
         """Remove a destination from all of the owner's nodes, and list the remaining ones."""
         account = self._owner(request)
         await self._notifier.remove(account, self._notifier.find(account, _body(request, DestinationChoice).name))
         return self._shown(account, self._notifier.destinations(account))
 
-    async def test_destinations(self, request: RouteRequest) -> RouteResponse:
+    async def test_destinations(self, request: RouteRequest) -> ShownDestinations:
         """Send a test message or a heartbeat from this node, and return each destination's result."""
         account, wanted = self._owner(request), _body(request, DestinationChoice).name
         names = [self._notifier.find(account, wanted)] if wanted else list(self._notifier.destinations(account))
@@ -108,9 +98,9 @@ class OwnerApi:
                 hint="if the machine is yours, run formation notify list there once, with this account's key",
             )
 
-    def _shown(self, account: str, names: Iterable[str]) -> RouteResponse:
+    def _shown(self, account: str, names: Iterable[str]) -> ShownDestinations:
         reads, known = self._reads, self._notifier.destinations(account)
-        shown = ShownDestinations(
+        return ShownDestinations(
             destinations=[
                 ShownDestination(
                     name=name, is_heartbeat=known[name].is_heartbeat, error=self._notifier.last_error(account, name)
@@ -121,7 +111,6 @@ class OwnerApi:
             nodes=sorted(map(reads.node_name, reads.owners.nodes(account))),
             nodes_behind=sorted(map(reads.node_name, reads.owners.nodes_behind(account))),
         )
-        return msgspec.to_builtins(shown)
 
 
 def _body(request: RouteRequest, type_: type[T]) -> T:

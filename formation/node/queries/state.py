@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 
+from formation.api.accounts import ShownAccount, ShownClaim, ShownGrant, ShownGrants, ShownValue
+from formation.api.cluster import NamedNode, ShownVoters, VoterProposal, VoterSeat
+from formation.api.state import BannedNode, ShownCheckpoint, ShownLane, ShownOp, ShownState
 from formation.core.clock import NS_PER_MS, hlc_ms
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.event import event_fields
@@ -39,6 +42,8 @@ LANE_COUNT_MAX = 256
 LISTED_COUNT_MAX = 4_096
 _SEAT = re.compile(r"([^=@\s]+)=([^=@\s]+)@(\S+)")
 
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class StateQueries:
@@ -57,12 +62,15 @@ class StateQueries:
 
     # ── replication status ──
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> ShownState:
         """Return the replication status: lanes, consensus, voters, checkpoint and disk usage."""
         service = self.reads.state
         status, replica = service.status(), service.replica
         now_ms = self.now_ms()
-        lanes = sorted((self._lane(lane, now_ms) for lane in replica.lanes), key=_by_lag)
+        lanes = sorted(
+            (self._lane(lane, now_ms) for lane in replica.lanes),
+            key=lambda lane: (-lane["lag_count"], lane["name"], -lane["opened_ms"]),
+        )
         return {
             "network_id": self.reads.manifest.network_id.hex(),
             "node_id": self.reads.node_id,
@@ -89,21 +97,21 @@ class StateQueries:
             "lane_count": len(lanes),
             "lanes": lanes[:LANE_COUNT_MAX],
             "banned": self._banned(),
-            "checkpoint": self._checkpoint(now_ms),
+            "checkpoint": self.checkpoint(),
             "disk_size_bytes": service.store_size_bytes,
             "clock_ahead_ms": status.clock_ahead_ms,
             "dropped_frame_count": status.dropped_frame_count,
         }
 
-    def _banned(self) -> list[dict[str, Any]]:
+    def _banned(self) -> list[BannedNode]:
         """List keys banned for equivocation, with the final height of the ban (0 if only this node knows of it so far)."""
         replica = self.reads.state.replica
         found = dict.fromkeys(replica.lanes.banned_keys, ("two blocks", 0))
         found |= {parse_equivocation(raw).key: ("two votes", 0) for raw in replica.equivocations.pending()}
         found |= {key: ("two votes", height) for key, (height, _) in replica.state.banned.items()}
-        return [self._node(node_id_of(key)) | {"why": why, "height": height} for key, (why, height) in sorted(found.items())]
+        return [{**self.node(node_id_of(key)), "why": why, "height": height} for key, (why, height) in sorted(found.items())]
 
-    def _lane(self, lane: Lane, now_ms: int) -> dict[str, Any]:
+    def _lane(self, lane: Lane, now_ms: int) -> ShownLane:
         oldest = lane.tail.get(lane.final_seq + 1) or lane.chain.get(lane.final_seq + 1)
         if lane.evidence is not None:
             condition = "forked"
@@ -111,8 +119,7 @@ class StateQueries:
             condition = "left" if self.reads.state.replica.lanes.is_superseded(lane.id) else "open"
         return {
             "lane": lane.id.hex(),
-            "node_id": lane.node_id,
-            "name": self.reads.node_name(lane.node_id),
+            **self.node(lane.node_id),
             "opened_ms": hlc_ms(int.from_bytes(lane_incarnation(lane.id)[:8], "big")),
             "condition": condition,
             "head_seq": lane.head_seq,
@@ -122,17 +129,18 @@ class StateQueries:
             "lag_ms": 0 if oldest is None else max(0, now_ms - hlc_ms(oldest.block.hlc)),
         }
 
-    def _checkpoint(self, now_ms: int) -> dict[str, Any] | None:
+    def checkpoint(self) -> ShownCheckpoint | None:
+        """Return the newest stored checkpoint, if there is one."""
         replica = self.reads.state.replica
         ref = parse_final_chain(replica.checkpoint_proof).first.proposal if replica.checkpoint_proof else None
         if ref is None or ref.checkpoint is None:
             return None
-        age_ms = max(0, now_ms - ref.time_ms)
+        age_ms = max(0, self.now_ms() - ref.time_ms)
         return {"height": ref.checkpoint.height, "root": ref.checkpoint.root.hex(), "time_ms": ref.time_ms, "age_ms": age_ms}
 
     # ── committee ──
 
-    def seats(self) -> list[dict[str, Any]]:
+    def seats(self) -> list[VoterSeat]:
         """List the voters and whether each is online."""
         committee = self.reads.state.replica.state.committee
         return [
@@ -146,8 +154,8 @@ class StateQueries:
             for voter, seat in zip(self.reads.state.status().voters, committee.seats, strict=True)
         ]
 
-    def voters(self) -> dict[str, Any]:
-        """Return the committee, the change in progress, and the admitted non-voters."""
+    def voters(self, proposals: list[VoterProposal]) -> ShownVoters:
+        """Return the committee, the pending and decided changes, and the admitted non-voters."""
         state = self.reads.state.replica.state
         committee = state.committee
         decision = committee.decision
@@ -159,9 +167,11 @@ class StateQueries:
             if decision is None
             else {"height": decision.height, "command": command_of(committee.seats, decision.seats)},
             "admitted": [
-                self._node(node_id_of(key)) | {"by": self.reads.node_name(by), "by_id": by}
+                {**self.node(node_id_of(key)), "by": self.reads.node_name(by), "by_id": by}
                 for key, by in sorted(state.admitted.items())
             ],
+            "height": state.height,
+            "proposals": proposals,
         }
 
     def find_node(self, wanted: str) -> NodeId:
@@ -184,30 +194,30 @@ class StateQueries:
                 raise NotFoundError(exc.message, hint="choose a node from formation status, or pass a full node id") from exc
         return NodeId(wanted)
 
-    def _node(self, node_id: str) -> dict[str, Any]:
+    def node(self, node_id: str) -> NamedNode:
+        """Return a node's id with its name."""
         return {"node_id": node_id, "name": self.reads.node_name(node_id)}
 
     # ── accounts, values, claims ──
 
-    def account(self, account_id: str) -> dict[str, Any]:
+    def account(self, account_id: str) -> ShownAccount:
         """Return an account's keys, delegations and usage, or raise `UsageError` for an invalid id."""
         public_key_of_account(account_id)
         state = self.reads.state.replica.state
         accounts = state.accounts
         known = next((record for record in self.view.accounts() if record.account_id == account_id), None)
-        handles = state.claims.of_owner("handle", account_id, state.time_ms)
         objects, size_bytes = state.quotas.used(account_id)
         recovery_key = accounts.recovery_key(account_id)
         return {
             "account_id": account_id,
             "label": known.label if known is not None else "",
-            "handle": handles[0][0] if handles else "",
+            "handle": self.reads.handle_of(account_id),
             "key": accounts.key_in_force(account_id).hex(),
             "is_rotated": accounts.key_in_force(account_id) != public_key_of_account(account_id),
             "recovery_key": recovery_key.hex(),
             "delegations": [
-                self._node(node_id)
-                | {
+                {
+                    **self.node(node_id),
                     "verbs": sorted(given.verbs),
                     "prefix": given.prefix,
                     "expires_ms": given.expires_ms,
@@ -220,27 +230,22 @@ class StateQueries:
             "spine_time_ms": state.time_ms,
         }
 
-    def grants(self, vm_id: str) -> dict[str, Any]:
+    def grants(self, vm_id: str) -> ShownGrants:
         """Return a VM's owner and granted roles."""
-        grants = [
-            {"account_id": account_id, "role": role.name.lower(), "handle": self._handle(account_id)}
+        grants: list[ShownGrant] = [
+            {"account_id": account_id, "role": role.name.lower(), "handle": self.reads.handle_of(account_id)}
             for account_id, role in self.view.grants(vm_id)
         ]
         owner = self.view.owner(vm_id) or ""
         return {
             "vm_id": vm_id,
             "owner": owner,
-            "owner_handle": self._handle(owner),
+            "owner_handle": self.reads.handle_of(owner),
             "offered_to": self.view.heir(vm_id),
             "grants": grants,
         }
 
-    def _handle(self, account_id: str) -> str:
-        state = self.reads.state.replica.state
-        held = state.claims.of_owner("handle", account_id, state.time_ms)
-        return held[0][0] if held else ""
-
-    def values(self, account_id: str, *, prefix: str, level: Level) -> list[dict[str, Any]]:
+    def values(self, account_id: str, *, prefix: str, level: Level) -> list[ShownValue]:
         """List an account's values whose key starts with `prefix`.
 
         Raises:
@@ -250,7 +255,7 @@ class StateQueries:
         found = [_value(record) for record in self.view.values(account_id, level) if record.key.startswith(prefix)]
         return _listed(found, "values", "use a longer prefix")
 
-    def value(self, account_id: str, key: str, *, level: Level) -> dict[str, Any]:
+    def value(self, account_id: str, key: str, *, level: Level) -> ShownValue:
         """Return one of an account's values.
 
         Raises:
@@ -263,7 +268,7 @@ class StateQueries:
             raise NotFoundError(f"the account has no value {key!r}", hint="formation value list")
         return _value(record)
 
-    def claims(self, *, space: str, owner: str) -> list[dict[str, Any]]:
+    def claims(self, *, space: str, owner: str) -> list[ShownClaim]:
         """List the claims that have not expired in consensus time.
 
         Raises:
@@ -281,14 +286,14 @@ class StateQueries:
                 found.append(self._claim(in_space, key, lease, state.time_ms))
         return _listed(found, "claims", "filter by space or owner")
 
-    def _claim(self, space: str, key: str, lease: Lease, spine_ms: int) -> dict[str, Any]:
+    def _claim(self, space: str, key: str, lease: Lease, spine_ms: int) -> ShownClaim:
         is_account = lease.owner.startswith("did:key:")
         return {
             "id": f"{space}/{key}",
             "space": space,
             "key": key,
             "owner": lease.owner,
-            "owner_name": self._handle(lease.owner) if is_account else self.reads.node_name(lease.owner),
+            "owner_name": self.reads.handle_of(lease.owner) if is_account else self.reads.node_name(lease.owner),
             "fence": list(lease.fence),
             "granted_ms": lease.granted_ms,
             "expires_ms": lease.expires_ms,
@@ -298,7 +303,7 @@ class StateQueries:
 
     # ── operations ──
 
-    def op(self, found: OpFound, *, final_signers: Sequence[str]) -> dict[str, Any]:
+    def op(self, found: OpFound, *, final_signers: Sequence[str]) -> ShownOp:
         """Return an operation's API representation, including its level."""
         op = found.op
         seats = self.reads.state.replica.state.committee.seats
@@ -359,32 +364,26 @@ def command_of(seats: Sequence[Seat], wanted: Sequence[Seat]) -> str:
     return f"POST /v1/voters add {' '.join(map(seat_text, new))} remove {' '.join(seat.name for seat in gone)}"
 
 
-def _value(record: ValueRecord) -> dict[str, Any]:
-    text: str | None
+def text_of(value: bytes | None) -> str | None:
+    """Return a value as text; None if it is not UTF-8."""
     try:
-        text = None if record.value is None else record.value.decode()
+        return None if value is None else value.decode()
     except UnicodeDecodeError:
-        text = None
+        return None
+
+
+def _value(record: ValueRecord) -> ShownValue:
     return {
         "account": record.account,
         "key": record.key,
         "value_base64": None if record.value is None else base64.b64encode(record.value).decode(),
-        "text": text,
+        "text": text_of(record.value),
         "count": record.count,
         "seen": [dot.hex() for dot in record.seen],
     }
 
 
-def _listed(found: list[dict[str, Any]], what: str, hint: str) -> list[dict[str, Any]]:
+def _listed(found: list[T], what: str, hint: str) -> list[T]:
     if len(found) > LISTED_COUNT_MAX:
         raise UsageError(f"cannot list {len(found)} {what}: the limit is {LISTED_COUNT_MAX} per response", hint=hint)
     return found
-
-
-def _by_lag(lane: dict[str, Any]) -> tuple[int, str, int]:
-    return (-int(lane["lag_count"]), str(lane["name"]), -int(lane["opened_ms"]))
-
-
-def names_of(reads: NodeQueries, node_ids: Iterable[str]) -> list[str]:
-    """Return the nodes' names in order."""
-    return [reads.node_name(node_id) for node_id in node_ids]

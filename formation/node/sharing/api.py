@@ -8,13 +8,14 @@ import msgspec
 import trio
 from msgspec import UNSET, UnsetType
 
+from formation.api.host import CHANGE_ACCESS, EVICT_VM, GET_SHARING, LIST_USAGE, AccountUsage, EvictionResult, ShownPolicy
 from formation.core.errors import UsageError
 from formation.core.ids import public_key_of_account
-from formation.core.model.sharing import OTHERS, OTHERS_TOTAL, Access, Amount, Limits, SharingPolicy, with_access
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.core.model.sharing import OTHERS, OTHERS_TOTAL, Access, Amount, Limits, with_access
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.queries.node import NodeQueries
-from formation.node.sharing.eviction import EvictionResult, evict, permit
-from formation.node.sharing.usage import AccountUsage, cluster_usage, usage_on
+from formation.node.sharing.eviction import evict, permit
+from formation.node.sharing.usage import cluster_usage, usage_on
 
 T = TypeVar("T")
 # The policy is in force at once. This wait only lets the caller's next command see it on other nodes.
@@ -42,16 +43,6 @@ class EvictionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     action: Literal["move", "stop", "permit"]
 
 
-class ShownPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """This node's sharing policy, and what accounts use there."""
-
-    node: str
-    policy: SharingPolicy
-    usage: list[AccountUsage]
-    unpublished: str
-    """Why other nodes do not know this policy yet; empty if they do. This node enforces it regardless."""
-
-
 class SharingApi:
     """Handlers for the sharing routes."""
 
@@ -61,17 +52,17 @@ class SharingApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/usage", self.get_usage, answer=list[AccountUsage]),
-            ApiRoute("GET", "/v1/sharing", self.get_policy, answer=ShownPolicy),
-            ApiRoute("POST", "/v1/sharing/accounts", self.post_access, body=AccessChange, answer=ShownPolicy),
-            ApiRoute("POST", "/v1/sharing/evictions", self.post_eviction, body=EvictionRequest, answer=EvictionResult),
+            json_route(LIST_USAGE, self.get_usage),
+            json_route(GET_SHARING, self.get_policy),
+            json_route(CHANGE_ACCESS, self.post_access, body=AccessChange),
+            json_route(EVICT_VM, self.post_eviction, body=EvictionRequest),
         )
 
-    async def get_usage(self, _: RouteRequest) -> RouteResponse:
+    async def get_usage(self, _: RouteRequest) -> list[AccountUsage]:
         """List what each account uses on each node, and its limits there."""
-        return msgspec.to_builtins(cluster_usage(self._reads))
+        return cluster_usage(self._reads)
 
-    async def get_policy(self, request: RouteRequest) -> RouteResponse:
+    async def get_policy(self, request: RouteRequest) -> ShownPolicy:
         """Get this node's sharing policy.
 
         Raises:
@@ -80,7 +71,7 @@ class SharingApi:
         check_admin(request, "manage its sharing policy")
         return self._shown()
 
-    async def post_access(self, request: RouteRequest) -> RouteResponse:
+    async def post_access(self, request: RouteRequest) -> ShownPolicy:
         """Allow, limit or deny accounts on this node. No VM is stopped.
 
         Raises:
@@ -100,7 +91,7 @@ class SharingApi:
         await self._wait_published()
         return self._shown()
 
-    async def post_eviction(self, request: RouteRequest) -> RouteResponse:
+    async def post_eviction(self, request: RouteRequest) -> EvictionResult:
         """Evict a VM from this node by migrating or stopping it, and wait for that; or permit it again. No disk is deleted.
 
         Raises:
@@ -120,7 +111,7 @@ class SharingApi:
         else:
             result = await evict(reads, reads.find_vm(body.vm), stop=body.action == "stop")
         await self._wait_published()
-        return msgspec.to_builtins(result)
+        return result
 
     async def _wait_published(self) -> None:
         sharing = self._reads.vmm.sharing
@@ -128,15 +119,14 @@ class SharingApi:
             while not (sharing.is_published or sharing.publish_error):  # noqa: ASYNC110 - a short, bounded wait
                 await trio.sleep(_POLL_S)
 
-    def _shown(self) -> RouteResponse:
+    def _shown(self) -> ShownPolicy:
         reads, sharing = self._reads, self._reads.vmm.sharing
-        shown = ShownPolicy(
+        return ShownPolicy(
             node=reads.settings.name,
-            policy=sharing.current.policy,
+            policy=msgspec.to_builtins(sharing.current.policy),
             usage=usage_on(reads, reads.node_id),
             unpublished="" if sharing.is_published else sharing.publish_error or "no quorum has confirmed it",
         )
-        return msgspec.to_builtins(shown)
 
 
 def parse_body(request: RouteRequest, type_: type[T], *, example: str) -> T:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-import msgspec
 import structlog
 import trio
 
+from formation.api.host import EvictionResult
 from formation.core.errors import ConflictError, FormationError
 from formation.core.model.sharing import SharingPolicy, with_evicted
 from formation.core.spec import VmPhase, VmRecord
@@ -31,19 +31,6 @@ STOP_WAIT_S = 120.0
 REPORT_WAIT_S = 5.0
 RETRY_PAUSE_S = 2.0
 _POLL_S = 0.1
-
-
-class EvictionResult(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The result of evicting or permitting a VM."""
-
-    vm_id: str
-    name: str
-    outcome: Literal["moved", "stopped", "stopping", "unmovable", "permitted"]
-    """`unmovable`: nothing has changed."""
-    node: str = ""
-    """The node that has the VM now."""
-    reason: str = ""
-    """Why the VM cannot move."""
 
 
 async def evict(reads: NodeQueries, vm: VmRecord, *, stop: bool) -> EvictionResult:
@@ -91,7 +78,7 @@ async def evict(reads: NodeQueries, vm: VmRecord, *, stop: bool) -> EvictionResu
 async def permit(reads: NodeQueries, vm_id: str, name: str) -> EvictionResult:
     """Let an evicted VM run on this node again. It stays stopped until its owner starts it. Raises `HostError`."""
     await reads.vmm.update_policy(lambda policy: with_evicted(policy, set(policy.evicted) - {vm_id}))
-    return EvictionResult(vm_id=vm_id, name=name, outcome="permitted")
+    return EvictionResult(vm_id=vm_id, name=name, outcome="permitted", node="", reason="")
 
 
 async def _migrate(reads: NodeQueries, vm_id: str) -> str:

@@ -6,31 +6,10 @@ from collections import Counter
 
 import msgspec
 
-from formation.core.model.sharing import OTHERS_TOTAL, UNLIMITED, Limits
+from formation.api.host import AccountUsage
+from formation.core.model.sharing import OTHERS_TOTAL, UNLIMITED
 from formation.node.queries.node import NodeQueries
-from formation.vmm.allocator.limits import NO_USAGE, Resource, exceeded, total_of_others
-
-
-class AccountUsage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What one account uses on one node, and may use there."""
-
-    account: str
-    """An account id, or `others-total` for the sum of the unlisted accounts on a node that limits it."""
-    handle: str
-    node_id: str
-    node: str
-    vms: int
-    """VMs with disks on the node, including stopped ones."""
-    vcpus: int
-    memory_mib: int
-    disk_mib: int
-    """Root disks and volumes at their stated size or by their data, plus snapshots and retained disks."""
-    is_listed: bool
-    """Whether the node's policy names the account."""
-    limits: Limits | None
-    """Null: the account is denied."""
-    over: tuple[Resource, ...]
-    """The limits that the account exceeds, for example because they were lowered."""
+from formation.vmm.allocator.limits import NO_USAGE, exceeded, total_of_others
 
 
 def usage_on(reads: NodeQueries, node_id: str) -> list[AccountUsage]:
@@ -53,8 +32,8 @@ def usage_on(reads: NodeQueries, node_id: str) -> list[AccountUsage]:
             memory_mib=usage.memory_mib,
             disk_mib=usage.disk_mib,
             is_listed=account in policy.accounts,
-            limits=policy.limits_of(account),
-            over=exceeded(policy.limits_of(account), usage),
+            limits=msgspec.to_builtins(policy.limits_of(account)),
+            over=list(exceeded(policy.limits_of(account), usage)),
         )
         for account in accounts
     ]

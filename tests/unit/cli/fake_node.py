@@ -360,6 +360,7 @@ class FakeNode:
                 "hint": "",
                 "capacity": {"vcpus": 4, "memory_mib": 6144, "disk_gib": 50},
                 "free": {"vcpus": 3, "memory_mib": 5888, "disk_gib": 49},
+                "gpus": [],
             },
             "vms": {"running": 1, "failed": 1},
             "warnings": [

@@ -21,7 +21,7 @@ def test_a_rejected_set_is_reported_and_the_others_are_resealed(monkeypatch):
             raise ConflictError("the quota is used up")
 
     account = {"key": NEW.public_key.hex(), "recovery_key": ""}
-    monkeypatch.setattr(reseal, "Client", lambda *_, **__: SimpleNamespace(get=lambda _: account))
+    monkeypatch.setattr(reseal, "Client", lambda *_, **__: SimpleNamespace(fetch=lambda *_: account))
     monkeypatch.setattr(reseal, "list_sets", lambda _: sets)
     monkeypatch.setattr(reseal, "_submit", submit)
     cli = SimpleNamespace(address=None, out=SimpleNamespace(warn=warnings.append))

@@ -55,7 +55,7 @@ def test_leaving_waits_for_a_handover_of_backups_and_names_those_that_stay(monke
         rows = ([{"set_id": "vm-a", "name": "db", "handover": handover}] if handover else [] for handover in polls)
         warnings: list[str] = []
         cli: Any = SimpleNamespace(
-            client=SimpleNamespace(get=lambda _: {"sole_backups": next(rows)}),
+            client=SimpleNamespace(fetch=lambda _: {"sole_backups": next(rows)}),
             out=SimpleNamespace(warn=warnings.append, remark=lambda _: None),
         )
         _hand_over_backups(cli, deadline_s=deadline_s)

@@ -912,3 +912,13 @@ async def test_an_unplaced_vm_has_neither_log_nor_console(tmp_path: Path, autoju
         for path in ("/v1/vms/web/logs", "/v1/vms/web/console"):
             assert (await nodes.client().get(path)).error() == (409, "conflict")
         assert (await nodes.client().post("/v1/vms/web/console/input", b"x")).error() == (409, "conflict")
+
+
+async def test_the_log_level_can_be_changed(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+    async with running(tmp_path) as nodes:
+        before = await nodes.client().get("/v1/log/level")
+        try:
+            assert (await nodes.client().post("/v1/log/level", b'{"level": "error"}')).json() == {"level": "error"}
+            assert (await nodes.client().get("/v1/log/level")).json() == {"level": "error"}
+        finally:
+            await nodes.client().post("/v1/log/level", before.body)

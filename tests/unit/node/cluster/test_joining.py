@@ -218,3 +218,9 @@ async def test_the_key_is_deleted_when_it_is_not_needed(tmp_path: Path, autojump
         with pytest.raises(DeniedError, match="has ended"):
             await fetch_key(nodes, new.key)
         await eventually(lambda: not file.exists(), SWEEP_INTERVAL_S + 1)
+
+
+async def test_an_invitation_is_listed_with_its_issuer(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+    async with invited(tmp_path) as nodes:
+        (row,) = (await nodes.client().get("/v1/invitations")).json()
+        assert (row["key"], row["status"], row["issuer_name"]) == (INVITATION.public_key.hex(), "open", "n0")

@@ -187,3 +187,14 @@ async def test_the_hint_for_a_damaged_file_brings_the_settings_back(tmp_path):
         await trio.sleep(3)
         await claim(nodes[1])
         assert list(nodes[1].reads.notifier.destinations(ACCOUNT).values()) == [Destination(url=URL)]
+
+
+async def test_an_owner_lists_tests_and_removes_a_destination(tmp_path):
+    async with home(tmp_path, 1) as nodes:
+        client, path, node_id = nodes.client(), f"/v1/notifications/{ACCOUNT}", nodes[0].key.node_id
+        ownership = msgspec.json.encode(sign_ownership(USER, account=ACCOUNT, node_id=node_id))
+        assert (await client.post("/v1/owners", ownership)).json() == {"nodes": [node_id]}
+        (listed,) = (await client.get(path)).json()["destinations"]
+        assert listed["error"] is None
+        assert (await client.post(f"{path}/test", b"{}")).json()["destinations"] == [listed | {"error": ""}]
+        assert (await client.post(f"{path}/remove", json.dumps({"name": URL}).encode())).json()["destinations"] == []
