@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
+from types import UnionType
 from typing import Annotated, Any, Literal, get_args
 
 import msgspec
@@ -116,7 +117,7 @@ def check_flags(query: Sequence[tuple[str, str]]) -> None:
 
 def describe(routes: Sequence[ApiRoute]) -> dict[str, Any]:
     """Build the OpenAPI document for these routes."""
-    types = [kind for route in routes for kind in (route.body, route.answer) if _is_type(kind)]
+    types = [kind for route in routes for kind in (route.body, *_alternatives(route.answer)) if _is_type(kind)]
     types += [kind for kind, _ in PARAMETERS.values()]
     _, components = _schemas([*types, *RECORDS, Problem])
     paths: dict[str, dict[str, Any]] = {}
@@ -227,8 +228,14 @@ def _is_type(kind: Any) -> bool:
     return kind is not None and not isinstance(kind, str)
 
 
+def _alternatives(kind: Any) -> tuple[Any, ...]:
+    """Split a union, because msgspec rejects one with two TypedDicts."""
+    return get_args(kind) if isinstance(kind, UnionType) else (kind,)
+
+
 def _schema(kind: Any) -> dict[str, Any]:
-    return _schemas([kind])[0][0]
+    schemas = _schemas(_alternatives(kind))[0]
+    return schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
 
 
 def _schemas(kinds: Sequence[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:

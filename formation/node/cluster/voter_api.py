@@ -95,7 +95,7 @@ class VoterApi:
         """Return the HTTP routes."""
         return (
             json_route(GET_VOTERS, self.get_voters),
-            ApiRoute("POST", CHANGE_VOTERS.path, self.post_voters, body=VoterRequest),
+            ApiRoute("POST", CHANGE_VOTERS.path, self.post_voters, body=VoterRequest, answer=ShownVoters | VoterPlan),
         )
 
     @property

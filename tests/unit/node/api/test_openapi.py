@@ -24,6 +24,7 @@ async def test_the_stored_schema_matches_the_served_one(tmp_path: Path, autojump
     """After a change: FORMATION_REWRITE_SCHEMAS=1 pytest tests/unit/node/api/test_openapi.py."""
     async with running(tmp_path) as nodes:
         told = (await nodes.client().get("/v1/openapi.json")).json()
+    assert "paths" in told, told
     text = json.dumps(told, indent=1, ensure_ascii=False) + "\n"
     if os.environ.get("FORMATION_REWRITE_SCHEMAS"):
         SCHEMA.write_text(text, encoding="utf-8")
