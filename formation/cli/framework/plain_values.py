@@ -1,8 +1,8 @@
 """Parses options and arguments of simple types without pydantic.
 
-typer 0.29 builds a pydantic adapter for every parameter of the invoked command. Importing pydantic added 100 ms to `formation
-ps` (measured with -X importtime, which itself slows imports). Other types, and typer versions with different internals, fall
-back to typer's own parsing.
+typer 0.29 imports pydantic to parse any parameter, even one with its own `parser`. With it, `formation ps` takes 0.41 s of CPU
+time instead of 0.27 s, `formation ps --help` 0.32 s instead of 0.15 s, and an idle node 8 MiB more. Other types, and typer
+versions with different internals, fall back to typer's own parsing.
 """
 
 from __future__ import annotations

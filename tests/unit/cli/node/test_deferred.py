@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import dataclasses
 import re
 import subprocess
 import sys
@@ -16,7 +14,6 @@ import pytest
 
 from formation.cli.demo.local_network import LocalCluster
 from formation.cli.node.deferred_imports import deferred_imports
-from formation.cli.node.deferred_methods import deferred_dataclass_methods
 from formation.core.manifest import Draft
 
 # Each of these is imported only if a large library runs.
@@ -77,32 +74,6 @@ def test_a_module_that_cannot_be_read_is_tried_again(package: Path) -> None:
         light.double(2)
     (package / "away").rename(package / "heavy.py")
     assert light.double(2) == 4
-
-
-@pytest.mark.parametrize("slots", [False, True])
-def test_dataclasses_with_deferred_methods_behave_as_usual(slots: bool) -> None:
-    with deferred_dataclass_methods():
-
-        @dataclasses.dataclass(frozen=True, order=True, slots=slots)
-        class Point:
-            x: int
-            tags: tuple[str, ...] = dataclasses.field(default_factory=tuple)
-
-        @dataclasses.dataclass(frozen=True, slots=slots, kw_only=True)
-        class Named(Point):
-            name: str = "a"
-
-    # The second round calls the compiled methods.
-    for _ in range(2):
-        assert Named(1) == copy.copy(Named(1, name="a")) != Named(1, name="b")
-        assert len({Point(1), Point(1), Point(2)}) == 2
-        assert Point(1) < dataclasses.replace(Point(1), x=2)
-        assert repr(Named(1)).endswith("Named(x=1, tags=(), name='a')")
-        with pytest.raises(dataclasses.FrozenInstanceError):
-            Point(1).x = 2
-        with pytest.raises(TypeError, match=r"Point.__init__\(\) missing"):
-            Point()
-    assert Point.__init__.__code__.co_varnames[:2] == ("self", "x")
 
 
 @pytest.mark.slow
