@@ -45,7 +45,8 @@ STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith("passwords")]
 PLANNING_PURE = [name for name in MODULES if name.startswith("client/apps/planning/")]
 OTHER_PURE = """
-    core/clock core/codec core/errors core/event/__init__ core/grants core/histogram core/ids core/intent
+    core/clock core/codec core/errors core/grants core/histogram core/ids core/intent
+    core/event/__init__ core/event/nodes core/event/vms
     core/model/restriction core/model/sharing vmm/allocator/limits vmm/allocator/restriction
     core/model/workload/sizing vmm/devices/ceiling vmm/allocator/pressure
     core/spec/checks core/spec/definition core/spec/records state/machine/redefinition

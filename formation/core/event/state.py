@@ -6,7 +6,16 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from formation.core.event.base import Dots, Effect, Event, OpClass, RecordKind, Topic, TtlMs, Writer
+from formation.core.event.base import (
+    Dots,
+    Effect,
+    Event,
+    OpClass,
+    RecordKind,
+    Topic,
+    TtlMs,
+    Writer,
+)
 from formation.core.grants import Role
 
 ActorId = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -304,3 +313,12 @@ class Ipv4Configured(Event, frozen=True, kw_only=True):
 
     address: Annotated[str, msgspec.Meta(max_length=15)]
     is_configured: bool
+
+
+class AccountRegistered(Event, frozen=True, kw_only=True):
+    """An account registers its display label."""
+
+    verb, topic, record = "account.registered", Topic.ACCOUNT, RecordKind.ACCOUNT
+    effect, writer = Effect.PUT, Writer.ACCOUNT
+
+    label: str
