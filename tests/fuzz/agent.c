@@ -59,7 +59,7 @@ static void *own(void *memory) { return owned[owned_count++] = memory; }
 #include <home.c>
 #include <begin.c>
 void apply_limits(void) {}
-#include <log.c>
+#include <host/log.c>
 
 void own_private_files(uid_t user, gid_t group) {}
 
@@ -71,7 +71,9 @@ static void begin_with_copy(char *data, size_t size) { begin_program(memcpy(mall
 #define refresh_guest(...) 0
 #define request_backlog_scan() 0
 #define keep_backlogs() 0
-#include <agent.c>
+#include <host/agent.c>
+#include <host/port.c>
+#include <host/programs.c>
 
 /* Feed the input several times, so that a short one can fill a window, and in pages, as the port delivers it. */
 static void feed(const uint8_t *data, size_t size) {

@@ -21,7 +21,8 @@ from formation.pack.base.packages import CACHE_HINT, unpack_packages
 from formation.pack.host_tools import run_tool
 
 AGENT_SOURCES = (
-    *("agent.h", "main.c", "home.c", "agent.c", "begin.c", "log.c", "refresh.c", "use.c"),
+    *("agent.h", "main.c", "home.c", "begin.c", "use.c"),
+    *("host/agent.c", "host/port.c", "host/programs.h", "host/programs.c", "host/log.c", "host/refresh.c"),
     *("setup/shares.c", "setup/watches.h", "setup/watches.c", "setup/stand_ins.c"),
     *("supervisor.c", "service.c", "ready.c", "setup/prepare.c", "mesh.c", "button.c"),
     *("setup/volumes.c", "setup/volume_fill.c", "setup/template.c", "setup/cache.c"),

@@ -20,7 +20,7 @@
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
 | `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
 | `ready.c` | decides when the service is ready |
-| `agent.c`, `log.c`, `refresh.c` | the connection to the host: exec, the service's log, time and randomness |
+| `host/` | the connection to the host: exec, the service's log, time and randomness |
 | `button.c` | turns the power button into a stop request |
 | `use.c`, `net/listeners.c` | `agent use`: resource usage and listening sockets |
 | `net/connect.c` | `agent connect`: whether a port responds |

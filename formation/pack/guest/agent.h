@@ -36,13 +36,22 @@ void report(const char *format, ...) __attribute__((format(printf, 1, 2)));
 int64_t now_ms(void);
 /* Give every signal its default disposition, and unblock it. */
 void reset_signals(void);
+/* Close a descriptor unless it is -1, and set it to -1. */
+void shut(int *fd);
 
-/* ---- agent.c */
+/* ---- host/agent.c */
 
 /* `agent HOME [WORD [PORT]]`: serve the host. */
 int serve_host(int count, char **arguments);
+
+/* ---- host/port.c; an `int` result is a descriptor, or -1 */
+
 /* The device of the virtio-serial port to the host, or NULL. The next call overwrites the result. */
 const char *find_port(void);
+int open_port(void);
+int open_vsock(void);
+/* Accept a new host connection. Reject connections from inside the guest. */
+int accept_vsock(int listener);
 
 /* ---- begin.c */
 
@@ -55,7 +64,7 @@ void service_owner(uid_t *user, gid_t *group);
 /* A number that the image or the VM sets in one of the runtime's own variables, or `fallback`. */
 int service_option(const char *name, int fallback);
 
-/* ---- log.c */
+/* ---- host/log.c */
 
 enum log_target { LOG_UNDECIDED, LOG_TO_PORT, LOG_TO_CONSOLE };
 
@@ -79,7 +88,7 @@ void log_flush(void);
 /* Do the work that is due. Returns the milliseconds until the next call, or -1. */
 int log_advance(bool is_host_here);
 
-/* ---- refresh.c */
+/* ---- host/refresh.c */
 
 enum { SEED_SIZE = 32 };
 
@@ -160,6 +169,11 @@ int connect_watches(void);
 
 /* Mount `SERVER:VOLUME[/SUBPATH]`. `mode` is `ro`, `rw`, or `copied`, which is writable but not filled. Returns NULL, or why not. */
 const char *mount_shared(const char *source, const char *path, const char *mode);
+
+/* ---- setup/volumes.c */
+
+/* `agent volumes …` mounts, unmounts, grows and trims the VM's disks. Returns the exit status. */
+int manage_volumes(int count, char **arguments);
 /* Like `sync`, but waits only a few seconds for a file server. */
 void sync_guest(void);
 
@@ -207,8 +221,6 @@ void print_listeners(void);
 void start_resolver(void);
 /* net/connect.c: `agent connect` checks that a port accepts connections, and responds. */
 int connect_to(const char *port, const char *path);
-/* setup/volumes.c: `agent volumes …` mounts, unmounts, grows and trims the VM's disks. */
-int manage_volumes(int count, char **arguments);
 /* net/nfs_server.c: `agent export` serves the volumes of an app's file server. */
 int serve_exports(void);
 

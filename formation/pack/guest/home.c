@@ -98,3 +98,8 @@ void reset_signals(void) {
     for (int number = 1; number < NSIG; number++) signal(number, SIG_DFL);
     sigprocmask(SIG_SETMASK, &none, NULL);
 }
+
+void shut(int *fd) {
+    if (*fd >= 0) close(*fd);
+    *fd = -1;
+}

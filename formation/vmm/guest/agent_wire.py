@@ -1,4 +1,4 @@
-"""Wire protocol between the host and the guest agent (`agent.c`). Does no I/O.
+"""Wire protocol between the host and the guest agent (`host/agent.c`). Does no I/O.
 
 Besides the `Frame` kinds for programs, it has these messages:
 

@@ -1,17 +1,15 @@
-/* Mounts a volume of the app's file server, and keeps a guest whose server is gone from waiting for it at power-off. */
+/* Mounts a volume of the app's file server. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <netdb.h>
-#include <signal.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
-#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../agent.h"
@@ -21,9 +19,6 @@ enum {
     /* The server is healthy by now, but the mesh may need a moment to lead to it. */
     CONNECT_TIMEOUT_MS = 40 * 1000,
     RETRY_US = 250 * 1000,
-    /* Only files that are still open have unwritten data. */
-    SYNC_TIMEOUT_MS = 3000,
-    POLL_US = 10 * 1000,
 };
 
 #define STAGING RUNTIME "/formation/shared"
@@ -96,14 +91,4 @@ const char *mount_shared(const char *source, const char *path, const char *mode)
         failure = strerror(errno);
     umount2(STAGING, MNT_DETACH);
     return failure;
-}
-
-void sync_guest(void) {
-    static bool is_server_gone;
-    if (access(in_home("has_shared"), F_OK)) return sync();
-    manage_volumes(1, (char *[]){"sync"});
-    pid_t pid = is_server_gone ? -1 : fork();
-    if (!pid) sync(), _exit(0);
-    for (int64_t until_ms = now_ms() + SYNC_TIMEOUT_MS; pid > 0 && !waitpid(pid, NULL, WNOHANG); usleep(POLL_US))
-        if ((is_server_gone = now_ms() > until_ms)) return;
 }

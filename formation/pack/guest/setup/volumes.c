@@ -26,6 +26,7 @@
 #include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../agent.h"
@@ -39,6 +40,9 @@ enum {
     SECTOR_SIZE = 512,
     /* Blocks that were freed without `discard`, or just before a power cut, are trimmed once the service has started. */
     TRIM_DELAY_S = 60,
+    /* On a file server, only files that are still open have unwritten data. */
+    SYNC_TIMEOUT_MS = 3000,
+    POLL_US = 10 * 1000,
     GROUP_SIZE = 128 * 1024 * 1024,
     DESCRIPTOR_SIZE = 64,
     META_BG = 0x10,
@@ -213,6 +217,16 @@ static int for_each(void (*action)(const char *device, const char *path)) {
     }
     if (table) endmntent(table);
     return 0;
+}
+
+void sync_guest(void) {
+    static bool is_server_gone;
+    if (access(in_home("has_shared"), F_OK)) return sync();
+    for_each(sync_disk);
+    pid_t pid = is_server_gone ? -1 : fork();
+    if (!pid) sync(), _exit(0);
+    for (int64_t until_ms = now_ms() + SYNC_TIMEOUT_MS; pid > 0 && !waitpid(pid, NULL, WNOHANG); usleep(POLL_US))
+        if ((is_server_gone = now_ms() > until_ms)) return;
 }
 
 int manage_volumes(int count, char **arguments) {

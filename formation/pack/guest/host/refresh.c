@@ -6,7 +6,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "agent.h"
+#include "../agent.h"
 
 enum {
     TIME_SIZE = 8,

@@ -17,7 +17,7 @@
 #include <sys/param.h>
 #include <unistd.h>
 
-#include "agent.h"
+#include "../agent.h"
 
 enum {
     /* The host keeps 1 to 2 MiB of a VM's log (vmm/guest/console.py). Pages that were never written cost no memory. */

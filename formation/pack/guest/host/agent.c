@@ -10,7 +10,7 @@
  * disconnects, the program's whole session gets SIGHUP, then SIGKILL; a process that started its own session keeps running;
  * (4) this process blocks only in poll.
  *
- * `begin.c` sets up a program's user and environment. `log.c` buffers the service's log, which this process reads and sends.
+ * `programs.c` starts and ends the programs. `log.c` buffers the service's log, which this process reads and sends.
  *
  * Usage: `agent HOME [WORD [PORT]]`. HOME is the runtime's directory. WORD is an initial message for the host. PORT is a
  * connected or listening descriptor to use instead of the VM's port. On a shutdown request, the agent's parent gets SIGTERM.
@@ -18,25 +18,23 @@
  * If the VM has no virtio-serial port, the agent listens on vsock, and each new connection replaces the previous one.
  */
 #define _GNU_SOURCE
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdbool.h>
-#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <netinet/in.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
-#include "agent.h"
+#include "../agent.h"
+#include "programs.h"
 
 enum { HELLO = 1, AWAKE, WORD, SHUTDOWN, START, DATA, ERROR_DATA, END, SIZE, SIGNAL, CREDIT, CLOSE, EXIT };
 
@@ -46,54 +44,17 @@ enum {
     FRAME_SIZE_MAX = HEAD_SIZE + PAYLOAD_SIZE_MAX + 1,
     FRAME_END = '\n',
     NONCE_SIZE = 16,
-    PROGRAM_COUNT_MAX = 16,
-    INPUT_WINDOW = 64 * 1024,
-    OUTPUT_WINDOW = 256 * 1024,
-    /* A pipe's capacity, and so the most output that an exited program can leave behind. */
-    PIPE_SIZE = 64 * 1024,
     WORD_SIZE_MAX = 256,
-    /* Time to handle SIGHUP: an editor writes its swap file, a shell its history. */
-    HANG_UP_GRACE_MS = 2000,
-    /* Poll interval while the host is disconnected or a session is being killed; neither change raises an event. */
-    TICK_MS = 100,
-    /* The longest that the agent blocks for a new program's session, in a guest that is short of CPU or memory. */
-    SESSION_TIMEOUT_MS = 1000,
-    START_HEAD_SIZE = 7,
-    /* The user, the working directory and the program's name. */
-    START_STRING_COUNT_MIN = 3,
-    NO_PROCESS = INT32_MAX,
     /* Frames with this index concern the guest as a whole: its log, its clock. */
     GUEST_INDEX = 255,
     /* The port, `words`, the listener, the log's pipe and the reapers' reports. */
     FIXED_POLL_COUNT = 5,
-    /* As in formation/vmm/hypervisor/cloud_hypervisor/config.py. */
-    VSOCK_CID = 3,
-    VSOCK_PORT = 5000,
-    /* As in linux/vm_sockets.h, which musl does not include. */
-    VSOCK_CID_HOST = 2,
 };
 
-#define PORT_NAME "org.formation.agent.0\n"
 /* A host that accepts the log and problem reports ends its HELLO with this. */
 #define WANTS_LOG "\nlog"
 
-struct program {
-    pid_t pid; /* session leader; 0: this slot is free */
-    pid_t child; /* the agent's child: the program itself, or its reaper */
-    int in, out, err; /* the agent's ends; -1: closed */
-    int status;
-    bool is_reaped, is_let_go, is_tty, ends_input;
-    bool has_more[2]; /* out and err may have something to read */
-    int64_t kill_at_ms;
-    uint32_t credit; /* output bytes that the host will still accept */
-    uint32_t taken; /* input bytes consumed since the last CREDIT frame */
-    uint32_t start, count; /* the used part of the ring buffer `input` */
-    uint32_t left[2]; /* the most bytes still to read from out and err after the program has exited */
-    uint8_t input[INPUT_WINDOW];
-};
-
-static struct program programs[PROGRAM_COUNT_MAX];
-static int port = -1, words = -1, listener = -1, log_pipe = -1, reports[2] = {-1, -1};
+static int port = -1, words = -1, listener = -1, log_pipe = -1;
 static pid_t init;
 static bool is_host_here, is_greeted, owes_hello, owes_awake = true, owes_state, is_ready;
 static uint8_t nonce[NONCE_SIZE];
@@ -113,238 +74,7 @@ static uint8_t frame[FRAME_SIZE_MAX];
 static size_t frame_size, frame_sent;
 static unsigned turn;
 
-static void set_oom_score(const char *score) {
-    int fd = open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC);
-    if (fd >= 0 && write(fd, score, strlen(score)) >= 0) close(fd);
-}
-
-static void shut(int *fd) {
-    if (*fd >= 0) close(*fd);
-    *fd = -1;
-}
-
-/* ---- running programs */
-
-/* Signal every process of a session, even if its leader has exited. Returns whether there was any. */
-static bool signal_session(pid_t session, int number) {
-    bool found = false;
-    DIR *folder = opendir("/proc");
-    for (struct dirent *entry; folder && (entry = readdir(folder));) {
-        char path[32], text[512];
-        pid_t pid = atoi(entry->d_name);
-        if (pid <= 1) continue;
-        snprintf(path, sizeof path, "/proc/%d/stat", pid);
-        int fd = open(path, O_RDONLY | O_CLOEXEC);
-        ssize_t size = fd < 0 ? -1 : read(fd, text, sizeof text - 1);
-        shut(&fd);
-        if (size <= 0) continue;
-        text[size] = 0;
-        /* A process name may contain spaces and parentheses, so parse from the last ')'. */
-        char *rest = strrchr(text, ')'), state;
-        int parent, group, owner;
-        if (!rest || sscanf(rest + 1, " %c %d %d %d", &state, &parent, &group, &owner) != 4) continue;
-        if (owner != session || state == 'Z') continue;
-        found = true;
-        if (number) kill(pid, number);
-    }
-    if (folder) closedir(folder);
-    return found;
-}
-
-static void let_go(struct program *program) {
-    if (!program->pid || program->is_let_go) return;
-    program->is_let_go = true;
-    shut(&program->in);
-    shut(&program->out);
-    shut(&program->err);
-    signal_session(program->pid, SIGHUP);
-    signal_session(program->pid, SIGCONT);
-    program->kill_at_ms = now_ms() + HANG_UP_GRACE_MS;
-}
-
-/* Kill all programs. A new host connection does not know them, and may reuse their slots at once. */
-static void forget_all(void) {
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
-        if (!program->pid) continue;
-        signal_session(program->pid, SIGKILL);
-        shut(&program->in);
-        shut(&program->out);
-        shut(&program->err);
-        program->pid = 0;
-    }
-}
-
-static volatile sig_atomic_t has_lost_child;
-
-static void note_child(int number) {
-    (void)number;
-    has_lost_child = true;
-}
-
-static struct program *running_as(pid_t child) {
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++)
-        if (program->pid && program->child == child && !program->is_reaped) return program;
-    return NULL;
-}
-
-static void note_end(struct program *program, int status) {
-    if (!program) return;
-    program->is_reaped = true;
-    program->status = WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
-    program->left[0] = program->left[1] = PIPE_SIZE;
-}
-
-static void read_reports(void) {
-    for (struct reaper_report news; read(reports[0], &news, sizeof news) == sizeof news;) {
-        struct program *program = running_as(news.reaper);
-        if (!news.program) note_end(program, news.status);
-        else if (program) program->pid = news.program;
-    }
-}
-
-static void reap(void) {
-    int status;
-    if (!has_lost_child) return;
-    has_lost_child = false;
-    for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;) {
-        /* A reaper's own status counts only if it could not report, as when the service has ended. */
-        read_reports();
-        note_end(running_as(pid), status);
-    }
-}
-
-/* ---- starting a program */
-
-static int open_terminal(struct program *program, const uint8_t *data) {
-    int master = posix_openpt(O_RDWR | O_NOCTTY | O_CLOEXEC), zero = 0;
-    struct winsize size = {.ws_row = data[1] << 8 | data[2], .ws_col = data[3] << 8 | data[4]};
-    if (master < 0) return -1;
-    int slave = ioctl(master, TIOCSPTLCK, &zero) ? -1 : ioctl(master, TIOCGPTPEER, O_RDWR | O_NOCTTY | O_CLOEXEC);
-    ioctl(master, TIOCSWINSZ, &size);
-    program->out = master;
-    program->in = fcntl(master, F_DUPFD_CLOEXEC, 0);
-    return slave;
-}
-
-/* Open a loopback TCP connection for an inetd-style server, which asks its socket for the peer address. */
-static int open_socket(struct program *program) {
-    struct sockaddr_in place = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)}, ours = {0}, seen = {0};
-    socklen_t size = sizeof place;
-    int listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), outer = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    int inner = -1;
-    if (!bind(listener, (struct sockaddr *)&place, size) && !listen(listener, 1)
-        && !getsockname(listener, (struct sockaddr *)&place, &size) && !connect(outer, (struct sockaddr *)&place, size)
-        && !getsockname(outer, (struct sockaddr *)&ours, &size))
-        inner = accept4(listener, (struct sockaddr *)&seen, &size, SOCK_CLOEXEC);
-    /* Another process in the guest connected first. */
-    if (inner >= 0 && seen.sin_port != ours.sin_port) shut(&inner);
-    shut(&listener);
-    program->out = outer;
-    program->in = fcntl(outer, F_DUPFD_CLOEXEC, 0);
-    return inner;
-}
-
-static void open_pipe(int *reader, int *writer) {
-    int ends[2] = {-1, -1};
-    if (pipe2(ends, O_CLOEXEC)) return;
-    *reader = ends[0], *writer = ends[1];
-}
-
-/* The runtime's own programs (copying, SSH, disks) work on the whole guest, and must survive a restart of the service. */
-static bool is_runtime_tool(const char *payload) {
-    const char *user = payload + START_HEAD_SIZE, *folder = user + strlen(user) + 1, *name = folder + strlen(folder) + 1;
-    return !strncmp(name, RUNTIME "/", strlen(RUNTIME "/"));
-}
-
-/* Signals go to a program's session, and are lost until it has one. The program closes its copy of this pipe then. */
-static void wait_for_session(int ends[2]) {
-    struct pollfd reader = {.fd = ends[0], .events = POLLIN};
-    int64_t until_ms = now_ms() + SESSION_TIMEOUT_MS;
-    shut(&ends[1]);
-    while (ends[0] >= 0 && poll(&reader, 1, TICK_MS) <= 0 && now_ms() < until_ms) continue;
-    shut(&ends[0]);
-    read_reports();
-}
-
-static void start(struct program *program, uint8_t *data, size_t size) {
-    int inner[3] = {-1, -1, -1}, session[2] = {-1, -1};
-    memset(program, 0, offsetof(struct program, input));
-    program->in = program->out = program->err = -1;
-    program->is_tty = size && data[0] & 1;
-    program->credit = OUTPUT_WINDOW;
-    size_t string_count = 0;
-    for (size_t at = START_HEAD_SIZE; at < size; at++) string_count += !data[at];
-    /* A valid payload ends with a NUL and includes the program's name. */
-    bool is_whole = string_count >= START_STRING_COUNT_MIN && !data[size - 1] && (data[5] | data[6]);
-    if (is_whole && program->is_tty) {
-        inner[0] = inner[1] = inner[2] = open_terminal(program, data);
-    } else if (is_whole && data[0] & 2) {
-        inner[0] = inner[1] = open_socket(program);
-        open_pipe(&program->err, &inner[2]);
-    } else if (is_whole) {
-        open_pipe(&inner[0], &program->in);
-        open_pipe(&program->out, &inner[1]);
-        open_pipe(&program->err, &inner[2]);
-    }
-    for (int i = 0; i < 3; i++) fcntl((int[]){program->in, program->out, program->err}[i], F_SETFL, O_NONBLOCK);
-    open_pipe(&session[0], &session[1]);
-    if (inner[0] < 0 || inner[1] < 0 || inner[2] < 0) program->pid = -1;
-    else program->pid = program->child = is_runtime_tool((char *)data) ? fork() : fork_beside_service(reports[1]);
-    if (!program->pid) {
-        reset_signals();
-        set_oom_score("0");
-        setsid();
-        for (int fd = 0; fd < 3; fd++) dup2(inner[fd], fd);
-        if (program->is_tty) ioctl(0, TIOCSCTTY, 0);
-        shut(&session[1]);
-        begin_program((char *)data, size);
-    }
-    if (program->pid < 0) {
-        /* Out of memory or processes: report a program that exited at once. */
-        program->pid = NO_PROCESS;
-        program->is_reaped = true;
-        program->status = 125;
-    }
-    if (inner[1] != inner[0]) shut(&inner[1]);
-    if (inner[2] != inner[0]) shut(&inner[2]);
-    shut(&inner[0]);
-    wait_for_session(session);
-}
-
 /* ---- from the host */
-
-static void take_input(struct program *program, const uint8_t *data, size_t size) {
-    /* Drop input that exceeds the window. */
-    if (size > INPUT_WINDOW - program->count) size = INPUT_WINDOW - program->count;
-    for (size_t done = 0; done < size;) {
-        size_t place = (program->start + program->count) % INPUT_WINDOW, piece = INPUT_WINDOW - place;
-        if (piece > size - done) piece = size - done;
-        memcpy(program->input + place, data + done, piece);
-        program->count += piece;
-        done += piece;
-    }
-}
-
-static void write_input(struct program *program) {
-    while (program->count) {
-        size_t piece = INPUT_WINDOW - program->start;
-        if (piece > program->count) piece = program->count;
-        ssize_t done = program->in < 0 ? (ssize_t)piece : write(program->in, program->input + program->start, piece);
-        if (done < 0 && errno == EAGAIN) return;
-        /* The program closed its input. Discard the rest, so that the sender does not block forever. */
-        if (done < 0) shut(&program->in), done = piece;
-        program->start = (program->start + done) % INPUT_WINDOW;
-        program->count -= done;
-        program->taken += done;
-    }
-    if (program->ends_input && program->in >= 0) {
-        /* On a terminal, end of input is Ctrl-D. */
-        if (program->is_tty && write(program->in, "\4", 1) < 0 && errno == EAGAIN) return;
-        /* On a socket, close only the sending direction, so that output can still be read. */
-        shutdown(program->in, SHUT_WR);
-        shut(&program->in);
-    }
-}
 
 static uint32_t read_count(const uint8_t *data) { return (uint32_t)data[0] << 24 | data[1] << 16 | data[2] << 8 | data[3]; }
 
@@ -367,7 +97,7 @@ static void take_frame(uint8_t kind, uint8_t index, uint8_t *data, size_t size) 
     if (is_greeted && index == GUEST_INDEX && kind == DATA && is_in_guest) refresh_guest(data, size);
     if (!is_greeted || index >= PROGRAM_COUNT_MAX) return;
     struct program *program = programs + index;
-    if (kind == START && !program->pid) start(program, data, size);
+    if (kind == START && !program->pid) start_program(program, data, size);
     if (!program->pid || program->is_let_go) return;
     if (kind == DATA) take_input(program, data, size);
     if (kind == END) program->ends_input = true;
@@ -560,67 +290,6 @@ static void write_port(void) {
 
 /* ---- the loop */
 
-const char *find_port(void) {
-    static char path[300];
-    bool is_found = false;
-    DIR *folder = opendir("/sys/class/virtio-ports");
-    for (struct dirent *entry; folder && !is_found && (entry = readdir(folder));) {
-        char name[64] = "";
-        snprintf(path, sizeof path, "/sys/class/virtio-ports/%s/name", entry->d_name);
-        int fd = open(path, O_RDONLY | O_CLOEXEC);
-        is_found = fd >= 0 && read(fd, name, sizeof name - 1) > 0 && !strcmp(name, PORT_NAME);
-        snprintf(path, sizeof path, "/dev/%s", entry->d_name);
-        shut(&fd);
-    }
-    if (folder) closedir(folder);
-    return is_found ? path : NULL;
-}
-
-static bool open_port(void) {
-    const char *path = find_port();
-    if (path) port = open(path, O_RDWR | O_NONBLOCK | O_CLOEXEC);
-    return port >= 0;
-}
-
-/* `sockaddr_vm` of linux/vm_sockets.h. */
-struct vsock_address {
-    unsigned short svm_family, reserved;
-    unsigned svm_port, svm_cid;
-    unsigned char flags, zero[3];
-};
-
-/* Binding to the guest's CID fails if the VM has no vsock device. */
-static bool open_listener(void) {
-    struct vsock_address place = {.svm_family = AF_VSOCK, .svm_cid = VSOCK_CID, .svm_port = VSOCK_PORT};
-    listener = socket(AF_VSOCK, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (bind(listener, (struct sockaddr *)&place, sizeof place) || listen(listener, 1)) shut(&listener);
-    return listener >= 0;
-}
-
-/* Accept a new host connection. Reject connections from inside the guest. */
-static void accept_host(void) {
-    struct vsock_address from = {0};
-    socklen_t size = sizeof from;
-    int host = accept4(listener, (struct sockaddr *)&from, &size, SOCK_NONBLOCK | SOCK_CLOEXEC);
-    if (host >= 0 && from.svm_family == AF_VSOCK && from.svm_cid != VSOCK_CID_HOST) shut(&host);
-    if (host < 0) return;
-    shut(&port);
-    port = host;
-    received_size = 0;
-}
-
-/* Kill closed programs that outlive the grace period. Returns the milliseconds until the next check, or -1. */
-static int see_to_the_dying(void) {
-    int wait_ms = -1;
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
-        if (!program->pid || !program->kill_at_ms) continue;
-        bool is_late = now_ms() >= program->kill_at_ms;
-        if (!signal_session(program->pid, is_late ? SIGKILL : 0) && program->is_reaped) program->kill_at_ms = 0;
-        wait_ms = TICK_MS;
-    }
-    return wait_ms;
-}
-
 /* The shorter of two timeouts, where -1 is none. */
 static int sooner(int one_ms, int other_ms) { return one_ms < 0 || (other_ms >= 0 && other_ms < one_ms) ? other_ms : one_ms; }
 
@@ -664,7 +333,8 @@ static void serve(void) {
             program->has_more[1] |= polls[i + 2].revents != 0;
         }
         if (polls[4].revents) read_reports();
-        if (polls[2].revents) accept_host();
+        int host = polls[2].revents ? accept_vsock(listener) : -1;
+        if (host >= 0) shut(&port), port = host, received_size = 0;
         struct pollfd now = polls[0];
         if (now.fd != port) {
             now.fd = port;
@@ -683,7 +353,6 @@ static void serve(void) {
 }
 
 int serve_host(int count, char **arguments) {
-    sigset_t child;
     /* Without the agent, the host can neither shut the guest down cleanly nor inspect it. */
     set_oom_score("-1000");
     init = getppid();
@@ -698,19 +367,14 @@ int serve_host(int count, char **arguments) {
     is_in_guest = count <= 3;
     words = open(in_home("words"), O_RDWR | O_NONBLOCK | O_CLOEXEC);
     log_pipe = log_open();
-    open_pipe(&reports[0], &reports[1]);
-    fcntl(reports[0], F_SETFL, O_NONBLOCK);
     is_ready = !access(in_home("ready"), F_OK);
     signal(SIGPIPE, SIG_IGN);
-    sigaction(SIGCHLD, &(struct sigaction){.sa_handler = note_child}, NULL);
-    sigemptyset(&child);
-    sigaddset(&child, SIGCHLD);
-    sigprocmask(SIG_BLOCK, &child, NULL);
+    watch_programs();
     int given = count > 3 ? atoi(arguments[3]) : -1, listens = 0;
     getsockopt(given, SOL_SOCKET, SO_ACCEPTCONN, &listens, &(socklen_t){sizeof listens});
     fcntl(given, F_SETFL, O_NONBLOCK);
     *(listens ? &listener : &port) = given;
-    while (port < 0 && listener < 0 && !open_port() && !open_listener()) usleep(TICK_MS * 100);
+    while (port < 0 && listener < 0 && (port = open_port()) < 0 && (listener = open_vsock()) < 0) usleep(TICK_MS * 100);
     serve();
     return 1;
 }
