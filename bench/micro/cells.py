@@ -28,7 +28,7 @@ from formation.state.cell_proof import (
     parse_proof_response,
     read_item,
 )
-from formation.state.checkpoint import StateTree, bucket_number
+from formation.state.checkpoint.tree import StateTree, bucket_number
 from formation.state.consensus.finality_proof import FinalChain
 from formation.state.consensus.messages import CheckpointRef, Kind, Proposal, Vote, make_final, sign_proposal, sign_vote
 from formation.state.log.committee import Committee

@@ -24,7 +24,7 @@ from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import Manifest, read_manifest
 from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.net.host.resolver import HostFiles as HostFiles
-from formation.state.checkpoint import BUCKET_COUNT
+from formation.state.checkpoint.tree import BUCKET_COUNT
 from formation.state.proofs.bundles import (
     FILE_SIZE_MAX_BYTES,
     OpEvidence,

@@ -29,21 +29,15 @@ import msgspec
 from formation.core.codec import HASH_SIZE_BYTES, Verify, decode, encode
 from formation.core.errors import DecodeError, UnavailableError
 from formation.core.ids import NetworkId
-from formation.state.checkpoint import (
-    ITEM_SIZE_MAX_BYTES,
-    PIECE_SIZE_BYTES,
-    ItemProof,
-    SnapshotHead,
-    SnapshotSource,
-    verify_item,
-)
+from formation.state.checkpoint.transfer import SnapshotSource
+from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES, PIECE_SIZE_BYTES, ItemProof, SnapshotHead, verify_item
 from formation.state.consensus.finality_proof import (
     FINAL_CHAIN_SIZE_MAX_BYTES,
     FinalChainEntry,
     final_chain_holds,
     parse_final_chain,
 )
-from formation.state.consensus.membership import parse_link, verify_links
+from formation.state.consensus.links import parse_link, verify_links
 from formation.state.consensus.messages import CheckpointRef
 from formation.state.log.ack import EPOCH_MAX
 from formation.state.log.committee import Committee

@@ -38,7 +38,7 @@ from formation.state.cell_proof import (
     parse_proof_response,
     read_item,
 )
-from formation.state.checkpoint import bucket_number
+from formation.state.checkpoint.tree import bucket_number
 from formation.state.log.committee import Committee
 from formation.state.machine.cells.directory import NetworkCells, RecordedCell, load_record
 from formation.state.machine.cells.root_link import ACCOUNT_SECTION, account_item

@@ -26,7 +26,7 @@ from formation.core.failover import UNKNOWN_PLACEMENT
 from formation.core.ids import NetworkId, NodeId, node_id_of
 from formation.core.manifest import Manifest
 from formation.core.spec.kept_data import is_disposable
-from formation.state.checkpoint import BUCKET_COUNT, Key, StateTree
+from formation.state.checkpoint.tree import BUCKET_COUNT, Key, StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import Head, LaneId, ValidatedOp
 from formation.state.machine.apply import State

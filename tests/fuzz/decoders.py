@@ -56,16 +56,12 @@ from formation.p2p.nat.wire import (
 from formation.p2p.wire.frames import FrameDecoder
 from formation.p2p.wire.multiaddrs import decode_multiaddr, encode_multiaddr
 from formation.state.cell_proof import follow_links, parse_proof_request, parse_proof_response, prove
-from formation.state.checkpoint import (
-    BUCKET_COUNT,
-    ItemProof,
-    parse_snapshot_chunk,
-    parse_snapshot_head,
-    verify_item,
-)
+from formation.state.checkpoint.transfer import parse_snapshot_chunk, parse_snapshot_head
+from formation.state.checkpoint.tree import BUCKET_COUNT, ItemProof, verify_item
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import epoch_of, parse_final_chain
-from formation.state.consensus.membership import parse_freeze, parse_handover, parse_link
+from formation.state.consensus.handover import parse_freeze, parse_handover
+from formation.state.consensus.links import parse_link
 from formation.state.consensus.messages import Kind, parse_final, parse_proposal, parse_vote, parse_votes
 from formation.state.log.ack import parse_ack
 from formation.state.log.block import NO_HASH, Block, SpineRef, parse_block, parse_evidence

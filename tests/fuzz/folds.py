@@ -38,7 +38,7 @@ from formation.net.config.plan import ObservedMesh, derive, plan
 from formation.net.dns.index import Names
 from formation.net.dns.records import Kind
 from formation.net.dns.zone import Zone
-from formation.state.checkpoint import ITEM_SIZE_MAX_BYTES, StateTree
+from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES, StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import Entry, ValidatedOp, lane_id, make_incarnation, parse_block
 from formation.state.log.op import PlainOp

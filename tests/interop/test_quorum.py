@@ -9,7 +9,7 @@ import pytest
 
 from formation.core.codec import encode, verify_ed25519
 from formation.core.errors import DecodeError
-from formation.state.consensus.membership import Handover
+from formation.state.consensus.handover import Handover
 from formation.state.log.block import NO_HASH
 from formation.state.log.committee import Committee
 from formation.state.proofs.bundles import encode_op_bundle, verify_op

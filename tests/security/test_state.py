@@ -37,7 +37,7 @@ from formation.core.health import HealthCheck
 from formation.core.ids import node_id_of, vm_id_of
 from formation.core.scaling import Scaling
 from formation.core.spec import Desired, Resources
-from formation.state.checkpoint import ITEM_SIZE_MAX_BYTES
+from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES
 from formation.state.log.block import BLOCK_OP_COUNT_MAX, ValidatedOp
 from formation.state.log.op import delegated_op
 from formation.state.log.validate import NODE_EVENT_SIZE_MAX_BYTES

@@ -20,7 +20,7 @@ from formation.core.event import ValuePut
 from formation.core.ids import NetworkId, NodeId, node_id_of
 from formation.state.consensus.equivocation import make_equivocation
 from formation.state.consensus.finality_proof import FinalChain
-from formation.state.consensus.membership import Freeze, parse_freeze, sign_freeze
+from formation.state.consensus.handover import Freeze, parse_freeze, sign_freeze
 from formation.state.consensus.messages import (
     CheckpointRef,
     Kind,

@@ -56,7 +56,8 @@ from formation.state.cell_proof import (
     parse_proof_response,
     read_item,
 )
-from formation.state.checkpoint import ItemProof, SnapshotSource, StateTree, bucket_number
+from formation.state.checkpoint.transfer import SnapshotSource
+from formation.state.checkpoint.tree import ItemProof, StateTree, bucket_number
 from formation.state.consensus.finality_proof import FinalChain, parse_final_chain
 from formation.state.consensus.messages import CheckpointRef, Kind, Proposal, Vote, make_final, sign_proposal, sign_vote
 from formation.state.log.block import ValidatedOp

@@ -43,9 +43,10 @@ from formation.core.event import (
 )
 from formation.core.event.copies import BackupEvent
 from formation.core.ids import public_key_of_account, public_key_of_node
-from formation.state.checkpoint import StateTree
+from formation.state.checkpoint.tree import StateTree
+from formation.state.consensus.handover import parse_freeze
 from formation.state.consensus.learner import PROPOSALS_PER_VIEW_MAX, VIEW_AHEAD_MAX
-from formation.state.consensus.membership import CommitteeState, parse_freeze
+from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import Kind, parse_proposal, parse_vote
 from formation.state.log.ack import parse_ack
 from formation.state.log.block import LaneId, ValidatedOp, lane_key, parse_block

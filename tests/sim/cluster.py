@@ -21,7 +21,7 @@ from formation.core.codec import encode, sha256
 from formation.core.errors import DecodeError, HostError
 from formation.core.event.state import Seat
 from formation.core.ids import NodeId, node_id_of
-from formation.state import checkpoint
+from formation.state.checkpoint import schedule as checkpoint_schedule
 from formation.state.consensus import votes as spine_book
 from formation.state.log.block import LaneId
 from formation.state.log.committee import Committee
@@ -1165,7 +1165,7 @@ def _opened(disk: MemoryDisk) -> MemoryStore:
 @contextmanager
 def _small(plan: Plan) -> Iterator[None]:
     """Lower product limits to the plan's values, which a short run can reach, and open the version gate if it says so."""
-    before = checkpoint.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS
+    before = checkpoint_schedule.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS
     tail_before, gate_before = lane_table.TAIL_COUNT_MAX, SizeGate.void_until_upgraded
     if plan.is_upgraded:
         SizeGate.void_until_upgraded = lambda *_: ""  # type: ignore[method-assign]
@@ -1174,13 +1174,13 @@ def _small(plan: Plan) -> Iterator[None]:
     if plan.close_quiet_ms:
         oracle_module.CLOSE_QUIET_MS = plan.close_quiet_ms
     if plan.checkpoint_op_count:
-        checkpoint.CHECKPOINT_OP_COUNT = plan.checkpoint_op_count
+        checkpoint_schedule.CHECKPOINT_OP_COUNT = plan.checkpoint_op_count
     if plan.final_kept_count:
         spine_book.FINAL_KEPT_COUNT = plan.final_kept_count
     try:
         yield
     finally:
-        checkpoint.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS = before
+        checkpoint_schedule.CHECKPOINT_OP_COUNT, spine_book.FINAL_KEPT_COUNT, oracle_module.CLOSE_QUIET_MS = before
         lane_table.TAIL_COUNT_MAX = tail_before
         SizeGate.void_until_upgraded = gate_before  # type: ignore[method-assign]
 

@@ -18,8 +18,9 @@ from formation.core.ids import NodeId
 from formation.core.quorum import byzantine_count_max
 from formation.state.consensus import equivocation, learner, membership
 from formation.state.consensus.equivocation import Equivocations
+from formation.state.consensus.handover import Handover, plan_handover
 from formation.state.consensus.learner import Learner
-from formation.state.consensus.membership import CommitteeState, Handover, plan_handover
+from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import Kind
 from formation.state.consensus.simplex import Extras, Spine, Verdict
 from formation.state.log import chain

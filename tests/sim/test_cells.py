@@ -9,7 +9,7 @@ import pytest
 
 from formation.core.codec import decode
 from formation.state import cell_proof
-from formation.state.checkpoint import Item
+from formation.state.checkpoint.tree import Item
 from formation.state.machine.cells import root_link
 from formation.state.machine.cells.root_link import ImportedKeys, RootLink
 from tests.sim.cells import run

@@ -25,7 +25,7 @@ from formation.p2p.router.framing import send_frame
 from formation.pack.guest import AGENT_PROGRAM
 from formation.state.change_feed import Level
 from formation.testing.guest_agent import FakeProgram
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
 from tests.unit.node.nodes import NO_IMAGE, Nodes, eventually, requested
 from tests.unit.vmm.fakes import FakePack

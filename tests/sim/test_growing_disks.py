@@ -14,7 +14,7 @@ from formation.core.model.sharing import Limits
 from formation.core.spec import Cordon, Desired, VmSpec, VolumeSpec
 from formation.core.units import GIB, MIB
 from formation.state.change_feed import Level
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.copies import restorer
 from formation.vmm.copies.runner.candidates import Candidates
 from formation.vmm.disks.volumes import NamedVolumes

@@ -17,7 +17,7 @@ from formation.node.dashboard.server import Dashboard
 from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
 from formation.node.run import listen_for_browsers
 from formation.testing.guest_agent import FakeProgram
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import Nodes, advertised, eventually, running
 from tests.web.browser import DRIVER, Browser, browser

@@ -154,10 +154,11 @@ from formation.core.spec import (
     WhenCutOff,
 )
 from formation.state.cell_proof import ProofRequest, ProofResponse
-from formation.state.checkpoint import Item, SnapshotRange, SnapshotSource, StateTree
+from formation.state.checkpoint.transfer import SnapshotRange, SnapshotSource
+from formation.state.checkpoint.tree import Item, StateTree
 from formation.state.consensus.equivocation import make_equivocation
 from formation.state.consensus.finality_proof import FinalChain
-from formation.state.consensus.membership import Freeze, Handover, sign_freeze
+from formation.state.consensus.handover import Freeze, Handover, sign_freeze
 from formation.state.consensus.messages import (
     CheckpointRef,
     Kind,

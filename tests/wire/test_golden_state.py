@@ -17,7 +17,8 @@ from formation.core.event import EVENT_TYPES, parse_event
 from formation.core.ids import NetworkId, node_id_of
 from formation.state.consensus.equivocation import equivocation_holds, parse_equivocation
 from formation.state.consensus.finality_proof import final_chain_holds, parse_final_chain
-from formation.state.consensus.membership import freeze_signature_holds, parse_freeze, parse_handover, parse_link
+from formation.state.consensus.handover import freeze_signature_holds, parse_freeze, parse_handover
+from formation.state.consensus.links import parse_link
 from formation.state.consensus.messages import Kind, parse_final, parse_proposal, parse_votes, proposal_signature_holds
 from formation.state.log.ack import ack_signature_holds, parse_ack
 from formation.state.log.block import block_signature_holds, parse_block, parse_evidence

@@ -28,7 +28,8 @@ from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, names_of
 from formation.node.queries.storage import full_disk
 from formation.state.change_feed import Level
-from formation.state.checkpoint import BUCKET_COUNT, SnapshotAssembly, SnapshotHead
+from formation.state.checkpoint.transfer import SnapshotAssembly
+from formation.state.checkpoint.tree import BUCKET_COUNT, SnapshotHead
 from formation.state.consensus.finality_proof import parse_final_chain
 from formation.state.consensus.simplex import Spine
 from formation.state.log.block import Entry

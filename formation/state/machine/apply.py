@@ -60,17 +60,17 @@ from formation.core.event import (
 )
 from formation.core.event.apps import AppEvent
 from formation.core.event.copies import BackupEvent
-from formation.core.event.invitation import InvitationEvent, InvitationRedeemed
+from formation.core.event.invitation import InvitationEvent
 from formation.core.event.jobs import JobEvent, JobRemoved
 from formation.core.event.pins import VmPinned
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.event.volumes import VolumeEvent
 from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
-from formation.core.ids import NetworkId, node_id_of, public_key_of_node
+from formation.core.ids import NetworkId, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.model.vm_networks import DEVICE_INFIX
-from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS
+from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.consensus.membership import CommitteeState
 from formation.state.crdt import ORValue, Wins, follows
 from formation.state.log.block import (
@@ -95,9 +95,10 @@ from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.jobs import apply_job_event
 from formation.state.machine.members.approvals import Approvals
-from formation.state.machine.members.dismissal import dismissed_with, nodes_in_use
+from formation.state.machine.members.dismissal import nodes_in_use
 from formation.state.machine.members.features import UNRECORDED_LEVEL, Features
 from formation.state.machine.members.invitations import Invitations
+from formation.state.machine.members.rules import MemberRules
 from formation.state.machine.members.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
 from formation.state.machine.objects import ObjectState, author_of
@@ -107,8 +108,9 @@ from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
 from formation.state.machine.time_steps import GAP_MS_MAX, Steps, redated, rewind
 from formation.state.machine.vms import VmRules
-from formation.state.machine.volumes import VolumeRules, Volumes
-from formation.state.machine.writers import ADMITTED_COUNT_MAX, BANNED_VOID, Writers
+from formation.state.machine.volume_rules import VolumeRules
+from formation.state.machine.volumes import Volumes
+from formation.state.machine.writers import ADMITTED_COUNT_MAX, Writers
 
 NO_SUCH_OBJECT = "no such object"
 """The last check of `Accounts.authorise`, so this reason implies that the key and delegation were valid."""
@@ -122,7 +124,6 @@ _LANE, _KEY, _SPINE, _BURIED = "lane", "key", "spine", "buried"
 HOLDER_COUNT_MAX = ADMITTED_COUNT_MAX + 2 * VOTER_COUNT_MAX
 _NODE_WRITER, _HOLDER_WRITER = Writer.NODE, Writer.HOLDER
 _NOTE = Effect.NOTE
-_STRICT_DISMISSAL_SINCE = "0.3.0"
 _REMOVERS = (ValueRemoved, VmLabelled, VmDescribed)
 """Events that may leave tombstones."""
 
@@ -239,6 +240,17 @@ class State:
             time_ms=lambda: self.time_ms,
             find_set=self.backups.get,
             change_vm=self._vms.change,
+        )
+        self._members = MemberRules(
+            committee=committee,
+            writers=writers,
+            features=self.features,
+            size_gate=self.size_gate,
+            invitations=self.invitations,
+            approvals=self.approvals,
+            objects=self.objects,
+            assign_address=self.addresses.assign_node,
+            in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
         self._copies.on_repeat = self.volume_rules.follow_repeat
         self.backups.pins.append(self.volume_rules.pinned)
@@ -551,82 +563,16 @@ class State:
                 return self._name_root(op, event)
             case CheckpointWanted():
                 return self._want_checkpoint()
-            case CommitteeProposed():
-                new = [seat for seat in event.voters if seat.public_key not in self.committee.committee.index_of]
-                if any(self.is_banned(seat.public_key) for seat in new):
-                    return BANNED_VOID
-                return (
-                    self.committee.apply(lane_key(op.lane), event, op.object_id, height=self.height) or self._follow_decision()
-                )
-            case VoterApproved():
-                return self.approvals.approve(op, event, height=self.height, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
+            case CommitteeProposed() | VoterApproved() | NodeLeft() | NodeAdmitted() | NodeDismissed() | InvitationEvent():
+                return self._members.apply(op, height=self.height, now_ms=self.time_ms)
             case LevelRaised():
                 # `Features.require` has applied it.
                 return ""
-            case NodeLeft():
-                if not self._is_upgraded():
-                    return f"not all members run version {event.since}"
-                return self.writers.leave(op, self.height) or self._follow_dismissal(op.node_id)
-            case NodeAdmitted() | InvitationRedeemed() if self._is_admitted_by_leaver(op):
-                return "the admitting voter is leaving the committee"
-            case NodeAdmitted():
-                return self._admit(op)
-            case NodeDismissed():
-                return self.writers.dismiss(op, self.height) or self._follow_dismissal(op.object_id)
-            case InvitationEvent():
-                void = self.invitations.apply(op, event, self.time_ms, is_upgraded=self._is_upgraded)
-                return void or self._follow_membership(op.object_id)
             case Ipv4RangeProposed():
                 return self.addresses.vote(op, event, is_upgraded=self._is_upgraded)
             case Ipv4Configured():
                 return self.addresses.report(op, event)
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
-
-    def _admit(self, op: ValidatedOp) -> str:
-        """Admit a node. An admitted voter stays a member, and keeps its VMs, when it leaves the committee."""
-        key = public_key_of_node(op.object_id)
-        if key in self.committee.committee.index_of:
-            void = self.size_gate.void_until_upgraded("the node is already a voter, and admitting one", lane_key(op.lane), key)
-            if void:
-                return void
-        return self.writers.admit(op) or self._follow_membership(op.object_id)
-
-    def _is_admitted_by_leaver(self, op: ValidatedOp) -> bool:
-        """Whether the admitting voter's removal is decided. It could otherwise undo its dismissal before the handover."""
-        if self.committee.decision is None or not self.features.has(_STRICT_DISMISSAL_SINCE):
-            return False
-        host = op.node_id
-        if isinstance(op.event, InvitationRedeemed) and (invitation := self.invitations.issued.get(op.event.invitation.hex())):
-            host = invitation.issuer
-        return host not in self.committee.current_and_next()[-1].node_ids
-
-    def _follow_decision(self) -> str:
-        """If the proposal just applied has decided the next committee, settle the approvals."""
-        if self.committee.decision is None:
-            return ""
-        dismissed, intents = self.approvals.settle(height=self.height, now_ms=self.time_ms)
-        if dismissed and self.features.has(_STRICT_DISMISSAL_SINCE):
-            in_use = nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values())
-            invited = self.invitations.members
-            for voter in list(map(node_id_of, dismissed)):
-                dismissed += dismissed_with(
-                    voter, intents, committee=self.committee, admitted=self.admitted, invited=invited, in_use=in_use
-                )
-        for key in dismissed:
-            if not self.writers.end_admission(key, self.height):
-                self._follow_dismissal(node_id_of(key))
-        return ""
-
-    def _follow_dismissal(self, node_id: str) -> str:
-        self.approvals.withdraw_additions(public_key_of_node(node_id))
-        return self._follow_membership(node_id)
-
-    def _follow_membership(self, node_id: str) -> str:
-        """Free a dismissed node's address, or assign one to a readmitted node, which does not advertise itself again."""
-        self.invitations.forget_member(node_id)
-        if node_id in self.objects.cells[RecordKind.NODE.value]:
-            self.addresses.assign_node(node_id)
-        return ""
 
     def _want_checkpoint(self) -> str:
         since_ms = self.time_ms - self.checkpoint_time_ms

@@ -32,9 +32,10 @@ from formation.core.codec import Verify, decode, encode
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
 from formation.core.manifest import VOTER_COUNT_MAX, Manifest, parse_manifest
-from formation.state.checkpoint import BUCKET_COUNT, SnapshotAssembly, StateTree, parse_snapshot_head
+from formation.state.checkpoint.transfer import SnapshotAssembly, parse_snapshot_head
+from formation.state.checkpoint.tree import BUCKET_COUNT, StateTree
 from formation.state.consensus.finality_proof import final_chain_holds, parse_final_chain
-from formation.state.consensus.membership import parse_link, verify_links
+from formation.state.consensus.links import parse_link, verify_links
 from formation.state.consensus.messages import CheckpointRef, Proposal
 from formation.state.log.ack import ack_signature_holds, parse_ack
 from formation.state.log.block import LANE_ID_SIZE_BYTES, SEQ_MAX, Entry, Head, ValidatedOp, block_signature_holds, parse_block

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from formation.core.event import ClaimRenewed
 from formation.state.change_feed import Level, Row
-from formation.state.checkpoint import CHECKPOINT_IDLE_SINCE
+from formation.state.checkpoint.schedule import CHECKPOINT_IDLE_SINCE
 from formation.state.consensus import simplex as spine_effects
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import FinalChain

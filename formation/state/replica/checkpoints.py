@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError
-from formation.state.checkpoint import CHECKPOINT_IDLE_SINCE, SnapshotHead, StateTree, is_checkpoint_due, is_idle_checkpoint_due
+from formation.state.checkpoint.schedule import CHECKPOINT_IDLE_SINCE, is_checkpoint_due, is_idle_checkpoint_due
+from formation.state.checkpoint.tree import SnapshotHead, StateTree
 from formation.state.consensus.finality_proof import parse_final_chain
 from formation.state.consensus.messages import (
     CheckpointRef,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from formation.core.codec import Sign, Verify, encode
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
-from formation.state.consensus.membership import (
+from formation.state.consensus.handover import (
     Freeze,
     FreezeEntry,
     FreezeStore,

@@ -18,8 +18,8 @@ from enum import IntEnum
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
 from formation.state.change_feed import Row
-from formation.state.checkpoint import LazyBuckets, SnapshotHead
-from formation.state.consensus.membership import FreezeEntry
+from formation.state.checkpoint.tree import LazyBuckets, SnapshotHead
+from formation.state.consensus.handover import FreezeEntry
 from formation.state.consensus.simplex import Promise
 from formation.state.log.ack import AckEntry
 from formation.state.replica.effects import CheckpointStart, Commit, Effect, Stage, WakeAt

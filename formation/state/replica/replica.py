@@ -35,11 +35,12 @@ from formation.core.event.state import Seat
 from formation.core.ids import NetworkId, NodeId
 from formation.core.manifest import Manifest
 from formation.state.change_feed import Row
-from formation.state.checkpoint import SnapshotHead, StateTree
+from formation.state.checkpoint.tree import SnapshotHead, StateTree
 from formation.state.consensus import simplex as spine_effects
 from formation.state.consensus.equivocation import Equivocations, make_equivocation
 from formation.state.consensus.finality_proof import epoch_of
-from formation.state.consensus.membership import CommitteeState, parse_freeze
+from formation.state.consensus.handover import parse_freeze
+from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import (
     FinalEntry,
     Kind,

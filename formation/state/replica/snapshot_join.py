@@ -16,9 +16,9 @@ from formation.core.codec import Verify, encode, sha256
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
 from formation.core.manifest import TrustedCommittee
-from formation.state.checkpoint import SnapshotAssembly, parse_snapshot_chunk, parse_snapshot_head
+from formation.state.checkpoint.transfer import SnapshotAssembly, parse_snapshot_chunk, parse_snapshot_head
 from formation.state.consensus.finality_proof import final_chain_holds, parse_final_chain
-from formation.state.consensus.membership import following_committee, parse_link, verify_links
+from formation.state.consensus.links import following_committee, parse_link, verify_links
 from formation.state.consensus.messages import CheckpointRef
 from formation.state.log.committee import Committee
 from formation.state.replica import sync_wire

@@ -20,7 +20,7 @@ import msgspec
 
 from formation.core.codec import HASH_SIZE_BYTES, decode, encode, sha256
 from formation.core.errors import DecodeError
-from formation.state.checkpoint import CHUNK_PIECE_COUNT_MAX
+from formation.state.checkpoint.transfer import CHUNK_PIECE_COUNT_MAX
 from formation.state.log.ack import ACK_SIZE_MAX_BYTES
 from formation.state.log.block import BLOCK_SIZE_MAX_BYTES, LANE_ID_SIZE_BYTES, SEQ_MAX, LaneId
 

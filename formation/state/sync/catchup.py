@@ -12,7 +12,8 @@ from enum import Enum, auto
 
 from formation.core.codec import encode
 from formation.core.ids import NodeId
-from formation.state.checkpoint import SnapshotHead, SnapshotRange, SnapshotSource
+from formation.state.checkpoint.transfer import SnapshotRange, SnapshotSource
+from formation.state.checkpoint.tree import SnapshotHead
 from formation.state.consensus.votes import Frame
 from formation.state.log.block import LaneId
 from formation.state.replica import sync_wire

@@ -24,7 +24,7 @@ from formation.core.errors import DecodeError, FormationError
 from formation.core.ids import NetworkId, NodeId
 from formation.core.manifest import TrustedCommittee
 from formation.p2p.service import P2pService
-from formation.state.checkpoint import BUCKET_COUNT
+from formation.state.checkpoint.tree import BUCKET_COUNT
 from formation.state.log.block import LaneId
 from formation.state.log.committee import Committee
 from formation.state.replica import sync_wire

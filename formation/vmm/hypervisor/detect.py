@@ -27,8 +27,9 @@ from formation.core.linux.packages import find_program, install_hint
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS, probe_arguments
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VERSION_MIN, is_supported
 from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
-from formation.vmm.hypervisor.interface import Capabilities, Hypervisor, MissingHypervisor
+from formation.vmm.hypervisor.interface import Capabilities, Hypervisor
 from formation.vmm.hypervisor.kvm_probe import KERNEL_FILE, probe_kvm
+from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.mixed import CLOUD_HYPERVISOR, QEMU, MixedHypervisor, kind_of_process
 from formation.vmm.hypervisor.process.jail import find_jail
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, vm_ids_in

@@ -10,17 +10,14 @@ from hypothesis import strategies as st
 
 from formation.core.codec import decode, encode, sha256
 from formation.core.errors import DecodeError
-from formation.state.checkpoint import (
-    BUCKET_COUNT,
-    ItemProof,
+from formation.state.checkpoint.transfer import (
     SnapshotAssembly,
     SnapshotRange,
     SnapshotSource,
-    StateTree,
     parse_snapshot_chunk,
     parse_snapshot_head,
-    verify_item,
 )
+from formation.state.checkpoint.tree import BUCKET_COUNT, ItemProof, StateTree, verify_item
 from formation.state.replica.sync_wire import decode_request
 
 pytestmark = pytest.mark.slow

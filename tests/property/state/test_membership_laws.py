@@ -21,21 +21,20 @@ from formation.core.errors import DecodeError
 from formation.core.event import CommitteeProposed
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
-from formation.state.consensus import membership
+from formation.state.consensus import handover as handover_module
 from formation.state.consensus.finality_proof import FinalChain
-from formation.state.consensus.membership import (
-    CommitteeState,
+from formation.state.consensus.handover import (
     Freeze,
     FreezeEntry,
     Handover,
     check_handover,
     parse_freeze,
     parse_handover,
-    parse_link,
     plan_handover,
     sign_freeze,
-    verify_links,
 )
+from formation.state.consensus.links import parse_link, verify_links
+from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import Kind, Proposal, Vote, make_final, sign_proposal, sign_vote
 from formation.state.consensus.simplex import Verdict
 from formation.state.log.block import NO_HASH, Head
@@ -414,15 +413,15 @@ def too_high(committee: Committee, named: Sequence[FreezeEntry]) -> int:
     return committee.quorum_size + len(named) - len(committee.voters) - committee.fault_count_max + 1
 
 
-def blind(head: Head, supported: Head | None, lanes: membership.HandoverLanes) -> Verdict:
+def blind(head: Head, supported: Head | None, lanes: handover_module.HandoverLanes) -> Verdict:
     return Verdict.ACCEPT
 
 
-def lowest(heads: Sequence[Head], support_min: int, lanes: membership.HandoverLanes) -> Head | None:
+def lowest(heads: Sequence[Head], support_min: int, lanes: handover_module.HandoverLanes) -> Head | None:
     return min(heads, key=lambda head: head.seq)
 
 
-def highest(heads: Sequence[Head], support_min: int, lanes: membership.HandoverLanes) -> Head | None:
+def highest(heads: Sequence[Head], support_min: int, lanes: handover_module.HandoverLanes) -> Head | None:
     return max((head for head in heads if head != ghost(head.lane)), key=lambda head: head.seq, default=heads[0])
 
 
@@ -439,7 +438,7 @@ def highest(heads: Sequence[Head], support_min: int, lanes: membership.HandoverL
 def test_each_broken_rule_is_detected(
     monkeypatch: pytest.MonkeyPatch, name: str, broken: Callable[..., object], expected: str
 ) -> None:
-    monkeypatch.setattr(membership, name, broken)
+    monkeypatch.setattr(handover_module, name, broken)
     assert first_violation(range(150)).startswith(expected)
 
 

@@ -11,7 +11,8 @@ import trio
 from formation.core.errors import HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind
 from formation.testing.guest_agent import FakeGuestAgent
-from formation.testing.hypervisor import FakeArrival, FakeHost, FakeHypervisor, FakeVm
+from formation.testing.host import FakeHost, FakeVm
+from formation.testing.hypervisor import FakeArrival, FakeHypervisor
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from tests.sim.nodes.checks import CAPTURED_ROWS

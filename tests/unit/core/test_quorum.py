@@ -8,7 +8,7 @@ import pytest
 
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.quorum import byzantine_count_max, is_legacy_size, offline_count_max, quorum_size
-from formation.state.consensus.membership import _support_min
+from formation.state.consensus.handover import _support_min
 from formation.state.log.committee import Committee
 from formation.state.replica.journal import stagger_ns
 

@@ -32,10 +32,11 @@ from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
 from formation.pack.service import PackService
 from formation.testing.fabric import FakeFabric
-from formation.testing.hypervisor import FakeHost, FakeHypervisor, FakeVm
+from formation.testing.host import FakeHost, FakeVm
+from formation.testing.hypervisor import FakeHypervisor
 from formation.testing.store import MemoryDisk, MemoryStore
 from formation.testing.transport import LoopbackNetwork
-from formation.vmm.hypervisor.interface import MissingHypervisor
+from formation.vmm.hypervisor.missing import MissingHypervisor
 from tests.unit.node.asgi import Client
 from tests.unit.pack.images import HELLO, small_base
 

@@ -9,9 +9,9 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.event import NodeAdvertised
 from formation.core.manifest import found_network
 from formation.core.spec import Resources
-from formation.state.checkpoint import StateTree
+from formation.state.checkpoint.tree import StateTree
 from formation.state.consensus.finality_proof import FinalChain
-from formation.state.consensus.membership import Handover
+from formation.state.consensus.handover import Handover
 from formation.state.consensus.messages import (
     CheckpointRef,
     Kind,

@@ -31,9 +31,9 @@ from formation.state.cell_proof import (
     parse_proof_response,
     read_item,
 )
-from formation.state.checkpoint import ItemProof, StateTree, bucket_number
+from formation.state.checkpoint.tree import ItemProof, StateTree, bucket_number
 from formation.state.consensus.finality_proof import FinalChain
-from formation.state.consensus.membership import Handover
+from formation.state.consensus.handover import Handover
 from formation.state.consensus.messages import CheckpointRef
 from tests.unit.state import signed_values
 from tests.unit.state.signed_values import FOUNDERS, KEYS, NETWORK_ID, NEXT, TIME_MS, make_tree

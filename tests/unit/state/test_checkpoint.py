@@ -11,25 +11,27 @@ import pytest
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError
-from formation.state import checkpoint
-from formation.state.checkpoint import (
-    BUCKET_COUNT,
+from formation.state.checkpoint import transfer
+from formation.state.checkpoint import tree as tree_module
+from formation.state.checkpoint.schedule import is_checkpoint_due, is_idle_checkpoint_due
+from formation.state.checkpoint.transfer import (
     CHUNK_PIECE_COUNT_MAX,
     CHUNK_SIZE_MAX_BYTES,
-    PIECE_SIZE_BYTES,
     SNAPSHOT_HEAD_SIZE_MAX_BYTES,
-    Item,
-    ItemProof,
     SnapshotAssembly,
     SnapshotChunk,
-    SnapshotHead,
     SnapshotRange,
     SnapshotSource,
-    StateTree,
-    is_checkpoint_due,
-    is_idle_checkpoint_due,
     parse_snapshot_chunk,
     parse_snapshot_head,
+)
+from formation.state.checkpoint.tree import (
+    BUCKET_COUNT,
+    PIECE_SIZE_BYTES,
+    Item,
+    ItemProof,
+    SnapshotHead,
+    StateTree,
     split_bucket,
     verify_item,
 )
@@ -50,7 +52,8 @@ def values(count: int, *, size: int = 40) -> dict[tuple[str, str], bytes]:
 
 def crowd(monkeypatch: pytest.MonkeyPatch, number: int = 5) -> None:
     """Map all keys to one bucket, as if an attacker had chosen colliding keys."""
-    monkeypatch.setattr(checkpoint, "_number_of", lambda _: number)
+    for module in (tree_module, transfer):
+        monkeypatch.setattr(module, "bucket_of_key", lambda _: number)
 
 
 def source_of(tree: StateTree, height: int = 7) -> SnapshotSource:
@@ -436,11 +439,11 @@ def test_update_rehashes_only_the_changed_path(monkeypatch: pytest.MonkeyPatch) 
 
         return counted
 
-    for name in ("_piece_hash", "_leaf_hash", "_node_hash"):
-        monkeypatch.setattr(checkpoint, name, count(name, getattr(checkpoint, name)))
+    for name in ("piece_hash", "_leaf_hash", "_node_hash"):
+        monkeypatch.setattr(tree_module, name, count(name, getattr(tree_module, name)))
     tree.update({("vm", "vm-1"): b"\x01"})
     tree.root()
-    assert sorted(calls) == ["_leaf_hash", "_node_hash", "_node_hash", "_node_hash", "_piece_hash"]
+    assert sorted(calls) == ["_leaf_hash", "_node_hash", "_node_hash", "_node_hash", "piece_hash"]
     tree.root()
     assert len(calls) == 5
 

@@ -16,7 +16,8 @@ from formation.core.ids import NodeId
 from formation.core.spec import Desired, VmPhase
 from formation.p2p.router.rpc import RequestHandler, Requests
 from formation.p2p.transport import ByteStream, StreamHandler, TaskStatus
-from formation.testing.hypervisor import FakeHost, FakeHypervisor, FakeVm, MemoryLog
+from formation.testing.host import FakeHost, FakeVm, MemoryLog
+from formation.testing.hypervisor import FakeHypervisor
 from formation.testing.transport import LoopbackNetwork, LoopbackTransport, address_of
 from tests.unit.vmm.fakes import VM, FakeClock, FakeView, NoProviders, Rig, make_rig, record
 

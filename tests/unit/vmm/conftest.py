@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from tests.unit.vmm.machines import BENCHES, VM, Bench
 from tests.unit.vmm.real_guest.inventory import Site
 

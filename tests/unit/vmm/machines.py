@@ -18,7 +18,8 @@ import trio
 from formation.core.clock import SystemClock
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.linux.architecture import NATIVE
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.driver import CloudHypervisor
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR, CLOUD_HYPERVISOR_ENV, PROGRAM

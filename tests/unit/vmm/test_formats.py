@@ -14,7 +14,8 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.files.formats import UnreadableFileError
 from formation.core.ids import NodeId, digest_of
 from formation.core.spec import Cordon, VmPhase
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.disks.catalog import DiskCatalog, Entry
 from formation.vmm.disks.retained import Origin, RetainedDirectories

@@ -16,7 +16,8 @@ import trio.testing
 from formation.core.errors import UnavailableError
 from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import PLACEMENT_TTL_MS, Desired, VmPhase
-from formation.testing.hypervisor import FakeHost, FakeHypervisor, FakeVm
+from formation.testing.host import FakeHost, FakeVm
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.leases import CLAIM_DEADLINE_S, RENEW_INTERVAL_S, Leases
 from formation.vmm.ledger import LedgerEntry

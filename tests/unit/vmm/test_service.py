@@ -12,9 +12,11 @@ import trio.testing
 
 from formation.core.errors import ConflictError, HostError, UnavailableError
 from formation.core.spec import Desired, Placement, PortMap, Resources, Restart, VmPhase
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.guest.exit_reason import POWERED_OFF
-from formation.vmm.hypervisor.interface import MissingHypervisor, PortLostError
+from formation.vmm.hypervisor.interface import PortLostError
+from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.leases import CLAIM_DEADLINE_S
 from formation.vmm.lifecycle.supervisor import STARVED_FACTOR_MAX
 from formation.vmm.machine.restart import RESTART_FORGIVEN_AFTER_S, RESTART_PAUSE_S_MAX

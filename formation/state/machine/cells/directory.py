@@ -31,7 +31,7 @@ from formation.core.event import CellRecorded
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
 from formation.core.manifest import Manifest, parse_manifest
-from formation.state.consensus.membership import parse_link, verify_links
+from formation.state.consensus.links import parse_link, verify_links
 from formation.state.log.committee import Committee
 from formation.state.machine.claims import Fence
 

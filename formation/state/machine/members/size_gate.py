@@ -13,7 +13,8 @@ from formation.core.event import AccountImported, CellRecorded, CommitteePropose
 from formation.core.event.base import release_of
 from formation.core.manifest import parse_manifest
 from formation.core.quorum import ANY_SIZE_SINCE, is_legacy_size
-from formation.state.consensus.membership import CommitteeState, following_committee, parse_link
+from formation.state.consensus.links import following_committee, parse_link
+from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.members.features import Features, describe_names
 from formation.state.machine.writers import Writers
 

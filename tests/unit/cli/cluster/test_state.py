@@ -15,7 +15,7 @@ from formation.core.event import AccountKeyRotated, OwnershipTransferred, ValueP
 from formation.core.event.state import Seat
 from formation.core.intent import Intent, parse_intent
 from formation.core.manifest import read_manifest
-from formation.state.checkpoint import BUCKET_COUNT, StateTree
+from formation.state.checkpoint.tree import BUCKET_COUNT, StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.apply import State
 from formation.state.proofs.bundles import bucket_values, encode_op_bundle, state_bundle_head

@@ -15,7 +15,7 @@ from formation.core.crypto.keys import write_key_file
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
 from formation.core.spec import Resources
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from formation.vmm.copies.runner.staging import Stager
 from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed

@@ -15,7 +15,7 @@ from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import NodeAdmitted
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, VoterApproved
 from formation.node.cluster import join_wire
-from formation.state.checkpoint import StateTree
+from formation.state.checkpoint.tree import StateTree
 from formation.state.machine.members.features import NEWEST_LEVEL
 from formation.state.succession import initial_state, last_state
 from tests.unit.node.cluster.test_joining import INVITATION, issue, join

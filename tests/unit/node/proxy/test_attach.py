@@ -29,7 +29,7 @@ from formation.node.proxy.attach import (
 from formation.node.proxy.log_reader import LogReader
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES
 from formation.p2p.transport import ByteStream
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, Nodes, eventually, now_ms, running
 

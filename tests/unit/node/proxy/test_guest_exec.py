@@ -22,7 +22,7 @@ from formation.core.model.guest_exec import (
 )
 from formation.node.proxy.attach import EXEC_VERB, PERMIT_VERB
 from formation.testing.guest_agent import FakeProgram
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Call
 from tests.unit.node.nodes import OTHER, Nodes, eventually, running
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from formation.core.codec import encode
 from formation.core.health import HealthCheck
 from formation.node.proxy.migrate import PERMIT_VERB
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Answer
 from tests.unit.node.nodes import OTHER, Nodes, eventually, requested, running
 

@@ -10,7 +10,8 @@ from formation.core.health import HealthCheck
 from formation.core.model.workload.sleep import SLOW_HINT, is_sleeping
 from formation.core.spec import VolumeSpec
 from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
-from formation.testing.hypervisor import FakeHypervisor, FakeVm
+from formation.testing.host import FakeVm
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.guest.activity import SILENT_CLIENT_S_MAX
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX, SAVE_RETRY_S, WAKE_ATTEMPT_COUNT_MAX
 from tests.sim.machines import cluster

@@ -11,7 +11,7 @@ from formation.core.model.guest_exec import Frame, Kind
 from formation.core.model.workload.trial import STABLE_S
 from formation.core.spec import Desired, PortMap, Restart, definition_of
 from formation.state.change_feed import Level
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import eventually
 

@@ -9,8 +9,9 @@ from trio.testing import MockClock
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UnavailableError, UsageError
 from formation.p2p.discovery.service import LOW_WATER
-from formation.p2p.kad.dht import IDLE_TIMEOUT_S, KadMode, kad_protocol
+from formation.p2p.kad.dht import KadMode, kad_protocol
 from formation.p2p.kad.providers import RECORD_TTL_S
+from formation.p2p.kad.server import IDLE_TIMEOUT_S
 from formation.p2p.kad.wire import Kind, Message, MessageDecoder, PeerEntry, encode_message, peer_id_bytes, role_key
 from formation.p2p.score import Offence
 from formation.p2p.service import P2pService

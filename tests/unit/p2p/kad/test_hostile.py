@@ -11,18 +11,16 @@ from trio.testing import MockClock
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
-from formation.p2p.kad.dht import (
-    ASK_TIMEOUT_S,
+from formation.p2p.kad.dht import ASK_TIMEOUT_S, REFRESH_INTERVAL_S, WALK_CONCURRENCY_MAX
+from formation.p2p.kad.providers import PER_KEY_COUNT_MAX
+from formation.p2p.kad.server import (
     IDLE_TIMEOUT_S,
     PROVIDER_COUNT_MAX,
     QUESTION_BURST_COUNT,
     QUESTION_INTERVAL_S,
-    REFRESH_INTERVAL_S,
     SERVED_COUNT_MAX,
     SERVED_PER_PEER_MAX,
-    WALK_CONCURRENCY_MAX,
 )
-from formation.p2p.kad.providers import PER_KEY_COUNT_MAX
 from formation.p2p.kad.wire import Kind, Message, MessageDecoder, PeerEntry, encode_message, role_key
 from formation.p2p.service import P2pService
 from formation.p2p.transport import ByteStream
@@ -215,10 +213,10 @@ async def test_requests_are_rate_limited_per_peer(autojump_clock: MockClock) -> 
         assert trio.current_time() - begun_s >= (800 - QUESTION_BURST_COUNT - 4) * QUESTION_INTERVAL_S
         await trio.sleep(30)
         for index in range(100):
-            a._kad._paid_until_s[NodeId(str(index))] = 0.0
+            a._kad._server._paid_until_s[NodeId(str(index))] = 0.0
         for _ in range(60):
             await ask(c, a, encode_message(Message(kind=Kind.PING)))
-        assert len(a._kad._paid_until_s) <= 2
+        assert len(a._kad._server._paid_until_s) <= 2
 
 
 async def test_a_slowly_sent_request_times_out(autojump_clock: MockClock) -> None:
@@ -231,7 +229,7 @@ async def test_a_slowly_sent_request_times_out(autojump_clock: MockClock) -> Non
         for _ in range(3):
             await trio.sleep(IDLE_TIMEOUT_S / 2)
             await stream.send_all(b"\x08")
-        assert a._kad._serving.total() == 0
+        assert a._kad._server._serving.total() == 0
 
 
 async def test_inbound_streams_are_limited_but_every_peer_gets_one(autojump_clock: MockClock) -> None:
@@ -241,8 +239,8 @@ async def test_inbound_streams_are_limited_but_every_peer_gets_one(autojump_cloc
         await until(lambda: a.statistics().peer_connected_count == 2)
         streams = [await b.open_stream(IDS[0], PROTOCOL) for _ in range(SERVED_PER_PEER_MAX + 2)]
         await trio.sleep(1)
-        assert a._kad._serving[IDS[1]] == SERVED_PER_PEER_MAX
-        a._kad._serving[NodeId("others")] = SERVED_COUNT_MAX
+        assert a._kad._server._serving[IDS[1]] == SERVED_PER_PEER_MAX
+        a._kad._server._serving[NodeId("others")] = SERVED_COUNT_MAX
         assert await ask(c, a, encode_message(Message(kind=Kind.PING)))
         assert len(streams) > SERVED_PER_PEER_MAX
 

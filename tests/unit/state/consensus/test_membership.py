@@ -16,28 +16,25 @@ from formation.core.errors import DecodeError
 from formation.core.event import BODY_SIZE_MAX_BYTES, CommitteeProposed, event_body
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
-from formation.state.consensus import membership
+from formation.state.consensus import handover as handover_module
 from formation.state.consensus.finality_proof import FINAL_CHAIN_SIZE_MAX_BYTES, FinalChain
-from formation.state.consensus.membership import (
+from formation.state.consensus.handover import (
     FREEZE_HEAD_COUNT_MAX,
     FREEZE_SIZE_MAX_BYTES,
     HANDOVER_HEAD_COUNT_MAX,
-    CommitteeState,
-    Decision,
     Freeze,
     FreezeEntry,
     FreezeStore,
     Handover,
     check_handover,
-    check_seats,
     freeze_signature_holds,
     parse_freeze,
     parse_handover,
-    parse_link,
     plan_handover,
     sign_freeze,
-    verify_links,
 )
+from formation.state.consensus.links import parse_link, verify_links
+from formation.state.consensus.membership import CommitteeState, Decision, check_seats
 from formation.state.consensus.messages import (
     HANDOVER_SIZE_MAX_BYTES,
     Kind,
@@ -386,11 +383,11 @@ def test_no_certified_block_is_lost_or_contradicted() -> None:
 def test_search_finds_broken_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mutations: one freeze too few, one supporter too many, and choosing the higher or more popular branch of a fork."""
     with monkeypatch.context() as patch:
-        patch.setattr(membership, "_support_min", lambda committee, named: len(named) - 2 * committee.fault_count_max + 1)
+        patch.setattr(handover_module, "_support_min", lambda committee, named: len(named) - 2 * committee.fault_count_max + 1)
         assert any("lost" in v for v in search().violations)
     with monkeypatch.context() as patch:
         patch.setitem(FOUR.__dict__, "quorum_size", 2)
-        patch.setattr(membership, "_support_min", lambda committee, named: 1)
+        patch.setattr(handover_module, "_support_min", lambda committee, named: 1)
         assert any("lost" in v for v in search(quorum_size=2).violations)
 
     def choose(rank: Callable[[Sequence[Head]], Head]) -> Callable[[Sequence[FreezeEntry], Known], Handover | None]:
@@ -709,7 +706,7 @@ def test_forged_links_are_rejected() -> None:
 
 
 def test_fake_lanes_implement_the_handover_lanes_protocol() -> None:
-    lanes: membership.HandoverLanes = TRUTH
+    lanes: handover_module.HandoverLanes = TRUTH
     answers: Mapping[tuple[Head, Head], bool | None] = {
         (X3, X2): True,
         (X3, Y2): False,

@@ -27,7 +27,7 @@ from formation.core.event import (
 )
 from formation.core.ids import account_id_of, vm_id_of
 from formation.core.spec import Desired
-from formation.state.checkpoint import StateTree
+from formation.state.checkpoint.tree import StateTree
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import LaneId, ValidatedOp, lane_id, make_incarnation
 from formation.state.log.op import delegated_op, event_op, intent_op

@@ -31,7 +31,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.spec import PortMap, VolumeSpec
 from formation.node.submit import INTENT_SIZE_MAX_BYTES
-from formation.state.checkpoint import ITEM_SIZE_MAX_BYTES
+from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES
 from tests.unit.state.machine.copied_vm import CopiedVm
 from tests.unit.state.machine.test_apply import REQUEST, Chain
 from tests.unit.state.replicas import USERS, make_signed_intent

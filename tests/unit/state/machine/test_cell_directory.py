@@ -14,7 +14,8 @@ from formation.core.event.state import Seat
 from formation.core.ids import NetworkId, account_id_of
 from formation.core.manifest import Manifest, found_network, parse_manifest
 from formation.state.cell_proof import ProofSource
-from formation.state.checkpoint import CHECKPOINT_WANTED_INTERVAL_MS, StateTree, bucket_number
+from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
+from formation.state.checkpoint.tree import StateTree, bucket_number
 from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import CheckpointRef
 from formation.state.log.committee import Committee

@@ -7,7 +7,8 @@ import pytest
 from formation.core.codec import encode
 from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, NodeAdmitted, NodeDismissed, RootNamed
 from formation.core.manifest import FORMAT, Founding, Manifest, Predecessor, SuccessorGenesis, found_network
-from formation.state.consensus.membership import CommitteeState, Handover
+from formation.state.consensus.handover import Handover
+from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import NO_HASH
 from formation.state.log.committee import Committee
 from formation.state.sync.peer_selection import voters_to_ask

@@ -11,7 +11,7 @@ from formation.core.codec import encode, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
 from formation.core.manifest import found_network
-from formation.state.checkpoint import BUCKET_COUNT, StateTree
+from formation.state.checkpoint.tree import BUCKET_COUNT, StateTree
 from formation.state.consensus.messages import CheckpointRef
 from formation.state.log.block import Entry
 from formation.state.proofs.bundles import (

@@ -16,7 +16,8 @@ from formation.core.ids import NodeId
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
 from formation.core.spec import FAILOVER_S_DEFAULT, Cordon, Desired, ImageRecord, Recovery, Restart, VmPhase, WhenCutOff
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.allocator.placement import LAPSE_MARGIN_MS
 from formation.vmm.allocator.scoring import weight
 from formation.vmm.lifecycle.image_prefetch import PREFETCH_PAUSE_S

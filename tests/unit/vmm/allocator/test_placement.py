@@ -12,7 +12,8 @@ import trio
 import trio.testing
 
 from formation.core.spec import PortMap, Resources, VmRecord
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
 
 NODES = ("n1", "n2", "n3", "n4")

@@ -15,7 +15,8 @@ import trio.testing
 from formation.core.errors import QuorumError
 from formation.core.scaling import Scaling
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, Placement, Resources, Restart, VmPhase, VmStatus
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.interface import Hypervisor
 from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record
 

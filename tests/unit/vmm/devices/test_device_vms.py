@@ -11,7 +11,8 @@ import trio.testing
 
 from formation.core.errors import ConflictError
 from formation.core.spec import Desired, Resources, Restart
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from tests.unit.vmm.devices.test_passthrough import devices
 from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, two_cards

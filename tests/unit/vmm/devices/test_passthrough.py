@@ -15,7 +15,7 @@ from formation.vmm.devices.passthrough import NO_ASSIGNMENT, HostDevices, NotFre
 from formation.vmm.host.gpu import find_gpus, parse_gpu_selectors
 from formation.vmm.host.numa import Cpu
 from formation.vmm.host.pci import PciBus
-from formation.vmm.hypervisor.interface import MissingHypervisor
+from formation.vmm.hypervisor.missing import MissingHypervisor
 from tests.unit.vmm.fakes import spec
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, NodeKilledError, two_cards
 

@@ -13,7 +13,8 @@ import trio.testing
 from formation.core.errors import ConflictError, UsageError
 from formation.core.share import ShareSpec
 from formation.core.spec import SnapshotWish, VmPhase
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.devices.shares import check_folder, labels_of_shares, parse_offered
 from formation.vmm.hypervisor.hardware import Share
 from tests.unit.vmm.devices.test_passthrough import devices

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from formation.core.errors import UnavailableError
-from formation.testing.hypervisor import MemoryLog
+from formation.testing.host import MemoryLog
 from formation.vmm.guest.console import (
     FOLLOWER_COUNT_MAX,
     FOLLOWER_QUEUE_COUNT_MAX,

@@ -11,7 +11,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.architecture import AMD64, ARM64, Architecture
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, PROGRAM, choose_hypervisor, qemu_probe, unused_hypervisors
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities

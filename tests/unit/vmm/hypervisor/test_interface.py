@@ -8,9 +8,11 @@ import pytest
 import trio
 
 from formation.core.errors import ConflictError, HostError, NotFoundError
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.host_shutdown import StopOrder, running_by_kind, shut_down_all, shut_down_guests
-from formation.vmm.hypervisor.interface import BootRequest, MissingHypervisor, StopHow
+from formation.vmm.hypervisor.interface import BootRequest, StopHow
+from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.pvh import RESET
 from tests.unit.vmm.machines import GREETING, VM, Bench, until_printed
 

@@ -16,7 +16,7 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import ConflictError, FormationError, HostError
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import Arrival, Capabilities, Hypervisor
 from formation.vmm.hypervisor.process.disk_copy import copy_disks

@@ -14,7 +14,8 @@ import trio
 
 from formation.core.clock import SystemClock
 from formation.core.errors import ConflictError
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, choose_hypervisor
 from formation.vmm.hypervisor.host_shutdown import shut_down_guests
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor

@@ -20,7 +20,7 @@ from formation.core.errors import HostError
 from formation.core.files.formats import UnreadableFileError
 from formation.core.spec import PortMap
 from formation.net.lease import NicLease
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.interface import PortLostError, StopHow
 from formation.vmm.hypervisor.process.layout import DISK_FILE
 from formation.vmm.hypervisor.process.vm_directory import RUNTIME_FILES

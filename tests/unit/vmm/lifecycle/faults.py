@@ -24,7 +24,8 @@ from formation.core.event import Event, OpClass
 from formation.core.ids import NodeId
 from formation.core.spec import Resources
 from formation.state.change_feed import Level
-from formation.testing.hypervisor import FakeArrival, FakeHypervisor, FakeVm
+from formation.testing.host import FakeVm
+from formation.testing.hypervisor import FakeArrival, FakeHypervisor
 from formation.vmm.allocator.scoring import NOTHING, free_of
 from tests.unit.vmm.cluster import Cluster, Wire
 from tests.unit.vmm.devices.test_passthrough import devices

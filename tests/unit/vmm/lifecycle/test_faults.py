@@ -16,7 +16,8 @@ import trio
 import trio.testing
 
 from formation.core.spec import Desired, VmPhase
-from formation.testing.hypervisor import FakeHypervisor, FakeVm
+from formation.testing.host import FakeVm
+from formation.testing.hypervisor import FakeHypervisor
 from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import AFTER_S, MEMORY, NODES, open_cluster, other_than, want
 from tests.unit.vmm.fakes import VM, record

@@ -6,7 +6,8 @@ import trio
 import trio.testing
 
 from formation.core.spec import Desired, VmPhase
-from formation.testing.hypervisor import CAPABILITIES, FakeHypervisor, FakeVm
+from formation.testing.host import FakeVm
+from formation.testing.hypervisor import CAPABILITIES, FakeHypervisor
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities
 from tests.unit.vmm.fakes import VM, FakeClock, Rig, make_rig, record

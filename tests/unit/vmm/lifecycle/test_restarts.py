@@ -8,7 +8,7 @@ from formation.core.event import VmDesired, VmResized
 from formation.core.health import HealthCheck
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import Desired, VmPhase
-from formation.testing.hypervisor import FakeVm
+from formation.testing.host import FakeVm
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, eventually, requested
 from tests.unit.vmm.fakes import VM, make_rig, record

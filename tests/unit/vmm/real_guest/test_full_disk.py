@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from formation.core.units import MIB
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.cloud_hypervisor.vm import CloudHypervisorVm
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON, BootedVm, StopHow
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor

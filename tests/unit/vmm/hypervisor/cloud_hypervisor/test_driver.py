@@ -29,7 +29,7 @@ from formation.net.config.plan import MTU
 from formation.net.lease import NicLease
 from formation.net.linux.namespace import make_namespace, open_tap, remove_namespace, within
 from formation.net.mesh import MeshNic
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.guest.exit_reason import POWERED_OFF
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.cloud_hypervisor.api import BusyError, VmmApi

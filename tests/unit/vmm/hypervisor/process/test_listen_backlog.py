@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from formation.core.spec import PortMap
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.process.listen_backlog import BACKLOG, set_backlogs
 from tests.unit.vmm.hypervisor.cloud_hypervisor.test_driver import nic_of
 from tests.unit.vmm.machines import COUNTING, VM, Bench, channels_to, qemu_only, until_counting

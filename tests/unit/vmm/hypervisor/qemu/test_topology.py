@@ -12,7 +12,7 @@ import pytest
 
 from formation.core.errors import ConflictError
 from formation.core.linux.architecture import ARM64
-from formation.testing.hypervisor import FakeHost
+from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.qemu.driver import _takeover
 from formation.vmm.hypervisor.qemu.topology import Shape, check_shape, parse_shape, read_shape
 from tests.unit.vmm.machines import TCG, Bench

@@ -1,4 +1,4 @@
-"""Checkpoints: a Merkle tree over the final state, proofs of single items, and snapshot transfer.
+"""A Merkle tree over the final state, and proofs of single items.
 
 The final state is a set of items (section, id) → canonical CBOR value. Every replica hashes it the same way:
 
@@ -19,9 +19,6 @@ know it. So a crowded bucket must cost no more than its bytes, which quotas boun
 - Snapshots are fetched and verified by piece: at most 32 KiB, or one larger item.
 - A proof holds one or two pieces, plus 32 bytes for each other piece of the bucket.
 
-A node that trusts a root (from a final proposal) fetches the snapshot head, which lists all piece hashes and must match that
-root. It can then fetch pieces from any peer and verify each one, so a malicious peer can only delay it.
-
 Sources: Merkle, "A Digital Signature Based on a Conventional Encryption Function" (CRYPTO 1987); RFC 6962 section 2.1 (hash
 prefixes); Castro & Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999, section 6.2: fetching only what differs).
 """
@@ -29,10 +26,10 @@ prefixes); Castro & Liskov, "Practical Byzantine Fault Tolerance" (OSDI 1999, se
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, lru_cache
-from itertools import accumulate, pairwise
+from itertools import pairwise
 
 import msgspec
 
@@ -50,23 +47,7 @@ assert FANOUT**LEVEL_COUNT == BUCKET_COUNT
 PIECE_SIZE_BYTES = 32 * 1024
 # A piece holds at least one item, and a chunk at least one piece. The state machine keeps objects below this size.
 ITEM_SIZE_MAX_BYTES = 960 * 1024
-# 8 ms on a gigabit link, and the most that one invalid response can waste.
-CHUNK_SIZE_MAX_BYTES = 1024 * 1024
-# Pieces per request. Most are smaller than 32 KiB, and the server stops at the chunk size limit.
-CHUNK_PIECE_COUNT_MAX = 128
-# 32,000 pieces. No two adjacent pieces fit in one, so that is at least 512 MB of state, above all our memory limits.
-SNAPSHOT_HEAD_SIZE_MAX_BYTES = 1024 * 1024
 
-# These bound what a joining node replays after the snapshot, and the time between checkpoints of an active cluster.
-CHECKPOINT_OP_COUNT = 50_000
-CHECKPOINT_INTERVAL_MS = 60_000
-# From this feature level on, lease renewals are not counted, because a checkpoint costs more disk writes than five of them.
-# They cause one after the longer interval, or at a multiple of the height count: a quarter of the heights that peers keep.
-CHECKPOINT_IDLE_SINCE = "0.3.0"
-CHECKPOINT_IDLE_INTERVAL_MS = 3_600_000
-CHECKPOINT_IDLE_HEIGHT_COUNT = 1_024
-# Minimum interval for operator-requested checkpoints. Storing one blocks a node's commits for some tenths of a second.
-CHECKPOINT_WANTED_INTERVAL_MS = 5_000
 
 # Cached (key prefix, bucket) entries, 300 bytes each, for items that are rewritten between checkpoints.
 PLACE_CACHE_COUNT_MAX = 16_384
@@ -109,42 +90,9 @@ class SnapshotHead(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
     """For each of the 4,096 buckets, its concatenated 32-byte piece hashes."""
 
 
-class SnapshotRange(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A request for pieces, which are numbered from 0 across all buckets."""
-
-    height: int
-    first: int
-    count: int
-
-
-class SnapshotChunk(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The response to a `SnapshotRange`: as many of the leading pieces as fit in 1 MiB."""
-
-    height: int
-    first: int
-    pieces: tuple[bytes, ...]
-
-
-def is_checkpoint_due(op_count: int, *, spine_ms: int, checkpoint_ms: int) -> bool:
-    """Whether a checkpoint is due at this height. Every replica decides the same.
-
-    Args:
-      op_count: operations made final since the last checkpoint.
-      spine_ms: spine time at this height.
-      checkpoint_ms: spine time at the last checkpoint, or at genesis.
-    """
-    return op_count >= CHECKPOINT_OP_COUNT or (op_count > 0 and spine_ms - checkpoint_ms >= CHECKPOINT_INTERVAL_MS)
-
-
-def is_idle_checkpoint_due(height: int, *, spine_ms: int, checkpoint_ms: int) -> bool:
-    """Whether a checkpoint is due although the operations since the last one, if any, only renewed leases."""
-    is_turn = height % CHECKPOINT_IDLE_HEIGHT_COUNT == 0
-    return spine_ms - checkpoint_ms >= (CHECKPOINT_INTERVAL_MS if is_turn else CHECKPOINT_IDLE_INTERVAL_MS)
-
-
 def bucket_number(section: str, object_id: str) -> int:
     """Return a key's bucket, 0 to 4,095."""
-    return _number_of(_key_bytes(section, object_id))
+    return bucket_of_key(key_bytes(section, object_id))
 
 
 class LazyBuckets(Mapping[int, bytes]):
@@ -220,8 +168,8 @@ class StateTree:
           DecodeError: the content is invalid.
         """
         values = decode(content, tuple[Item, ...], what="bucket") if content else ()
-        keys = [_key_bytes(item.section, item.id) for item in values]
-        is_placed = all(_number_of(key) == number for key in keys) and (keys or not content)
+        keys = [key_bytes(item.section, item.id) for item in values]
+        is_placed = all(bucket_of_key(key) == number for key in keys) and (keys or not content)
         if not is_placed or any(one >= other for one, other in pairwise(keys)):
             raise DecodeError(f"bucket {number}: an item is misplaced or out of order")
         items = [key + item_head(BYTES, len(item.value)) + item.value for key, item in zip(keys, values, strict=True)]
@@ -252,8 +200,8 @@ class StateTree:
     def get(self, section: str, object_id: str) -> bytes | None:
         """Return an item's value, or None."""
         self._merge()
-        key = _key_bytes(section, object_id)
-        items = self._buckets[_number_of(key)]
+        key = key_bytes(section, object_id)
+        items = self._buckets[bucket_of_key(key)]
         at = bisect_left(items, key)
         if at == len(items) or not items[at].startswith(key):
             return None
@@ -312,13 +260,13 @@ class StateTree:
         self._merge()
         stale = self._stale
         for number in stale:
-            hashes = b"".join(_piece_hash(_array(piece)) for piece in _cut(self._buckets[number]))
+            hashes = b"".join(piece_hash(_array(piece)) for piece in _cut(self._buckets[number]))
             self._piece_hashes[number] = hashes
             self._levels[0][number] = _leaf_hash(number, hashes)
         for level in range(LEVEL_COUNT):
             stale = {number // FANOUT for number in stale}
             for number in stale:
-                self._levels[level + 1][number] = _node_hash(_children(self._levels[level], number))
+                self._levels[level + 1][number] = _node_hash(children_of(self._levels[level], number))
         self._stale = set()
 
 
@@ -328,15 +276,15 @@ def verify_item(root: bytes, section: str, object_id: str, proof: ItemProof) -> 
     Raises:
       DecodeError: the proof is invalid or does not cover this key.
     """
-    key = _key_bytes(section, object_id)
-    number = _number_of(key)
-    _check_hashes(proof.piece_hashes)
+    key = key_bytes(section, object_id)
+    number = bucket_of_key(key)
+    check_hashes(proof.piece_hashes)
     if len(proof.nodes) != LEVEL_COUNT or any(len(node) != FANOUT * HASH_SIZE_BYTES for node in proof.nodes):
         raise DecodeError("proof: expected three nodes of 16 hashes")
     below, place = _leaf_hash(number, proof.piece_hashes), number
     for node in proof.nodes:
         place, child = divmod(place, FANOUT)
-        if _hash_at(node, child) != below:
+        if hash_at(node, child) != below:
             raise DecodeError("proof: a node does not contain the hash of its child")
         below = _node_hash(node)
     if below != root:
@@ -352,193 +300,16 @@ def _find_shown(key: bytes, proof: ItemProof) -> bytes | None:
         raise DecodeError("proof: piece numbers are outside the bucket")
     items: list[Item] = []
     for at, piece in enumerate(proof.pieces, start=proof.first):
-        if _piece_hash(piece) != _hash_at(proof.piece_hashes, at):
+        if piece_hash(piece) != hash_at(proof.piece_hashes, at):
             raise DecodeError("proof: a piece does not match its hash")
         items += decode(piece, tuple[Item, ...], what="piece")
-    keys = [_key_bytes(item.section, item.id) for item in items]
+    keys = [key_bytes(item.section, item.id) for item in items]
     if key in keys:
         return items[keys.index(key)].value
     # The key is proven absent only if it cannot lie in a piece that was left out.
     if (proof.first > 0 and keys[0] > key) or (end < piece_count and keys[-1] < key):
         raise DecodeError("proof: the pieces do not cover the requested key")
     return None
-
-
-# ── snapshots ───────────────────────────────────────────────────────────────────────────────────────────────────────
-
-
-def parse_snapshot_head(raw: bytes, *, root: bytes) -> SnapshotHead:
-    """Parse a peer's snapshot head and verify it against a trusted root.
-
-    Raises:
-      DecodeError: the head is malformed or does not match the root.
-    """
-    if len(raw) > SNAPSHOT_HEAD_SIZE_MAX_BYTES:
-        raise DecodeError(f"snapshot head of {len(raw)} bytes, the limit is {SNAPSHOT_HEAD_SIZE_MAX_BYTES}")
-    head = decode(raw, SnapshotHead)
-    if head.height < 0 or len(head.piece_hashes) != BUCKET_COUNT:
-        raise DecodeError(f"snapshot head: invalid height, or not {BUCKET_COUNT} buckets")
-    for hashes in head.piece_hashes:
-        _check_hashes(hashes)
-    if _levels(head.piece_hashes)[LEVEL_COUNT][0] != root:
-        raise DecodeError("snapshot head: the hashes do not match the root")
-    return head
-
-
-def parse_snapshot_chunk(raw: bytes) -> SnapshotChunk:
-    """Parse a peer's chunk. `SnapshotAssembly.take` verifies the pieces.
-
-    Raises:
-      DecodeError: the chunk is malformed or too large.
-    """
-    # Each piece and number has a CBOR head of at most nine bytes.
-    if len(raw) > CHUNK_SIZE_MAX_BYTES + 9 * (CHUNK_PIECE_COUNT_MAX + 3):
-        raise DecodeError(f"snapshot chunk of {len(raw)} bytes, the limit is {CHUNK_SIZE_MAX_BYTES}")
-    return decode(raw, SnapshotChunk)
-
-
-class SnapshotSource:
-    """Serves chunks and item proofs of one checkpoint from the store's buckets."""
-
-    __slots__ = ("_first_of", "_levels", "_read_bucket", "head")
-
-    def __init__(self, head: SnapshotHead, read_bucket: Callable[[int], bytes]) -> None:
-        self.head = head
-        self._read_bucket = read_bucket
-        self._first_of = _first_pieces(head)
-        self._levels: list[list[bytes]] = []
-        """Built for the first proof. It takes 5 ms, and chunks do not need it."""
-
-    def chunk(self, wanted: SnapshotRange) -> SnapshotChunk | None:
-        """Return the requested chunk; None if that height or piece is not available."""
-        if wanted.height != self.head.height or wanted.first not in range(self._first_of[-1]):
-            return None
-        shown: list[bytes] = []
-        size_bytes = 0
-        number = bisect_right(self._first_of, wanted.first) - 1
-        skipped = wanted.first - self._first_of[number]
-        while number < BUCKET_COUNT and len(shown) < wanted.count:
-            pieces = self._pieces(number)
-            if pieces is None:
-                return None
-            for piece in pieces[skipped : skipped + wanted.count - len(shown)]:
-                size_bytes += len(piece)
-                if shown and size_bytes > CHUNK_SIZE_MAX_BYTES:
-                    return SnapshotChunk(wanted.height, wanted.first, tuple(shown))
-                shown.append(piece)
-            number, skipped = number + 1, 0
-        return SnapshotChunk(wanted.height, wanted.first, tuple(shown))
-
-    def prove(self, section: str, object_id: str) -> ItemProof | None:
-        """Prove an item's value or absence; None if the store now holds another checkpoint."""
-        key = _key_bytes(section, object_id)
-        number = _number_of(key)
-        pieces = self._pieces(number)
-        if pieces is None:
-            return None
-        self._levels = self._levels or _levels(self.head.piece_hashes)
-        nodes = tuple(_children(self._levels[level], number // FANOUT ** (level + 1)) for level in range(LEVEL_COUNT))
-        # Take the last piece that starts at or before the key, plus the next one if the key sorts after all its items.
-        first = max(bisect_right(pieces, key, key=lambda piece: _piece_keys(piece)[0]) - 1, 0)
-        end = first + (2 if pieces and _piece_keys(pieces[first])[-1] < key else 1)
-        return ItemProof(first, pieces[first:end], self.head.piece_hashes[number], nodes)
-
-    def _pieces(self, number: int) -> tuple[bytes, ...] | None:
-        """Return a bucket's pieces; None if they no longer match the head, since a peer would blame us for serving them."""
-        pieces = split_bucket(self._read_bucket(number))
-        return pieces if b"".join(map(_piece_hash, pieces)) == self.head.piece_hashes[number] else None
-
-
-class SnapshotAssembly:
-    """Assembles a snapshot from the responses of any number of peers.
-
-    The caller requests the ranges from `wanted` and passes each response to `take`. After a restart, or when peers have moved
-    to a newer checkpoint, it starts a new assembly with the buckets it already has, and fetches only those that differ.
-    """
-
-    __slots__ = ("_first_of", "_gathered", "_gathered_count", "_state", "head", "kept")
-
-    _MISSING, _ASKED, _HELD = 0, 1, 2
-
-    def __init__(self, head: SnapshotHead, *, held: Iterable[tuple[int, bytes]] = ()) -> None:
-        """Start an assembly.
-
-        Args:
-          head: as verified by `parse_snapshot_head`.
-          held: (number, content) of buckets already stored locally, from any state.
-        """
-        self.head = head
-        self._first_of = _first_pieces(head)
-        self._state = bytearray(self._first_of[-1])
-        self._gathered: dict[int, bytes] = {}
-        """Pieces of incomplete buckets."""
-        self._gathered_count: dict[int, int] = {}
-        kept = set()
-        for number, content in held:
-            if b"".join(map(_piece_hash, split_bucket(content))) == head.piece_hashes[number]:
-                kept.add(number)
-                first, end = self._first_of[number], self._first_of[number + 1]
-                self._state[first:end] = bytes([self._HELD]) * (end - first)
-        self.kept = frozenset(kept)
-        """Held buckets that match the head. All others are returned by `take`, or are empty."""
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether every bucket was kept or returned by `take`."""
-        return self._state.count(self._HELD) == len(self._state)
-
-    def wanted(self, count: int) -> tuple[SnapshotRange, ...]:
-        """Return up to `count` ranges to request. Each stays in flight until `take` or `give_back`."""
-        ranges: list[SnapshotRange] = []
-        at = self._state.find(self._MISSING)
-        while at >= 0 and len(ranges) < count:
-            end = at
-            while end < min(at + CHUNK_PIECE_COUNT_MAX, len(self._state)) and self._state[end] == self._MISSING:
-                self._state[end] = self._ASKED
-                end += 1
-            ranges.append(SnapshotRange(self.head.height, at, end - at))
-            at = self._state.find(self._MISSING, end)
-        return tuple(ranges)
-
-    def give_back(self, asked: SnapshotRange) -> None:
-        """Mark an unanswered range as missing again."""
-        for at in range(asked.first, asked.first + asked.count):
-            if self._state[at] == self._ASKED:
-                self._state[at] = self._MISSING
-
-    def take(self, asked: SnapshotRange, chunk: SnapshotChunk) -> tuple[tuple[int, bytes], ...]:
-        """Verify and store a response. Requested pieces that it lacks become missing again.
-
-        Returns:
-          (number, content) of the buckets that are now complete.
-
-        Raises:
-          DecodeError: the chunk does not match the request, or a piece is invalid. Nothing is stored.
-        """
-        try:
-            return self._take(asked, chunk)
-        finally:
-            self.give_back(asked)
-
-    def _take(self, asked: SnapshotRange, chunk: SnapshotChunk) -> tuple[tuple[int, bytes], ...]:
-        if (chunk.height, chunk.first) != (asked.height, asked.first) or len(chunk.pieces) not in range(1, asked.count + 1):
-            raise DecodeError("snapshot chunk: does not match the requested range")
-        # Verify all pieces first, so that a rejected chunk completes no bucket.
-        for at, piece in enumerate(chunk.pieces, start=chunk.first):
-            number = bisect_right(self._first_of, at) - 1
-            if _piece_hash(piece) != _hash_at(self.head.piece_hashes[number], at - self._first_of[number]):
-                raise DecodeError(f"snapshot chunk: piece {at} does not match its hash")
-        complete = []
-        for at, piece in enumerate(chunk.pieces, start=chunk.first):
-            if self._state[at] == self._HELD:
-                continue
-            self._state[at], self._gathered[at] = self._HELD, piece
-            number = bisect_right(self._first_of, at) - 1
-            self._gathered_count[number] = self._gathered_count.get(number, 0) + 1
-            first, end = self._first_of[number], self._first_of[number + 1]
-            if self._gathered_count[number] == end - first:
-                complete.append((number, _join([self._gathered.pop(n) for n in range(first, end)])))
-        return tuple(complete)
 
 
 def split_bucket(content: bytes) -> tuple[bytes, ...]:
@@ -554,16 +325,11 @@ def split_bucket(content: bytes) -> tuple[bytes, ...]:
     return tuple(map(_array, _cut([_item_bytes(item) for item in decode(content, tuple[Item, ...], what="bucket")])))
 
 
-def _join(pieces: Sequence[bytes]) -> bytes:
+def join_pieces(pieces: Sequence[bytes]) -> bytes:
     """Join a bucket's pieces into its content."""
     if len(pieces) == 1:
         return pieces[0]
     return _array([_item_bytes(item) for piece in pieces for item in decode(piece, tuple[Item, ...], what="piece")])
-
-
-def _first_pieces(head: SnapshotHead) -> list[int]:
-    """Return the index of each bucket's first piece, followed by the total piece count."""
-    return [0, *accumulate(len(hashes) // HASH_SIZE_BYTES for hashes in head.piece_hashes)]
 
 
 def _cut(items: Sequence[bytes]) -> list[list[bytes]]:
@@ -591,25 +357,27 @@ def _bytes_of(encoded: bytes) -> bytes:
 @lru_cache(maxsize=PLACE_CACHE_COUNT_MAX)
 def _locate(section: str, object_id: str) -> tuple[bytes, int]:
     """Return an item's encoded key prefix and its bucket."""
-    key = _key_bytes(section, object_id)
-    return key, _number_of(key)
+    key = key_bytes(section, object_id)
+    return key, bucket_of_key(key)
 
 
-def _key_bytes(section: str, object_id: str) -> bytes:
+def key_bytes(section: str, object_id: str) -> bytes:
     """Return the prefix of an item's encoding."""
     one, other = section.encode(), object_id.encode()
     return b"".join((_ITEM_HEAD, item_head(TEXT, len(one)), one, item_head(TEXT, len(other)), other))
 
 
-def _piece_keys(piece: bytes) -> list[bytes]:
-    return [_key_bytes(item.section, item.id) for item in decode(piece, tuple[Item, ...], what="piece")]
+def piece_keys(piece: bytes) -> list[bytes]:
+    """Return the `key_bytes` of a piece's items."""
+    return [key_bytes(item.section, item.id) for item in decode(piece, tuple[Item, ...], what="piece")]
 
 
 def _item_bytes(item: Item) -> bytes:
-    return _key_bytes(item.section, item.id) + item_head(BYTES, len(item.value)) + item.value
+    return key_bytes(item.section, item.id) + item_head(BYTES, len(item.value)) + item.value
 
 
-def _number_of(key: bytes) -> int:
+def bucket_of_key(key: bytes) -> int:
+    """Return the bucket of a result of `key_bytes`."""
     digest = hashlib.sha256(_KEY_HEAD + key[1:]).digest()
     return digest[0] << 4 | digest[1] >> 4
 
@@ -619,7 +387,8 @@ def _array(items: Sequence[bytes]) -> bytes:
     return b"".join((item_head(ARRAY, len(items)), *items)) if items else b""
 
 
-def _piece_hash(piece: bytes) -> bytes:
+def piece_hash(piece: bytes) -> bytes:
+    """Return a piece's 32-byte hash."""
     return hashlib.sha256(_PIECE + piece).digest()
 
 
@@ -631,27 +400,30 @@ def _node_hash(children: bytes) -> bytes:
     return hashlib.sha256(_NODE + children).digest()
 
 
-def _children(level: Sequence[bytes], parent: int) -> bytes:
+def children_of(level: Sequence[bytes], parent: int) -> bytes:
+    """Return the concatenated hashes below a node."""
     return b"".join(level[parent * FANOUT : (parent + 1) * FANOUT])
 
 
-def _levels(piece_hashes: Sequence[bytes]) -> list[list[bytes]]:
+def levels_of(piece_hashes: Sequence[bytes]) -> list[list[bytes]]:
     """Return the tree's levels: leaves, two levels of nodes, root."""
     levels = [[_leaf_hash(number, hashes) for number, hashes in enumerate(piece_hashes)]]
     while len(levels[-1]) > 1:
-        levels.append([_node_hash(_children(levels[-1], parent)) for parent in range(len(levels[-1]) // FANOUT)])
+        levels.append([_node_hash(children_of(levels[-1], parent)) for parent in range(len(levels[-1]) // FANOUT)])
     return levels
 
 
 @cache
 def _empty_levels() -> tuple[tuple[bytes, ...], ...]:
-    return tuple(map(tuple, _levels([b""] * BUCKET_COUNT)))
+    return tuple(map(tuple, levels_of([b""] * BUCKET_COUNT)))
 
 
-def _hash_at(hashes: bytes, at: int) -> bytes:
+def hash_at(hashes: bytes, at: int) -> bytes:
+    """Return one of several concatenated hashes."""
     return hashes[at * HASH_SIZE_BYTES : (at + 1) * HASH_SIZE_BYTES]
 
 
-def _check_hashes(hashes: bytes) -> None:
+def check_hashes(hashes: bytes) -> None:
+    """Raise `DecodeError` unless these are concatenated hashes."""
     if len(hashes) % HASH_SIZE_BYTES:
         raise DecodeError("piece hashes: not a multiple of 32 bytes")
