@@ -90,7 +90,7 @@ class ByteStream(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Close both directions. Data that the peer has not read may be lost. Never raises."""
+        """Close both directions. Data that the peer has not read may be lost. Never raises, and ignores cancellation."""
         ...
 
 

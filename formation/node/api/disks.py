@@ -10,8 +10,7 @@ gets a response as to a request. For an export, frames with the archive follow, 
 
 from __future__ import annotations
 
-import base64
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -20,12 +19,20 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, UsageError
 from formation.core.grants import Role
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.intent import SignedIntent
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    OWNER_HINT,
+    PERMIT_SIZE_MAX_BYTES,
+    has_role,
+    parse_permit,
+    read_permit_body,
+    verify_permit,
+)
+from formation.node.proxy.relay import open_stream
 from formation.node.queries.node import NodeQueries
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
@@ -145,7 +152,7 @@ class DiskApi:
                 raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
             if node_id != self._reads.node_id:
                 return StreamedResponse(TAR, partial(_relay_archive, await self._pass_on(node_id, request.permit)))
-            located = self._authorize(permit)
+            located = self._authorize(request.permit)
         self._reads.vmm.disks.check_idle(located)
         return StreamedResponse(TAR, partial(self._reads.vmm.disks.export, located))
 
@@ -159,11 +166,9 @@ class DiskApi:
           ConflictError: a guest may be using the disks.
           UnavailableError: the node that has the disks is unreachable.
         """
-        try:
-            body = msgspec.json.decode(request.body or b"{}", type=DiskRemoval)
-            raw = base64.b64decode(body.permit, altchars=b"-_", validate=True)
-        except (msgspec.MsgspecError, ValueError) as exc:
-            raise UsageError(f"invalid removal request: {exc}", hint='{"permit": "…"} or {"as_operator": true}') from exc
+        body, raw = read_permit_body(
+            request, DiskRemoval, what="removal request", hint='{"permit": "…"} or {"as_operator": true}'
+        )
         disk_id = request.path["id"]
         if body.as_operator:
             if not request.is_admin:
@@ -174,7 +179,7 @@ class DiskApi:
             return {"id": disk_id}
         permit, node_id = _read_permit(raw, REMOVE_VERB, disk_id)
         if node_id == self._reads.node_id:
-            await self._remove(self._authorize(permit), by=permit.account_id)
+            await self._remove(self._authorize(raw), by=permit.account_id)
         else:
             await (await self._pass_on(node_id, raw)).aclose()
         return {"id": disk_id}
@@ -186,17 +191,16 @@ class DiskApi:
             else self._reads.vmm.disks.find(object_id)
         )
 
-    def _authorize(self, permit: SignedIntent) -> LocatedDiskSet:
+    def _authorize(self, raw: bytes) -> LocatedDiskSet:
         """Return the disks that a permit names, after checking that its signer may access them."""
+        permit = verify_permit(self._reads, raw)
         reads, intent = self._reads, permit.intent
-        check_signed(reads, permit)
-        check_key_in_force(reads, permit)
         if intent.verb not in (EXPORT_VERB, REMOVE_VERB) or decode(intent.body, DiskPermit).node != reads.node_id:
             raise DeniedError("the permit is not for this node's disks", hint="formation disk list shows where they are")
         located = self._locate(intent.object_id) if intent.verb == EXPORT_VERB else self._reads.vmm.disks.find(intent.object_id)
         origin, view = located.origin, reads.state.view
         if view.vm(origin.vm_id) is not None:
-            is_allowed = (role := view.role(origin.vm_id, permit.account_id)) is not None and role >= Role.MANAGER
+            is_allowed = has_role(reads, origin.vm_id, permit.account_id, Role.MANAGER)
         else:
             is_allowed = origin.owner == permit.account_id
         if (volume := reads.vmm.disks.volume_in(located.id)) and intent.verb == REMOVE_VERB:
@@ -236,25 +240,22 @@ class DiskApi:
 
     async def _pass_on(self, node_id: NodeId, permit: bytes) -> ByteStream:
         """Send the permit to a node, and return the stream once the node has accepted it."""
-        try:
-            stream = await self._reads.p2p.open_stream(node_id, PROTOCOL)
-        except UnavailableError as exc:
-            raise UnavailableError(
-                f"node {self._reads.node_name(node_id)}, which has the disks, is unreachable or runs an older version",
-                hint="run this command on that node's machine",
-            ) from exc
+        problem = ", which has the disks, is unreachable or runs an older version"
+        stream = await open_stream(
+            self._reads, node_id, PROTOCOL, problem=problem, hint="run this command on that node's machine"
+        )
         try:
             await request_on(stream, permit, timeout_s=STALL_S_MAX)
         except BaseException:
-            await trio.aclose_forcefully(stream)  # type: ignore[arg-type] # it has `aclose`
+            await stream.aclose()
             raise
         return stream
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         with self._slots.take(caller), trio.move_on_after(PERMIT_TIMEOUT_S) as waiting:
             try:
-                permit = parse_permit(await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
-                located = await self._reads.state.checked(lambda: self._authorize(permit))
+                permit = parse_permit(raw := await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
+                located = await self._reads.state.checked(lambda: self._authorize(raw))
                 if permit.intent.verb == EXPORT_VERB:
                     vm, origin = self._reads.state.view.vm(located.origin.vm_id), located.origin
                     only_on = origin.only_on if vm is None else vm.spec.only_on
@@ -280,7 +281,7 @@ class DiskApi:
 def _read_permit(raw: bytes, verb: str, object_id: str) -> tuple[SignedIntent, NodeId]:
     """Parse a permit for this request, and return it with the id of the node that must verify it."""
     if not raw:
-        raise DeniedError("the request needs the signature of the disks' owner", hint="use the account that created the VM")
+        raise DeniedError("the request needs the signature of the disks' owner", hint=OWNER_HINT)
     permit = parse_permit(raw)
     if (permit.intent.verb, permit.intent.object_id) != (verb, object_id):
         raise DeniedError(f"the permit does not allow {verb} on these disks", hint="sign a separate permit for each request")
@@ -293,12 +294,10 @@ def _read_permit(raw: bytes, verb: str, object_id: str) -> tuple[SignedIntent, N
 
 
 async def _relay_archive(stream: ByteStream, send: SendBytes) -> None:
-    try:
+    async with aclosing(stream):
         while True:
             with trio.fail_after(STALL_S_MAX):
                 data = await receive_frame(stream, size_max_bytes=EXPORT_CHUNK_SIZE_BYTES)
             if not data:
                 return
             await send(data)
-    finally:
-        await trio.aclose_forcefully(stream)  # type: ignore[arg-type] # it has `aclose`

@@ -9,7 +9,9 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError
 from formation.core.intent import SignedIntent
 from formation.core.model.copies import BackupSet, Point
 from formation.node.http.route import RouteRequest
-from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    verify_permit,
+)
 from formation.node.queries.node import NodeQueries
 
 CREATE_VERB = "backup.create"
@@ -29,9 +31,7 @@ def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, c
     """Verify a permit for one operation and return it. `caller` is the account that signed the HTTP request, if any."""
     if not raw:
         raise DeniedError("the request needs the signature of the backups' owner", hint="use the account that created the VM")
-    permit = parse_permit(raw)
-    check_signed(reads, permit)
-    check_key_in_force(reads, permit)
+    permit = verify_permit(reads, raw)
     if (permit.intent.verb, permit.intent.object_id) != (verb, object_id):
         raise DeniedError(f"the permit does not allow {verb} on {object_id[:40]}", hint="sign a permit for each request")
     if caller not in ("", permit.account_id):

@@ -7,6 +7,7 @@ that holds a response as to an ordinary request.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import TypeVar
 
@@ -72,15 +73,12 @@ async def request_job(
 ) -> bytes:
     """Return a job's result, or raise its error or `unreachable`."""
     try:
-        stream = await reads.p2p.open_stream(node_id, protocol)
-        try:
+        async with aclosing(await reads.p2p.open_stream(node_id, protocol)) as stream:
             await send_frame(stream, request)
             response = b""
             while not response:
                 with trio.fail_after(SILENCE_S_MAX):
                     response = await receive_frame(stream, size_max_bytes=size_max_bytes)
-        finally:
-            await trio.aclose_forcefully(stream)  # type: ignore[arg-type] # it has `aclose`
     except (UnavailableError, trio.TooSlowError) as exc:
         raise unreachable from exc
     if (payload := AnswerDecoder(size_max_bytes=size_max_bytes).feed(response)) is None:

@@ -16,7 +16,7 @@ The console and exec wake a sleeping VM and keep it awake. Logs and usage do nei
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import Literal, Protocol
 
@@ -40,9 +40,16 @@ from formation.core.model.guest_exec import Program
 from formation.core.model.workload.runs import Count, RunLogChunk
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.spec import VmRecord
-from formation.node.proxy.guest_exec import relay, serve_session
+from formation.node.proxy.guest_exec import TEXT_LENGTH_MAX, fault, relay, serve_session
 from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader, close_console
-from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    OWNER_HINT,
+    check_placed_here,
+    has_role,
+    parse_permit,
+    verify_permit,
+)
+from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.node import NodeQueries
 from formation.node.sharing.restriction import check_relay
@@ -61,7 +68,6 @@ PERMIT_VERB = "vm.attach"
 EXEC_VERB = "vm.exec"
 # A request is a permit and a few numbers. Error texts are truncated to fit the same limit.
 REQUEST_SIZE_MAX_BYTES = 4 * 1024
-TEXT_LENGTH_MAX = 400
 # The holder responds from memory, over an established connection.
 RESPONSE_TIMEOUT_S = 10.0
 # A session lasts as long as a user watches the console or log.
@@ -156,8 +162,7 @@ class Attach:
             yield _chunks(stream)
         finally:
             self._forget_console(vm.vm_id, stream)
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
+            await stream.aclose()
 
     @asynccontextmanager
     async def open_program(
@@ -169,11 +174,8 @@ class Attach:
             async with self._program_here(vm, request) as serve:
                 yield serve
             return
-        try:
+        async with aclosing(stream):
             yield partial(relay, holder=stream)
-        finally:
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
 
     async def read_run_log(self, vm: VmRecord, request: RunLogRequest) -> RunLogChunk:
         """Read a part of the output of a job's run. Raises `NotFoundError` for an unknown run, and otherwise as `open`."""
@@ -208,12 +210,8 @@ class Attach:
 
     def check_role(self, vm: VmRecord, kind: AttachKind, account_id: str) -> None:
         """Raise `DeniedError` unless the account's role on the VM allows this kind of access."""
-        role = self._reads.state.view.role(vm.vm_id, account_id)
-        if role is None or role < _NEEDS[kind][1]:
-            raise DeniedError(
-                f"this account's role on VM {vm.spec.name} does not allow {kind} access",
-                hint="use the account that created the VM",
-            )
+        if not has_role(self._reads, vm.vm_id, account_id, _NEEDS[kind][1]):
+            raise DeniedError(f"this account's role on VM {vm.spec.name} does not allow {kind} access", hint=OWNER_HINT)
 
     @asynccontextmanager
     async def _program_here(
@@ -238,14 +236,12 @@ class Attach:
 
     async def _reach(self, vm: VmRecord, request: AttachRequest) -> ByteStream | None:
         """Return an accepted stream to the VM's node, or None if the VM is on this node."""
-        if vm.placement is None:
-            raise ConflictError(f"{vm.spec.name} has not been placed on a node yet", hint=f"formation vm show {vm.spec.name}")
-        if vm.placement.node_id == self._reads.node_id:
+        if (holder := holder_of(vm)) == self._reads.node_id:
             return None
         self._check_remote(vm, request.permit)
         may_sleep = vm.spec.sleep_after_s or self._reads.is_asleep(vm, vm.status.phase)
         timeout_s = RESPONSE_TIMEOUT_S + (WAKE_S_MAX if may_sleep and request.kind in ("console", "exec") else 0)
-        return await self._request(NodeId(vm.placement.node_id), request, timeout_s=timeout_s)
+        return await self._request(holder, request, timeout_s=timeout_s)
 
     def _check_remote(self, vm: VmRecord, permit: bytes) -> None:
         """Check that this node may relay a request to a VM's node, and that the permit is for that VM."""
@@ -297,41 +293,24 @@ class Attach:
             yield _chunks(console)
 
     async def _request(self, holder: NodeId, request: AttachRequest, *, timeout_s: float) -> ByteStream:
-        has_times = isinstance(request, TimedRequest)
-        try:
-            stream = await self._p2p.open_stream(holder, TIMED_PROTOCOL if has_times else PROTOCOL)
-        except UnavailableError as exc:
-            # The dial error names addresses, which mean little to the user, so it is only logged.
-            log.info("attach.holder_unreachable", holder=holder, reason=exc.message)
-            name = self._reads.node_name(holder)
-            hint = (
-                "check the node with formation node list; older versions do not support log timestamps"
-                if has_times
-                else "formation status"
+        protocol, hint = PROTOCOL, "formation status"
+        if isinstance(request, TimedRequest):
+            protocol, hint = (
+                TIMED_PROTOCOL,
+                "check the node with formation node list; older versions do not support log timestamps",
             )
-            raise UnavailableError(f"node {name}, which runs the VM, is unreachable", hint=hint) from exc
+        stream = await open_stream(self._reads, holder, protocol, problem=", which runs the VM, is unreachable", hint=hint)
         try:
-            with trio.fail_after(timeout_s):
+            with reading_response(self._reads, holder), trio.move_on_after(timeout_s):
                 await send_frame(stream, encode(request))
-                response = await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES)
-            if response:
-                code, message, hint = decode(response, tuple[str, str, str], what="attach response")
-                raise error_from_code(code, _printable(message), _printable(hint))
-        except trio.TooSlowError as exc:
-            await stream.aclose()
-            name = self._reads.node_name(holder)
-            raise UnavailableError(f"node {name} did not respond in time", hint="formation status") from exc
-        except DecodeError as exc:
-            await stream.aclose()
-            name = self._reads.node_name(holder)
-            raise UnavailableError(
-                f"node {name} sent an invalid response", hint="check that both nodes run the same version: formation node list"
-            ) from exc
+                if response := await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES):
+                    code, message, hint = decode(response, tuple[str, str, str], what="attach response")
+                    raise error_from_code(code, _printable(message), _printable(hint))
+                return stream
+            raise UnavailableError(f"node {self._reads.node_name(holder)} did not respond in time", hint="formation status")
         except BaseException:
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
+            await stream.aclose()
             raise
-        return stream
 
     async def _serve(self, form: _Form, caller: NodeId, stream: ByteStream) -> None:
         try:
@@ -362,13 +341,11 @@ class Attach:
     def _permitted(self, request: AttachRequest) -> VmRecord:
         """Return the VM that the permit names, after checking the signer's role and that the VM is on this node."""
         vm = self._authorised(request.permit, request.kind)
-        if vm.placement is None or vm.placement.node_id != self._reads.node_id:
-            raise ConflictError(f"{vm.spec.name} is no longer on this node", hint="try again")
+        check_placed_here(self._reads, vm)
         return vm
 
     def _authorised(self, raw: bytes, kind: AttachKind) -> VmRecord:
-        permit = parse_permit(raw)
-        check_signed(self._reads, permit)
+        permit = verify_permit(self._reads, raw)
         vm = self._reads.find_vm(permit.intent.object_id)
         if permit.intent.verb != _NEEDS[kind][0]:
             raise DeniedError(
@@ -376,7 +353,6 @@ class Attach:
                 hint="check that the client and the node run the same version",
             )
         self.check_role(vm, kind, permit.account_id)
-        check_key_in_force(self._reads, permit)
         return vm
 
     async def _copy(self, vm_id: str, request: AttachRequest, chunks: AsyncIterator[bytes], stream: ByteStream) -> None:
@@ -416,6 +392,6 @@ def _printable(text: str) -> str:
 async def _reject(stream: ByteStream, error: FormationError) -> None:
     try:
         with trio.fail_after(RESPONSE_TIMEOUT_S):
-            await send_frame(stream, encode([error.code, error.message[:TEXT_LENGTH_MAX], error.hint[:TEXT_LENGTH_MAX]]))
+            await send_frame(stream, fault(error).data)
     except (FormationError, trio.TooSlowError):
         log.debug("attach.refusal_unsent", reason=error.message)

@@ -34,7 +34,11 @@ from formation.core.errors import (
 from formation.core.ids import NodeId
 from formation.node.http.problem import HTTP_STATUS, MEDIA_TYPE, problem_json
 from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    PERMIT_SIZE_MAX_BYTES,
+    verify_node_permit,
+)
+from formation.node.proxy.relay import open_stream, reading_response
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries
 from formation.p2p.limits.concurrency import Slots
@@ -172,28 +176,21 @@ class RequestForwarder:
             raise UnavailableError(f"this node is already forwarding {OUTBOUND_COUNT_MAX} requests", hint="try again")
         async with self._outbound:
             try:
-                with trio.fail_after(REQUEST_TIMEOUT_S):
+                with reading_response(self._reads, node_id), trio.fail_after(REQUEST_TIMEOUT_S):
                     return await self._request(node_id, name, request)
             except trio.TooSlowError as exc:
                 raise UnavailableError(f"node {name} did not respond within {REQUEST_TIMEOUT_S:.0f} s", hint=_HINT) from exc
-            except DecodeError as exc:
-                raise UnavailableError(
-                    f"node {name} sent an invalid response",
-                    hint="check that both nodes run the same version: formation node list",
-                ) from exc
 
     async def _request(self, node_id: NodeId, name: str, request: ForwardedRequest) -> tuple[ForwardedResponse, bytes]:
         try:
-            stream = await self._p2p.open_stream(node_id, PROTOCOL)
+            stream = await open_stream(self._reads, node_id, PROTOCOL, problem=" is unreachable", hint=_HINT)
         except UnavailableError as exc:
-            # The dial error names addresses, which mean little to the user, so it is only logged.
-            log.info("forward.unreachable", node_id=node_id, reason=exc.message)
             if any(peer.node_id == node_id and peer.connected for peer in self._p2p.peers()):
                 raise UnavailableError(
                     f"node {name} is connected but does not accept forwarded requests; it may run an older version",
                     hint="run the command on that node's machine",
                 ) from exc
-            raise UnavailableError(f"node {name} is unreachable", hint=_HINT) from exc
+            raise
         try:
             await send_frame(stream, encode(request))
             response = decode(await receive_frame(stream, size_max_bytes=RESPONSE_HEADER_SIZE_MAX_BYTES), ForwardedResponse)
@@ -207,8 +204,7 @@ class RequestForwarder:
         except UnavailableError as exc:
             raise UnavailableError(f"node {name} closed the stream before the response was complete", hint=_HINT) from exc
         finally:
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
+            await stream.aclose()
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         with trio.move_on_after(RECEIVE_TIMEOUT_S + SERVE_TIMEOUT_S) as scope:
@@ -248,13 +244,9 @@ class RequestForwarder:
                 "the request needs a permit signed by one of the node's operators",
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
-        permit = parse_permit(raw)
-        check_signed(self._reads, permit)
-        if permit.intent.verb != PERMIT_VERB or permit.intent.object_id != self._reads.node_id:
-            raise DeniedError("the permit was signed for a different operation", hint=hint)
-        if permit.account_id not in self._reads.settings.operators:
-            raise DeniedError(f"account {permit.account_id} is not an operator of the node", hint=hint)
-        check_key_in_force(self._reads, permit)
+        account_id = verify_node_permit(self._reads, raw, verb=PERMIT_VERB, hint=hint)
+        if account_id not in self._reads.settings.operators:
+            raise DeniedError(f"account {account_id} is not an operator of the node", hint=hint)
 
 
 class ForwardApi:

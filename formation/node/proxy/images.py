@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Annotated, Any
 
@@ -27,7 +28,11 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError, DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId
 from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine, stream_job
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    PERMIT_SIZE_MAX_BYTES,
+    verify_node_permit,
+)
+from formation.node.proxy.relay import VERSION_HINT, open_stream, reading_response
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
@@ -69,7 +74,7 @@ class ImageRelay:
     """Forwards image operations to other nodes, and serves the operations that they forward."""
 
     def __init__(self, *, reads: NodeQueries, p2p: P2pService) -> None:
-        self._reads, self._p2p = reads, p2p
+        self._reads = reads
         self._slots = Slots(count_max=SERVED_COUNT_MAX, per_peer_max=SERVED_PER_PEER_MAX)
         self._handlers: dict[str, Callable[[RouteRequest], Awaitable[RouteResponse]]] = {}
         self.query: tuple[str, ...] = ()
@@ -88,29 +93,17 @@ class ImageRelay:
         Raises:
           UnavailableError: the node is unreachable, stalled, closed the stream, or runs an older version.
         """
-        name = self._reads.node_name(node_id)
-        try:
-            stream = await self._p2p.open_stream(node_id, PROTOCOL)
-        except UnavailableError as exc:
-            log.info("image_relay.unreachable", node_id=node_id, reason=exc.message)
-            raise UnavailableError(
-                f"node {name} is unreachable or does not accept image requests",
-                hint="formation peer list shows the connected peers",
-            ) from exc
-        try:
-            await send_frame(stream, encode(request))
-            await _exchange(stream, body, send)
-        except DecodeError as exc:
-            raise UnavailableError(
-                f"node {name} sent an invalid response", hint="check that both nodes run the same version: formation node list"
-            ) from exc
-        except UnavailableError as exc:
-            raise UnavailableError(
-                f"the connection to node {name} was interrupted", hint="check the node with formation status, then try again"
-            ) from exc
-        finally:
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
+        problem, hint = " is unreachable or does not accept image requests", "formation peer list shows the connected peers"
+        async with aclosing(await open_stream(self._reads, node_id, PROTOCOL, problem=problem, hint=hint)) as stream:
+            with reading_response(self._reads, node_id):
+                try:
+                    await send_frame(stream, encode(request))
+                    await _exchange(stream, body, send)
+                except UnavailableError as exc:
+                    raise UnavailableError(
+                        f"the connection to node {self._reads.node_name(node_id)} was interrupted",
+                        hint="check the node with formation status, then try again",
+                    ) from exc
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         async def send(line: Mapping[str, Any]) -> None:
@@ -139,10 +132,7 @@ class ImageRelay:
         handle = self._handlers.get(request.verb)
         if handle is None:
             what = "the node is still starting" if not self._handlers else f"unsupported image operation {request.verb[:32]!r}"
-            raise UnavailableError(
-                f"node {self._reads.settings.name}: {what}",
-                hint="check that both nodes run the same version: formation node list",
-            )
+            raise UnavailableError(f"node {self._reads.settings.name}: {what}", hint=VERSION_HINT)
         answer = await handle(RouteRequest(path={}, query=request.query, body=b"", is_local=False, chunks=_body(stream)))
         assert isinstance(answer, Job)
         await run_while(partial(answer.run, send), stream.wait_reset)
@@ -154,19 +144,13 @@ class ImageRelay:
                 f"node {name} requires a signed permit for image requests",
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
-        permit = parse_permit(request.permit)
-        check_signed(self._reads, permit)
-        if permit.intent.verb != PERMIT_VERB or permit.intent.object_id != self._reads.node_id:
-            raise DeniedError(
-                "the permit was signed for a different operation",
-                hint="check that the client and the node run the same version",
-            )
-        check_key_in_force(self._reads, permit)
-        if request.verb in OWNER_VERBS and permit.account_id in self._reads.owners.accounts():
+        hint = "check that the client and the node run the same version"
+        account_id = verify_node_permit(self._reads, request.permit, verb=PERMIT_VERB, hint=hint)
+        if request.verb in OWNER_VERBS and account_id in self._reads.owners.accounts():
             return
-        if request.verb not in FREE_VERBS and permit.account_id not in self._reads.settings.operators:
+        if request.verb not in FREE_VERBS and account_id not in self._reads.settings.operators:
             raise DeniedError(
-                f"account {permit.account_id} is not an operator of node {name}",
+                f"account {account_id} is not an operator of node {name}",
                 hint="add the account to node.operators on that node, or run the command on its machine",
             )
 

@@ -10,7 +10,7 @@ migration has finished or failed. A caller that disconnects does not cancel the 
 
 from __future__ import annotations
 
-import base64
+from contextlib import aclosing
 from typing import Annotated
 
 import msgspec
@@ -18,13 +18,15 @@ import structlog
 import trio
 
 from formation.core.codec import decode
-from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, UnavailableError, UsageError
-from formation.core.grants import Role
+from formation.core.errors import ConflictError, FormationError
 from formation.core.ids import NodeId, pick_by_name_or_prefix
-from formation.core.intent import SignedIntent
-from formation.core.spec import VmRecord
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    PERMIT_SIZE_MAX_BYTES,
+    read_permit_body,
+    verify_operator_permit,
+)
+from formation.node.proxy.relay import find_holder, open_stream, reading_response
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
@@ -87,27 +89,12 @@ class MigrateApi:
           ConflictError: the VM cannot be migrated.
           FormationError: the migration failed, and the VM stays on its node.
         """
-        try:
-            body = msgspec.json.decode(request.body or b"{}", type=Move)
-            permit = base64.b64decode(body.permit, altchars=b"-_", validate=True)
-        except (msgspec.MsgspecError, ValueError) as exc:
-            raise UsageError(f"invalid migration request: {exc}", hint='{"to": "NODE", "permit": "…"}') from exc
-        vm = self._reads.find_vm(request.path["ref"])
-        if vm.placement is None:
-            raise ConflictError(f"{vm.spec.name} has not been placed on a node yet", hint=f"formation vm why {vm.spec.name}")
-        holder = NodeId(vm.placement.node_id)
+        body, permit = read_permit_body(request, Move, what="migration request", hint='{"to": "NODE", "permit": "…"}')
+        vm, holder = find_holder(self._reads, request, permit, verb=PERMIT_VERB)
         if permit:
-            parsed = parse_permit(permit)
-            if parsed.intent.object_id != vm.vm_id:
-                raise DeniedError(f"the permit is not valid for VM {vm.spec.name}", hint="sign a separate permit for each VM")
-            went_to = await (self._migrate(parsed) if holder == self._reads.node_id else self._forward(holder, permit))
-        elif holder == self._reads.node_id and request.is_local:
-            went_to = await self._reads.vmm.move_vm(vm.vm_id, self._node_id(body.to) if body.to else "")
+            went_to = await (self._migrate(permit) if holder == self._reads.node_id else self._forward(holder, permit))
         else:
-            raise DeniedError(
-                f"migrating {vm.spec.name} needs its owner's signature",
-                hint="use the account that created the VM",
-            )
+            went_to = await self._reads.vmm.move_vm(vm.vm_id, self._node_id(body.to) if body.to else "")
         return {"vm_id": vm.vm_id, "node_id": went_to, "node": self._reads.node_name(went_to)}
 
     def _node_id(self, wanted: str) -> str:
@@ -115,28 +102,18 @@ class MigrateApi:
         return pick_by_name_or_prefix(wanted, candidates=nodes, what="node")
 
     async def _forward(self, holder: NodeId, permit: bytes) -> NodeId:
-        name = self._reads.node_name(holder)
-        try:
-            stream = await self._reads.p2p.open_stream(holder, PROTOCOL)
-        except UnavailableError as exc:
-            log.info("migrate.holder_unreachable", holder=holder, reason=exc.message)
-            raise UnavailableError(f"node {name}, which runs the VM, is unreachable", hint="formation status") from exc
-        try:
-            response = await request_on(stream, permit, timeout_s=RESPONSE_TIMEOUT_S)
-            return NodeId(response.decode("ascii"))
-        except (DecodeError, UnicodeDecodeError) as exc:
-            raise UnavailableError(
-                f"node {name} sent an invalid response", hint="check that both nodes run the same version: formation node list"
-            ) from exc
-        finally:
-            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await stream.aclose()
+        problem = ", which runs the VM, is unreachable"
+        async with aclosing(
+            await open_stream(self._reads, holder, PROTOCOL, problem=problem, hint="formation status")
+        ) as stream:
+            with reading_response(self._reads, holder):
+                return NodeId((await request_on(stream, permit, timeout_s=RESPONSE_TIMEOUT_S)).decode("ascii"))
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         try:
             with self._slots.take(caller):
                 with trio.fail_after(RECEIVE_TIMEOUT_S):
-                    permit = parse_permit(await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
+                    permit = await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES)
                 went_to = await run_while(lambda: self._migrate(permit), stream.wait_reset)
             response = encode_response(went_to.encode())
         except FormationError as exc:
@@ -147,24 +124,11 @@ class MigrateApi:
         with trio.move_on_after(RECEIVE_TIMEOUT_S):
             await stream.send_all(response)
 
-    async def _migrate(self, permit: SignedIntent) -> NodeId:
+    async def _migrate(self, raw: bytes) -> NodeId:
         """Verify a permit and migrate the local VM that it names."""
         reads = self._reads
-        check_signed(reads, permit)
-        await reads.state.catch_up()
-        vm = reads.find_vm(permit.intent.object_id)
-        role = reads.state.view.role(vm.vm_id, permit.account_id)
-        if permit.intent.verb != PERMIT_VERB or role is None or role < Role.OPERATOR:
-            raise DeniedError(
-                f"only the owner of {vm.spec.name} or an account with the operator role may migrate it",
-                hint="use the account that created the VM",
-            )
-        check_key_in_force(reads, permit)
+        permit, vm = await verify_operator_permit(reads, raw, verbs=(PERMIT_VERB,), action="migrate it", must_be_current=True)
         body = decode(permit.intent.body, MigratePermit)
-        self._check_here(vm, body)
-        return await reads.vmm.move_vm(vm.vm_id, body.to_node)
-
-    def _check_here(self, vm: VmRecord, body: MigratePermit) -> None:
-        is_here = vm.placement is not None and vm.placement.node_id == self._reads.node_id
-        if not is_here or body.from_node != self._reads.node_id:
+        if body.from_node != reads.node_id:
             raise ConflictError(f"{vm.spec.name} is no longer on the source node", hint=f"formation vm show {vm.spec.name}")
+        return await reads.vmm.move_vm(vm.vm_id, body.to_node)

@@ -1,19 +1,31 @@
 """Parses and verifies permits.
 
 A permit is a signed intent that authorises a request to another node, and that the forwarding node cannot forge. It expires
-like any intent, but never enters the replicated state. The serving module checks the verb and the account's rights.
+like any intent, but never enters the replicated state. The node that serves a request verifies its permit in full.
 """
 
 from __future__ import annotations
 
+import base64
+from collections.abc import Collection
+from typing import Any, TypeVar
+
+import msgspec
+
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import verify_ed25519
-from formation.core.errors import DecodeError, DeniedError, UsageError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, UsageError
+from formation.core.grants import Role
 from formation.core.intent import SignedIntent, check_intent, parse_intent
+from formation.core.spec import VmRecord
+from formation.node.http.route import RouteRequest
 from formation.node.queries.node import NodeQueries
 
 # A permit with an empty body takes about 250 bytes.
 PERMIT_SIZE_MAX_BYTES = 2 * 1024
+OWNER_HINT = "use the account that created the VM"
+
+Body = TypeVar("Body")
 
 
 def parse_permit(raw: bytes) -> SignedIntent:
@@ -30,14 +42,81 @@ def parse_permit(raw: bytes) -> SignedIntent:
         ) from exc
 
 
-def check_signed(reads: NodeQueries, permit: SignedIntent) -> None:
-    """Verify a permit's cluster id, expiry and signature. Raises `UsageError` or `DeniedError`, as `check_intent` does."""
-    now_ms = reads.clock.now_ns() // NS_PER_MS
-    check_intent(verify_ed25519, permit, network_id=reads.manifest.network_id, now_ms=now_ms)
+def read_permit_body(request: RouteRequest, form: type[Body], *, what: str, hint: str) -> tuple[Body, bytes]:
+    """Decode a JSON body and its base64url field `permit`, which may be empty. Raises `UsageError`."""
+    try:
+        body: Any = msgspec.json.decode(request.body or b"{}", type=form)
+        return body, base64.b64decode(body.permit, altchars=b"-_", validate=True)
+    except (msgspec.MsgspecError, ValueError) as exc:
+        raise UsageError(f"invalid {what}: {exc}", hint=hint) from exc
 
 
-def check_key_in_force(reads: NodeQueries, permit: SignedIntent) -> None:
-    """Raise `DeniedError` unless the permit uses the account's current key. Anyone can sign a permit naming any account."""
+def verify_permit(reads: NodeQueries, raw: bytes) -> SignedIntent:
+    """Parse a permit, and verify its cluster id, expiry, signature and key. The caller checks what it allows.
+
+    Raises:
+      UsageError, DeniedError: as `parse_permit` and `check_intent` do, or the key is not the account's current one.
+    """
+    permit = _signed_permit(reads, raw)
+    _check_key_in_force(reads, permit)
+    return permit
+
+
+def verify_node_permit(reads: NodeQueries, raw: bytes, *, verb: str, hint: str) -> str:
+    """Verify a permit for an operation on this node, and return its account, whose rights the caller checks."""
+    permit = verify_permit(reads, raw)
+    if (permit.intent.verb, permit.intent.object_id) != (verb, reads.node_id):
+        raise DeniedError("the permit was signed for a different operation", hint=hint)
+    return permit.account_id
+
+
+async def verify_operator_permit(
+    reads: NodeQueries, raw: bytes, *, verbs: Collection[str], action: str, must_be_current: bool = False
+) -> tuple[SignedIntent, VmRecord]:
+    """Verify a permit of a VM's operator, and return it with the VM, which must be on this node.
+
+    Args:
+      action: completes the error "only the owner … may".
+      must_be_current: catch up with the cluster first, instead of only before a rejection.
+    """
+    # A forged permit must not make the node catch up.
+    permit = _signed_permit(reads, raw)
+
+    def check() -> VmRecord:
+        vm = reads.find_vm(permit.intent.object_id)
+        if permit.intent.verb not in verbs or not has_role(reads, vm.vm_id, permit.account_id, Role.OPERATOR):
+            raise DeniedError(
+                f"only the owner of {vm.spec.name} or an account with the operator role may {action}", hint=OWNER_HINT
+            )
+        _check_key_in_force(reads, permit)
+        check_placed_here(reads, vm)
+        return vm
+
+    if must_be_current:
+        await reads.state.catch_up()
+    return permit, check() if must_be_current else await reads.state.checked(check)
+
+
+def has_role(reads: NodeQueries, vm_id: str, account_id: str, least: Role) -> bool:
+    """Whether an account has at least this role on a VM."""
+    role = reads.state.view.role(vm_id, account_id)
+    return role is not None and role >= least
+
+
+def check_placed_here(reads: NodeQueries, vm: VmRecord) -> None:
+    """Raise `ConflictError` unless this node holds the VM."""
+    if vm.placement is None or vm.placement.node_id != reads.node_id:
+        raise ConflictError(f"{vm.spec.name} is no longer on this node", hint="try again")
+
+
+def _signed_permit(reads: NodeQueries, raw: bytes) -> SignedIntent:
+    permit = parse_permit(raw)
+    check_intent(verify_ed25519, permit, network_id=reads.manifest.network_id, now_ms=reads.clock.now_ns() // NS_PER_MS)
+    return permit
+
+
+def _check_key_in_force(reads: NodeQueries, permit: SignedIntent) -> None:
+    """Anyone can sign a permit that names any account."""
     if permit.intent.key != reads.state.replica.state.accounts.key_in_force(permit.account_id):
         raise DeniedError(
             "the permit is not signed with the account's current key", hint="formation account show prints the current key"

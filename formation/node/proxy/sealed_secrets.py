@@ -30,7 +30,9 @@ from formation.core.model.secret import (
 )
 from formation.node.http.responses import ChangedSecrets
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
-from formation.node.proxy.permit import check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    verify_permit,
+)
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
 
@@ -129,9 +131,7 @@ class SealedSecretsApi:
         return b""
 
     async def _change(self, request: PermittedChange) -> bytes:
-        change, permit, store = request.change, parse_permit(request.permit), self._reads.vmm.secrets
-        check_signed(self._reads, permit)
-        check_key_in_force(self._reads, permit)
+        change, permit, store = request.change, verify_permit(self._reads, request.permit), self._reads.vmm.secrets
         signed = (permit.intent.verb, permit.intent.object_id, permit.intent.body)
         if signed != (CHANGE_VERB, change.vm_id, encode({"sha256": sha256(encode(change))})):
             raise DeniedError("the permit is not for this change of secrets", hint="sign a permit for each change")

@@ -9,22 +9,23 @@ Wire format: the request is the permit, whose verb says what to do. The empty re
 
 from __future__ import annotations
 
-import base64
-
 import msgspec
 import structlog
 import trio
 
-from formation.core.errors import ConflictError, DecodeError, DeniedError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DecodeError, UnavailableError
 from formation.core.event import VmSlept
 from formation.core.event.base import release_of
-from formation.core.grants import Role
 from formation.core.ids import NodeId
-from formation.core.intent import SignedIntent
 from formation.core.spec import VmRecord
 from formation.node.http.responses import ShownVm
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, check_key_in_force, check_signed, parse_permit
+from formation.node.proxy.permit import (
+    PERMIT_SIZE_MAX_BYTES,
+    read_permit_body,
+    verify_operator_permit,
+)
+from formation.node.proxy.relay import find_holder
 from formation.node.queries.node import NodeQueries
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
 
@@ -87,28 +88,13 @@ class SleepApi:
         return await self._post(request, WAKE_VERB)
 
     async def _post(self, request: RouteRequest, verb: str) -> RouteResponse:
-        try:
-            body = msgspec.json.decode(request.body or b"{}", type=SleepRequest)
-            raw = base64.b64decode(body.permit, altchars=b"-_", validate=True)
-        except (msgspec.MsgspecError, ValueError) as exc:
-            raise UsageError(f"invalid request: {exc}", hint='{"permit": "…"}') from exc
-        reads, vm = self._reads, self._reads.find_vm(request.path["ref"])
-        if vm.placement is None:
-            raise ConflictError(f"{vm.spec.name} has not been placed on a node yet", hint=f"formation vm why {vm.spec.name}")
-        holder = NodeId(vm.placement.node_id)
-        if raw:
-            intent = parse_permit(raw).intent
-            if (intent.verb, intent.object_id) != (verb, vm.vm_id):
-                raise DeniedError(
-                    f"the permit is not valid for {verb} of VM {vm.spec.name}", hint="sign a separate permit for each request"
-                )
-            await (self._serve(holder, raw) if holder == reads.node_id else self._forward(holder, raw))
-        elif holder == reads.node_id and request.is_local:
-            await self._carry_out(vm, verb)
+        reads = self._reads
+        _, permit = read_permit_body(request, SleepRequest, what="request", hint='{"permit": "…"}')
+        vm, holder = find_holder(reads, request, permit, verb=verb)
+        if holder != reads.node_id:
+            await self._forward(holder, permit)
         else:
-            raise DeniedError(
-                f"{verb} of {vm.spec.name} needs its owner's signature", hint="use the account that created the VM"
-            )
+            await (self._serve(holder, permit) if permit else self._carry_out(vm, verb))
         shown = reads.vm(reads.state.view.vm(vm.vm_id) or vm)
         # The holder's report may not have arrived here yet.
         shown["status"]["is_asleep"] = verb == SLEEP_VERB
@@ -132,26 +118,10 @@ class SleepApi:
             raise UnavailableError(f"node {name}, which runs the VM, does not respond", hint="formation status") from exc
 
     async def _serve(self, _caller: NodeId, payload: bytes) -> bytes:
-        permit = parse_permit(payload)
-        check_signed(self._reads, permit)
-        vm = await self._reads.state.checked(lambda: self._permitted(permit))
+        verbs = (SLEEP_VERB, WAKE_VERB)
+        permit, vm = await verify_operator_permit(self._reads, payload, verbs=verbs, action="put it to sleep or wake it")
         await self._carry_out(vm, permit.intent.verb)
         return b""
-
-    def _permitted(self, permit: SignedIntent) -> VmRecord:
-        """Return the VM that the permit names, after checking the signer's role and that the VM is on this node."""
-        reads = self._reads
-        vm = reads.find_vm(permit.intent.object_id)
-        role = reads.state.view.role(vm.vm_id, permit.account_id)
-        if permit.intent.verb not in (SLEEP_VERB, WAKE_VERB) or role is None or role < Role.OPERATOR:
-            raise DeniedError(
-                f"only the owner of {vm.spec.name} or an account with the operator role may put it to sleep or wake it",
-                hint="use the account that created the VM",
-            )
-        check_key_in_force(reads, permit)
-        if vm.placement is None or vm.placement.node_id != reads.node_id:
-            raise ConflictError(f"{vm.spec.name} is no longer on this node", hint="try again")
-        return vm
 
     async def _carry_out(self, vm: VmRecord, verb: str) -> None:
         vmm = self._reads.vmm
