@@ -84,7 +84,6 @@ class P2pStatistics:
     link_count: int
     frame_sent_count: int
     frame_dropped_count: int
-    frame_received_count: int
     frame_fault_count: int
     request_sent_count: int
     request_served_count: int
@@ -450,7 +449,6 @@ class P2pService:
             link_count=self._links.open_count(),
             frame_sent_count=links.sent_count,
             frame_dropped_count=links.dropped_count,
-            frame_received_count=links.received_count,
             frame_fault_count=links.fault_count,
             request_sent_count=requests.sent_count,
             request_served_count=requests.served_count,

@@ -17,7 +17,6 @@ import structlog
 import trio
 
 from formation.core.clock import Clock
-from formation.core.codec import verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
     STATE_REFUSALS,
@@ -31,7 +30,6 @@ from formation.core.errors import (
     UsageError,
 )
 from formation.core.event import EVENT_BY_VERB, CheckpointWanted, Event, Topic
-from formation.core.event.state import Seat
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent
 from formation.core.manifest import Manifest
@@ -76,7 +74,7 @@ from formation.state.replica.effects import (
 )
 from formation.state.replica.pending_writes import Done, Token, Write, WriteRequest, Writes
 from formation.state.replica.rate_limits import PeerLimits
-from formation.state.replica.replica import REPLAY_ERRORS, Replica, ReplicaConfig
+from formation.state.replica.replica import REPLAY_ERRORS, empty_replica
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.status import StateStatus, VoterStatus
 from formation.state.store.interface import DamagedStoreError, Store
@@ -137,9 +135,7 @@ class StateService:
         self._p2p = p2p
         self._clock = clock
         self._rng = rng
-        seats = tuple(Seat(voter.name, voter.public_key, voter.addresses) for voter in manifest.voters)
-        self._config = ReplicaConfig(network_id=manifest.network_id, founders=seats, public_key=key.public_key)
-        self.replica = self._make_replica()
+        self.replica = empty_replica(manifest, key)
         self._feed = Feed(self.replica.expand)
         self._disk = StoreWriter(store)
         self.is_peer_blocked: Callable[[str], bool] = lambda _: False
@@ -164,7 +160,7 @@ class StateService:
             store=store,
             limiter=self._disk.limiter,
             p2p=p2p,
-            founders=Committee(0, tuple(seat.public_key for seat in seats)),
+            founders=Committee(0, tuple(voter.public_key for voter in manifest.voters)),
             network_id=manifest.network_id,
             voters=lambda: voters_to_ask(self.replica.state.committee),
             followers=lambda: p2p.subscribers(self._broadcaster.topic(gossip.TOPIC_ACK)),
@@ -193,9 +189,6 @@ class StateService:
         p2p.on_peer(self._on_peer)
         self._broadcaster.update_subscriptions()
         self._others = self._broadcaster.follow_committee()
-
-    def _make_replica(self) -> Replica:
-        return Replica(self._config, sign=self._key.sign, verify=verify_ed25519)
 
     @property
     def view(self) -> View:
@@ -552,7 +545,7 @@ class StateService:
     # ── recovery ────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _recover(self) -> None:
-        replica = self._make_replica()
+        replica = empty_replica(self._manifest, self._key)
         try:
             loaded = self._store.load()
             for note in loaded.notes:

@@ -93,7 +93,6 @@ class FakeGuestAgent:
         self.programs: dict[str, Run] = {"echo": _echo, "cat": _cat, "sleep": _sleep, AGENT_PROGRAM: _manage_volumes}
         self.programs[BUSYBOX_PROGRAM] = _busybox
         self.running: dict[int, FakeProgram] = {}
-        self.shutdown_requested = False
         self._port: Port | None = None
         self._sending = trio.Lock()
         self._thawed: trio.Event | None = None
@@ -137,8 +136,6 @@ class FakeGuestAgent:
                 for old in self.running.values():
                     old.scope.cancel()
                 await self.send_frame(Frame(Kind.HELLO, frame.data[:NONCE_SIZE_BYTES]))
-            case Kind.SHUTDOWN:
-                self.shutdown_requested = True
             case Kind.START:
                 run = self.running[frame.place] = FakeProgram(parse_start(frame.data), self, frame.place)
                 nursery.start_soon(self._run, run, frame.place)

@@ -39,7 +39,6 @@ CAPABILITIES = Capabilities(
     accelerator="none",
     why="in memory",
     has_agent=True,
-    has_console=True,
     features=frozenset(Feature),
 )
 REPAIRABLE, UNREPAIRABLE = "its superblock is invalid", "its file is truncated"

@@ -211,25 +211,17 @@ async def open_in(namespace: Path | None, place: Place) -> trio.SocketStream:
 async def join(connection: trio.SocketStream, stream: ByteStream | trio.SocketStream) -> None:
     """Copy bytes in both directions until both have ended or one breaks, without raising connection errors."""
 
-    async def inwards() -> None:
+    async def copy(source: ByteStream | trio.SocketStream, target: ByteStream | trio.SocketStream) -> None:
         try:
-            while data := await stream.receive_some(READ_SIZE_MAX_BYTES):
-                await connection.send_all(data)
-            await connection.send_eof()
-        except (UnavailableError, trio.BrokenResourceError):
-            nursery.cancel_scope.cancel()
-
-    async def outwards() -> None:
-        try:
-            while data := await connection.receive_some(READ_SIZE_MAX_BYTES):
-                await stream.send_all(data)
-            await stream.send_eof()
+            while data := await source.receive_some(READ_SIZE_MAX_BYTES):
+                await target.send_all(data)
+            await target.send_eof()
         except (UnavailableError, trio.BrokenResourceError):
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(inwards)
-        nursery.start_soon(outwards)
+        nursery.start_soon(copy, stream, connection)
+        nursery.start_soon(copy, connection, stream)
 
 
 async def _refuse(stream: ByteStream, error: FormationError) -> None:

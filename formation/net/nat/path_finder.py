@@ -166,7 +166,6 @@ class PathFinder:
         self._direct: _Direct | None = None
         self._relayed: _Relayed | None = None
         self._shunned: dict[NodeId, float] = {}
-        self._round_s = -inf
         self._next_round_s = -inf
         self._failed_count = 0
         self._knock_until_s = self._knock_s = -inf

@@ -15,7 +15,6 @@ from Crypto.Cipher import Salsa20
 from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.network.connection.raw_connection import RawConnection
 
-KEY_SIZE_BYTES = 32
 NONCE_SIZE_BYTES = 24
 _SIGMA = b"expand 32-byte k"
 _ROUND_PAIR_COUNT = 10

@@ -9,7 +9,6 @@ observer, and this code runs on the `Routes` interface with the limits below.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from formation.core.errors import DecodeError, UnavailableError
@@ -42,8 +41,6 @@ DIAL_CONCURRENCY_MAX = 16
 # Longer than ADDRESS_COUNT_MAX dials that time out (5 s each).
 ANSWER_TIMEOUT_S = 20.0
 RECEIVE_TIMEOUT_S = 5.0
-
-_logger = structlog.get_logger(__name__)
 
 
 class AutoNat:

@@ -116,21 +116,21 @@ class CommitteeState:
         """Return [epoch, seats, [] or the decision's [height, seats]] for `current`; [seats] or None for a voter."""
         if identity == _CURRENT:
             decision = self.decision
-            decided = [] if decision is None else [decision.height, _dump_seats(decision.seats)]
-            return [self.committee.epoch, _dump_seats(self.seats), decided]
+            decided = [] if decision is None else [decision.height, dump_seats(decision.seats)]
+            return [self.committee.epoch, dump_seats(self.seats), decided]
         seats = self._proposed.get(bytes.fromhex(identity.removeprefix(_VOTER)))
-        return None if seats is None else [_dump_seats(seats)]
+        return None if seats is None else [dump_seats(seats)]
 
     def load(self, identity: str, value: list[Any]) -> None:
         """Load a value produced by `dump`."""
         self.dirty.add(identity)
         if identity != _CURRENT:
-            self._proposed[bytes.fromhex(identity.removeprefix(_VOTER))] = _load_seats(value[0])
+            self._proposed[bytes.fromhex(identity.removeprefix(_VOTER))] = load_seats(value[0])
             return
         epoch, seats, decided = value
-        self.seats = _load_seats(seats)
+        self.seats = load_seats(seats)
         self.committee = committee_of_seats(epoch, self.seats)
-        self.decision = Decision(decided[0], _load_seats(decided[1])) if decided else None
+        self.decision = Decision(decided[0], load_seats(decided[1])) if decided else None
 
     def _in_order(self, seats: Sequence[Seat]) -> tuple[Seat, ...]:
         place = self.committee.index_of
@@ -163,9 +163,11 @@ def committee_of_seats(epoch: int, seats: Sequence[Seat]) -> Committee:
     return Committee(epoch, tuple(seat.public_key for seat in seats))
 
 
-def _dump_seats(seats: Sequence[Seat]) -> list[list[Any]]:
+def dump_seats(seats: Iterable[Seat]) -> list[list[Any]]:
+    """Return seats as plain values."""
     return [[seat.name, seat.public_key, list(seat.addresses)] for seat in seats]
 
 
-def _load_seats(value: Iterable[list[Any]]) -> tuple[Seat, ...]:
+def load_seats(value: Iterable[list[Any]]) -> tuple[Seat, ...]:
+    """Load a value produced by `dump_seats`."""
     return tuple(Seat(name, key, tuple(addresses)) for name, key, addresses in value)

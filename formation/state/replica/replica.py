@@ -37,22 +37,21 @@ from formation.core.manifest import Manifest
 from formation.state.change_feed import Row
 from formation.state.checkpoint.tree import SnapshotHead, StateTree
 from formation.state.consensus import simplex as spine_effects
+from formation.state.consensus.effects import VoterEvidence
 from formation.state.consensus.equivocation import Equivocations, make_equivocation
 from formation.state.consensus.finality_proof import epoch_of
 from formation.state.consensus.handover import parse_freeze
 from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import (
-    FinalEntry,
     Kind,
     Proposal,
     ProposalEntry,
     VoteEntry,
-    parse_final,
     parse_proposal,
     parse_vote,
 )
 from formation.state.consensus.previous_epoch import PreviousEpoch
-from formation.state.consensus.simplex import ChainWanted, Promise, Spine, SpineBase, VoterEvidence
+from formation.state.consensus.simplex import ChainWanted, Promise, Spine, SpineBase
 from formation.state.log.block import LaneId, SpineRef
 from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK, FRAME_EQUIVOCATION, FRAME_EVIDENCE, FRAME_FREEZE
 from formation.state.log.validate import IntentVerifier
@@ -130,8 +129,6 @@ class Replica:
         self.spine = self._make_spine(SpineBase(height=0, hash=config.network_id, time_ms=0, cut={}, closed=()))
         self.handing = self._make_handing()
         self.equivocations = Equivocations(self.state, network_id=config.network_id, verify=verify)
-        self.newest_final: FinalEntry | None = None
-        """The certificate of the newest final height."""
         self.durable_own_seq = 0
         self.now_ns = 0
         """The time of the current input."""
@@ -337,7 +334,6 @@ class Replica:
 
     def _note_final(self, effect: spine_effects.Finalised) -> None:
         self.journal.record(Record(JournalKind.FINAL, effect.certificate.raw))
-        self.newest_final = effect.certificate
         self._applier.enqueue(effect, self.now_ns)
 
     def _lock_closes(self, vote: bytes) -> None:
@@ -626,9 +622,7 @@ class Replica:
         if epoch_of(kind, raw) != self.spine.epoch:
             return
         self.spine.recover(kind, raw)
-        if kind is Kind.FINAL:
-            self.newest_final = parse_final(raw)
-        elif kind is Kind.NOTARIZE:
+        if kind is Kind.NOTARIZE:
             self._lock_closes(raw)
 
     def _recover_applied(self, entry: ProposalEntry) -> None:

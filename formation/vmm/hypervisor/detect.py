@@ -187,7 +187,6 @@ def _capabilities(kind: str, version: str, accelerator: str, architecture: Archi
         why=why,
         architecture=architecture,
         has_agent=True,
-        has_console=True,
         ready_deadline_s=READY_DEADLINE_S[accelerator],
         features=BOARDS[architecture].features if kind == QEMU else TRAITS[architecture].features,
     )

@@ -70,7 +70,6 @@ class Capabilities:
     """Of the guests to which all this applies."""
     has_agent: bool = False
     """Whether guests can report readiness and receive shutdown requests."""
-    has_console: bool = False
     ready_deadline_s: float = 120.0
     """How long a guest may take from start to ready."""
     features: frozenset[Feature] = frozenset()

@@ -57,7 +57,6 @@ TCG = Capabilities(
     accelerator="tcg",
     why="",
     has_agent=True,
-    has_console=True,
     features=BOARDS[NATIVE].features,
 )
 CLOUD = replace(TCG, name="cloud-hypervisor/kvm", version="53.0", accelerator="kvm", features=TRAITS[NATIVE].features)

@@ -32,7 +32,7 @@ USER_ID = 65_533
 LANDLOCK_WITH_SOCKETS = 9
 """The first Landlock ABI version that restricts connections to Unix sockets by path."""
 # LANDLOCK_ACCESS_FS_…
-_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _RESOLVE_UNIX = 1, 1 << 1, 1 << 2, 1 << 3, 1 << 16
+_EXECUTE, _WRITE_FILE, _READ_FILE, _RESOLVE_UNIX = 1, 1 << 1, 1 << 2, 1 << 16
 # All rights, by the ABI version that completes them: _REFER and _TRUNCATE in 3, _IOCTL_DEV and _RESOLVE_UNIX in 9.
 _RIGHTS = {1: 0x1FFF, 3: 0x7FFF, LANDLOCK_WITH_SOCKETS: 0x1FFFF}
 _LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib")

@@ -32,6 +32,7 @@ from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
 from formation.core.manifest import Manifest, parse_manifest
 from formation.state.consensus.links import parse_link, verify_links
+from formation.state.consensus.membership import dump_seats, load_seats
 from formation.state.log.committee import Committee
 from formation.state.machine.claims import Fence
 
@@ -194,13 +195,3 @@ def load_record(value: list[Any]) -> CellRecord:
         )
     except (AttributeError, TypeError, ValueError) as exc:
         raise DecodeError("invalid cell record: the root cell may run a different version") from exc
-
-
-def dump_seats(seats: Iterable[Seat]) -> list[list[Any]]:
-    """Return seats as plain values."""
-    return [[seat.name, seat.public_key, list(seat.addresses)] for seat in seats]
-
-
-def load_seats(value: Iterable[list[Any]]) -> tuple[Seat, ...]:
-    """Load a value produced by `dump_seats`."""
-    return tuple(Seat(name, key, tuple(addresses)) for name, key, addresses in value)

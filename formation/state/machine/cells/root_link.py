@@ -35,8 +35,9 @@ from formation.core.event.state import Seat
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, NetworkId
 from formation.core.manifest import Manifest, parse_manifest
 from formation.state.cell_proof import prove
+from formation.state.consensus.membership import dump_seats, load_seats
 from formation.state.log.committee import Committee
-from formation.state.machine.cells.directory import check_servers, dump_seats, load_seats, newer_committee
+from formation.state.machine.cells.directory import check_servers, newer_committee
 
 OBJECT_ID = "root"
 ACCOUNT_SECTION = "account"
