@@ -92,7 +92,7 @@ async def test_responses_include_a_peers_current_addresses(autojump_clock: MockC
         b.set_reachable(False)
         a._transport.advertised_addresses = lambda node_id: (circuit,)  # type: ignore[method-assign]
         question = Message(kind=Kind.FIND_NODE, key=peer_id_bytes(IDS[1]))
-        answer = a._kad._respond(IDS[2], question)
+        answer = a._kad._server._respond(IDS[2], question)
         assert answer is not None
         assert [told.addresses for told in answer.closer if told.node_id == IDS[1]] == [(address_of(IDS[1]), circuit)]
 
