@@ -18,7 +18,8 @@ import trio
 from formation.core.clock import SystemClock
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.linux.architecture import NATIVE
-from formation.testing.hypervisor import FakeHost, FakeHypervisor
+from formation.testing.host import FakeHost
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.driver import CloudHypervisor
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR, CLOUD_HYPERVISOR_ENV, PROGRAM
@@ -56,7 +57,6 @@ TCG = Capabilities(
     accelerator="tcg",
     why="",
     has_agent=True,
-    has_console=True,
     features=BOARDS[NATIVE].features,
 )
 CLOUD = replace(TCG, name="cloud-hypervisor/kvm", version="53.0", accelerator="kvm", features=TRAITS[NATIVE].features)

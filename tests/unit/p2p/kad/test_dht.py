@@ -9,8 +9,9 @@ from trio.testing import MockClock
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UnavailableError, UsageError
 from formation.p2p.discovery.service import LOW_WATER
-from formation.p2p.kad.dht import IDLE_TIMEOUT_S, KadMode, kad_protocol
+from formation.p2p.kad.dht import KadMode, kad_protocol
 from formation.p2p.kad.providers import RECORD_TTL_S
+from formation.p2p.kad.server import IDLE_TIMEOUT_S
 from formation.p2p.kad.wire import Kind, Message, MessageDecoder, PeerEntry, encode_message, peer_id_bytes, role_key
 from formation.p2p.score import Offence
 from formation.p2p.service import P2pService
@@ -91,7 +92,7 @@ async def test_responses_include_a_peers_current_addresses(autojump_clock: MockC
         b.set_reachable(False)
         a._transport.advertised_addresses = lambda node_id: (circuit,)  # type: ignore[method-assign]
         question = Message(kind=Kind.FIND_NODE, key=peer_id_bytes(IDS[1]))
-        answer = a._kad._respond(IDS[2], question)
+        answer = a._kad._server._respond(IDS[2], question)
         assert answer is not None
         assert [told.addresses for told in answer.closer if told.node_id == IDS[1]] == [(address_of(IDS[1]), circuit)]
 
