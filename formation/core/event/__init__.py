@@ -310,6 +310,14 @@ class VmDeleted(Event, frozen=True, kw_only=True):
     verb, topic, record, op_class = "vm.deleted", Topic.VM, RecordKind.VM, OpClass.ORDERED
     effect, writer, role, is_delegable = Effect.ORDERED, Writer.ACCOUNT, Role.MANAGER, True
 
+    retains_disks: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the VM's node retains the disks and snapshots instead of deleting them."""
+
+    @property
+    def later_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.retains_disks,)
+
 
 class VmRenamed(VmChange, frozen=True, kw_only=True):
     """The owner renames a VM. The guest sees the new name at its next start."""
