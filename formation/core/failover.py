@@ -33,6 +33,8 @@ from formation.core.spec.architectures import suits
 
 HANDED_OVER = "handed over by its holder"
 """`Placement.why` after a live migration. It is part of the replicated state, so it never changes."""
+DISKS_RETAINED = "the VM was deleted, but not its disks"
+"""`Placement.why` after `vm.deleted` with `retains_disks`. It is part of the replicated state, so it never changes."""
 FAILED_OVER = "failover from "
 """Prefix of `Placement.why` when the VM had disks on another node. Nodes of every release read it, so it never changes."""
 EMPTY_DISKS = "started with empty disks"

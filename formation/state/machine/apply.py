@@ -522,7 +522,7 @@ class State:
                 return self._copies.apply(op, event)
             case VmDeleted():
                 self.volume_rules.follow_deletion(op)
-                return self._vms.delete(op)
+                return self._vms.delete(op, retains_disks=event.retains_disks is True)
             case JobEvent():
                 void = apply_job_event(self.objects, op, event, lease=self.placement(op.object_id), now_ms=self.time_ms)
                 if void or not isinstance(event, JobRemoved):

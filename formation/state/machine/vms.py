@@ -26,7 +26,7 @@ from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.pins import PIN_WRITER, Pin, VmPinned
 from formation.core.event.sharing import SHARING_WRITER
 from formation.core.event.state import ClaimEvent
-from formation.core.failover import HANDED_OVER, could_host, lease_ttl_ms
+from formation.core.failover import DISKS_RETAINED, HANDED_OVER, could_host, lease_ttl_ms
 from formation.core.ids import public_key_of_node
 from formation.core.model.copies import PointRef
 from formation.core.model.restore_choice import is_lost_with
@@ -299,7 +299,7 @@ class VmRules:
         self._objects.touch(VM, op.object_id, cell)
         return ""
 
-    def delete(self, op: ValidatedOp) -> str:
+    def delete(self, op: ValidatedOp, *, retains_disks: bool = False) -> str:
         """Mark a VM as deleted and release its quota, address and placement."""
         cell = self._objects.find(VM, op.object_id)
         if cell is None:
@@ -307,6 +307,8 @@ class VmRules:
         if cell.is_deleted:
             return "the vm is deleted"
         cell.is_deleted = True
+        if retains_disks and cell.placed is not None:
+            cell.placed = (cell.placed[0], DISKS_RETAINED, *cell.placed[2:])
         self._copies.outlive(op.object_id)
         self._accounts.disown(op.object_id)
         self._addresses.release(op.object_id)

@@ -2,7 +2,7 @@
 
 A disk, volume or snapshot is deleted only in these cases:
 
-1. Its owner deleted the VM while the disk was the VM's current one, or removed the volume or snapshot (`DiskCatalog`).
+1. Its owner deleted the VM with its disks while the disk was a current one, or removed the volume or snapshot (`DiskCatalog`).
 2. The VM was migrated, and its new node has confirmed that it has synced these very disks (`MovedOriginals`).
 3. It belongs to a replica or job without volumes or snapshots that failed over, was evicted or was scaled in. After the owner's
 `vm recover` it is kept.
@@ -26,7 +26,7 @@ import structlog
 import trio
 
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.failover import EMPTY_DISKS, failover_source, is_handed_over
+from formation.core.failover import DISKS_RETAINED, EMPTY_DISKS, failover_source, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
@@ -345,9 +345,11 @@ class Retention:
         return recovery is not None and (held is None or held.fence < recovery.fence)
 
     def is_deleted_here(self, vm_id: str) -> bool:
-        """Whether the owner deleted the VM while the disks here were its current ones."""
+        """Whether the owner deleted the VM with its disks while those here were its current ones."""
         placement = self._state.view.claim(vm_id) if self._state.view.vm_is_deleted(vm_id) else None
-        return placement is not None and (placement.node_id == self._node_id or self._moved_to(vm_id) is not None)
+        if placement is None or placement.why == DISKS_RETAINED:
+            return False
+        return placement.node_id == self._node_id or self._moved_to(vm_id) is not None
 
     def _outside_spec(self, vm_id: str) -> tuple[set[str], set[str]]:
         """The volumes and the snapshots here that the VM's spec lacks although nobody removed them."""
@@ -400,7 +402,9 @@ class Retention:
 
     def _why_left(self, vm_id: str) -> str:
         view = self._state.view
-        record = view.vm(vm_id)
+        record, placement = view.vm(vm_id), view.claim(vm_id)
+        if placement is not None and placement.why == DISKS_RETAINED:
+            return DISKS_RETAINED
         if record is None:
             return "the VM was deleted after it had left this node" if view.vm_is_deleted(vm_id) else UNKNOWN_VM
         if record.placement is None or record.placement.node_id == self._node_id:

@@ -19,7 +19,7 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.event.base import release_of
-from formation.core.failover import is_handed_over
+from formation.core.failover import DISKS_RETAINED, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.spec import Placement
@@ -83,7 +83,7 @@ class MovedOriginals:
         """Whether the target has these disks, or the owner has deleted the VM there; None if that is not known yet."""
         view = self._state.view
         placement = view.claim(origin.vm_id)
-        if placement is None:
+        if placement is None or placement.why == DISKS_RETAINED:
             return False
         if placement.fence != origin.moved_at:
             # Only a further move takes the confirmed disks along.

@@ -30,7 +30,7 @@ from formation.core.event import (
     VolumeAdded,
     VolumeRemoved,
 )
-from formation.core.failover import EMPTY_DISKS
+from formation.core.failover import DISKS_RETAINED, EMPTY_DISKS
 from formation.core.grants import Role
 from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.scaling import Scaling
@@ -338,6 +338,35 @@ async def test_a_manager_of_one_vm_cannot_attach_the_disks_of_another(tmp_path, 
         await nodes[0].state.append_intent(nodes.sign(event, web, key=OTHER), level=Level.FINAL)
         await nodes.phase(web, "failed")
         assert disks in await retained(nodes)
+
+
+@pytest.mark.parametrize("is_node_down", [False, True])
+async def test_a_deletion_can_retain_the_disks_for_another_vm(tmp_path, autojump_clock, is_node_down):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0, volumes=(DATA,))
+        row, home = nodes.write(vm_id), nodes.holder(vm_id)
+        await nodes.submit(VmDesired(desired=Desired.STOPPED, generation=1), vm_id)
+        await nodes.phase(vm_id, "stopped")
+        if is_node_down:
+            await nodes.cut_power(home)
+        await nodes.submit(VmDeleted(retains_disks=True), vm_id)
+        if is_node_down:
+            await nodes.boot_machines(home)
+        await eventually(lambda: nodes[home].state.view.claim(vm_id) is None)
+        (disks,) = await retained(nodes)
+        assert (disks["name"], disks["disks"], disks["reason"]) == ("db", ["root", "data"], DISKS_RETAINED)
+        successor = await nodes.run_vm(failover_s=0, volumes=(DATA,))
+        await nodes.submit(VmRecovered(node_id=disks["node_id"], disk_id=disks["id"]), successor)
+        await nodes.settle(successor)
+        assert row in nodes.rows(successor)
+
+
+async def test_a_deletion_that_retains_the_disks_waits_for_the_feature_level(tmp_path, autojump_clock):
+    async with cluster(tmp_path, old=(3,)) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0)
+        with pytest.raises(ConflictError, match=r"vm\.deleted needs version 0\.3\.0"):
+            await nodes.submit(VmDeleted(retains_disks=True), vm_id)
+        assert nodes.record(vm_id).status.phase == "running"
 
 
 async def test_the_disks_of_a_deleted_restricted_vm_do_not_attach_to_an_unrestricted_one(tmp_path, autojump_clock):
