@@ -9,7 +9,7 @@ number of directories, and `\` escapes a character. `!` makes an exception, and 
 | a slash at the end | matches directories only | is ignored |
 | an exception inside an excluded directory | has no effect | applies |
 
-Unlike git, both ignore a line's indentation, read `./x` as `/x`, and reject a malformed pattern instead of skipping it.
+Unlike git, both ignore a line's indentation, read `./x` as `/x`, and match an unclosed `[` or a `\` that ends a name literally.
 Source: git's documentation, gitignore.txt, "Pattern format".
 """
 

@@ -23,7 +23,9 @@ _CLASSES = {
     "upper": "A-Z",
     "xdigit": "0-9a-fA-F",
 }
-_SET = re.compile(r"\\.|\[(?P<negated>[!^])?+(?P<set>\]?+(?:\[:[a-z]+:\]|\\.|[^\]\\])*+)\]|(?P<unclosed>\[)")
+# `plain` has no set. It takes the rest of the pattern after an unclosed `[`, so that no search for a `]` is repeated.
+_SET = re.compile(r"\\[^/]|\[(?P<negated>[!^])?+(?P<set>\]?+(?:\[:[a-z]+:\]|\\.|[^\]\\])*+)\]|(?P<plain>\\|\[.*)")
+_ESCAPED_OR_LITERAL = re.compile(r"\\([^/])|([\\\[])")
 _SET_ITEM = re.compile(r"\[:(?P<name>[a-z]+):\]|\\?(?P<low>.)(?:-\\?(?P<high>.))?")
 # Takes the place of a set while pathspec translates the pattern. An ignore file cannot contain it.
 _SET_MARK = "\0"
@@ -43,8 +45,8 @@ def compile_pattern(glob: str) -> re.Pattern[str]:
     sets: list[str] = []
 
     def mark_set(match: re.Match[str]) -> str:
-        if match["unclosed"]:
-            raise ValueError("[ is not closed")
+        if match["plain"]:
+            return _ESCAPED_OR_LITERAL.sub(r"\\\1\2", match[0])
         if match["set"] is None:
             return match[0]
         sets.append(_character_set(match["set"], is_negated=bool(match["negated"])))

@@ -171,7 +171,21 @@ def test_random_patterns_match_git_check_ignore(tmp_path: Path) -> None:
     assert_same_as_git(tmp_path, ["\n".join(line() for _ in range(rng.randint(1, 4))) for _ in range(150)])
 
 
-@pytest.mark.parametrize("pattern", ["open[", "a\\", "[[:nope:]]", "../a", "/"])
+@pytest.mark.parametrize(
+    ("pattern", "path"),
+    [("open[", "open["), ("a\\", "a\\"), ("*.[ch][x*", "a.c[xyz"), ("[[a\\", "[[a\\"), ("a\\/b", "a\\/b"), ("[\\*", "[*")],
+)
+def test_an_unclosed_bracket_and_a_final_backslash_are_literal(pattern: str, path: str) -> None:
+    """Git skips such a line, which here would put the file into an image without notice."""
+    ignored = parse_ignored(f"{pattern}\n".encode(), path="i")
+    assert [ignored.hides(each, is_folder=False) for each in (path, "open", "a", "a/b", "[x")] == [True] + [False] * 4
+
+
+def test_the_longest_line_of_unclosed_brackets_is_parsed_in_one_pass() -> None:
+    assert parse_ignored(b"[" * 60_000, path="i").hides("[" * 60_000, is_folder=False)
+
+
+@pytest.mark.parametrize("pattern", ["[[:nope:]]", "../a", "/"])
 def test_malformed_pattern_is_rejected(pattern: str) -> None:
     """Git skips such a line, which here would put the file into an image without notice."""
     with pytest.raises(UsageError, match=r"^i:2:1: expected a pattern"):
