@@ -89,7 +89,7 @@ class Limits:
     connect_s: int = 3
     """Also for the probes of a failed server, whose lost packets the kernel would repeat ever more rarely."""
     response_s: int = 300
-    """Reports and long polls take minutes."""
+    """Reports and long polls take minutes. Before 2.9, HAProxy applies this to silence within a response too."""
     stream_idle_s: int = 3_600
     orphan_s: int = 300
     """How long HAProxy accepts connections after its node has exited. Covers a restart or an upgrade."""
@@ -321,6 +321,9 @@ backend {slot} from {HTTP}
   http-request disable-l7-retry unless METH_GET || METH_OPTIONS
   http-request set-timeout server {limits.stream_idle_s}s if {{ req.fhdr(accept) -m beg text/event-stream }} \
 || {{ req.fhdr(content-type) -m beg application/grpc }}
+.if version_atleast(2.9)
+  http-response set-timeout server {limits.stream_idle_s}s
+.endif
 """
 
 

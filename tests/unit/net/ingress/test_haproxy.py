@@ -16,6 +16,7 @@ import h2.events
 import pytest
 import trio
 
+from formation.core.linux.packages import find_program
 from formation.net.ingress import balancer
 from formation.net.ingress.control import Backend
 from tests.unit.net.ingress.world import (
@@ -301,6 +302,23 @@ async def test_only_safe_requests_are_retried_after_they_were_sent(tmp_path: Pat
         await it.publish(await it.guest(die), await it.guest(page("one")))
         client = await it.connect()
         assert {status_of(await exchange(client)) for _ in range(10)} == {200}
+
+
+async def test_a_response_that_has_begun_may_stay_silent_where_haproxy_allows_it(tmp_path: Path) -> None:
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.receive_some()
+        await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst ")
+        await trio.sleep(4)
+        with contextlib.suppress(trio.BrokenResourceError):
+            await stream.send_all(b"last")
+        await stream.aclose()
+
+    is_able = await trio.run_process([find_program("haproxy"), "-cc", "version_atleast(2.9)"], check=False)
+    async with world(tmp_path, response_s=2, stall_s=2) as it:
+        await it.publish(await it.guest(serve))
+        client = await it.connect()
+        await client.send_all(GET[:-2] + b"Connection: close\r\n\r\n")
+        assert (b"last" in await read_all(client)) == (is_able.returncode == 0)
 
 
 async def test_slow_clients_and_guests_time_out(tmp_path: Path) -> None:
