@@ -1,4 +1,4 @@
-"""Rolling upgrades as docs/reference/operations.md describes them, from older versions in this repository's history.
+"""Rolling upgrades as docs/guide/upgrade.md describes them, from older versions in this repository's history.
 
 The older version runs on today's libraries. To start from another commit:
 

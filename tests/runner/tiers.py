@@ -20,6 +20,7 @@ DEEP_PARTS = (
     "guests",
     "vms",
     "clusters",
+    "releases",
     "network",
     "homes",
     "bench",
