@@ -11,7 +11,16 @@ import msgspec
 
 from formation import __version__
 from formation.client.vm_request import request_like
-from formation.core.event import EVENT_TYPES, Event, InvitationIssued, VmRedefined, VmRenamed, event_body, parse_event
+from formation.core.event import (
+    EVENT_TYPES,
+    Event,
+    InvitationIssued,
+    VmDeleted,
+    VmRedefined,
+    VmRenamed,
+    event_body,
+    parse_event,
+)
 from formation.core.event.base import release_of
 from formation.core.model.workload.guest import BoundMount, GuestOptions
 from formation.core.model.workload.sizing import Sizing
@@ -21,7 +30,7 @@ FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9
 """Digest of the events that each version introduced. Never change the entry of a released version."""
 LATER_FIELDS = (
     *("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount", "ulimits", "maintenance_generation"),
-    *("dial", "architecture", "other_images"),
+    *("dial", "architecture", "other_images", "retains_disks"),
 )
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 
@@ -68,6 +77,11 @@ def test_a_dial_address_needs_its_release() -> None:
     for dial, release in ((msgspec.UNSET, "0.2.0"), ("/ip4/192.0.2.1/tcp/4700", "0.3.0")):
         event = InvitationIssued(expires_ms=1, is_voter=False, account="", signature=b"", dial=dial)
         assert (event.needed_release, b"dial" in event_body(event)) == (release, release == "0.3.0")
+
+
+def test_only_a_deletion_that_retains_the_disks_needs_its_release() -> None:
+    assert (VmDeleted().needed_release, event_body(VmDeleted())) == ("", b"\xa0")
+    assert VmDeleted(retains_disks=True).needed_release == "0.3.0"
 
 
 def test_digest_detects_an_added_field_with_a_default() -> None:
