@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
-from formation.client.node import Client, segment
+from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups
+from formation.client.node import Client
 from formation.core.errors import UnavailableError
 from formation.core.model.copies import BackupSet, Point
 
 
 def get_set(client: Client, set_id: str) -> BackupSet:
     """Fetch a set by its id, which for a VM's set is the VM's id. Raises NotFoundError if there is none."""
-    return set_of(client.get(f"/v1/backups/{segment(set_id)}"))
+    return set_of(client.fetch(GET_BACKUPS, set_id))
 
 
 def list_sets(client: Client) -> list[BackupSet]:
     """Fetch the sets of all accounts."""
-    return [set_of(record) for record in client.rows("/v1/backups", "backups")]
+    return [set_of(record) for record in client.fetch(LIST_BACKUPS)]
 
 
-def set_of(record: Mapping[str, Any]) -> BackupSet:
+def set_of(record: ShownBackups) -> BackupSet:
     """Convert an API record, without the fields that the node adds for display."""
     try:
         points = [_only_fields(point, Point) for point in record["points"]]
@@ -33,5 +33,5 @@ def set_of(record: Mapping[str, Any]) -> BackupSet:
         ) from exc
 
 
-def _only_fields(record: Mapping[str, Any], struct: type[msgspec.Struct]) -> dict[str, Any]:
+def _only_fields(record: Mapping[str, object], struct: type[msgspec.Struct]) -> dict[str, object]:
     return {name: record[name] for name in struct.__struct_fields__ if name in record}

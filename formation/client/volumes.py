@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from formation.client.node import Client, segment
-from formation.core.errors import ConflictError, NotFoundError, QuorumError, UsageError
+from formation.api.node import LIST_NODES
+from formation.api.volumes import GET_VOLUME, LIST_VOLUMES, ShownVolume
+from formation.client.node import Client
+from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UsageError
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -41,7 +43,7 @@ class Volume:
     """The VM to which it is attached; empty: none."""
     node: str
     """The name of the node that has its data; empty: none."""
-    record: Mapping[str, Any] = field(repr=False, compare=False)
+    record: ShownVolume = field(repr=False, compare=False)
     """The full API record."""
 
     def mounted_at(self, path: str = "", *, is_read_only: bool = False) -> VolumeSpec:
@@ -64,7 +66,7 @@ class Volumes:
 
     def list(self) -> tuple[Volume, ...]:
         """List the volumes of all accounts, including those that belong to a VM."""
-        return tuple(map(_volume_of, self._api.rows("/v1/volumes", "volumes")))
+        return tuple(map(_volume_of, self._api.fetch(LIST_VOLUMES)))  # type: ignore[arg-type]
 
     def get(self, name: str) -> Volume:
         """Find one of this account's named volumes by name, or any volume by id.
@@ -80,11 +82,7 @@ class Volumes:
         if found := next((volume for volume in own if volume.is_named), None):
             return found
         if own:
-            vm = own[0].record["vm"]
-            raise NotFoundError(
-                f"volume {name} belongs to {vm}, and is not a named volume",
-                hint=f"make it one: formation volume keep {vm} {name}",
-            )
+            raise _not_named(NotFoundError, own[0])
         raise NotFoundError(f"there is no volume named {name[:64]!r}", hint=f"formation volume create {name[:64]} 10GiB")
 
     def create(self, name: str, size_gib: int | None = None) -> Volume:
@@ -184,7 +182,7 @@ class Volumes:
         architecture = row.get("architecture", AMD64.name)
         nodes = [
             node
-            for node in self._api.rows("/v1/nodes", "nodes")
+            for node in self._api.fetch(LIST_NODES)
             if node["live"]
             and node["hypervisor"]
             and node["cordon"] == "open"
@@ -198,7 +196,7 @@ class Volumes:
             )
         holders = row["copy"]["holders"] if row["copy"] else ()
         best = min(nodes, key=lambda node: (node["node_id"] == row["node_id"], node["name"] not in holders, node["name"]))
-        return str(best["node_id"])
+        return best["node_id"]
 
     def orphans(self) -> tuple[dict[str, Any], ...]:
         """List this account's retained disks whose VM or volume the cluster has forgotten, the newest first."""
@@ -266,15 +264,11 @@ class Volumes:
     def _named(self, name: str) -> Volume:
         volume = self.get(name)
         if not volume.is_named:
-            vm = volume.record["vm"]
-            raise ConflictError(
-                f"volume {volume.name} belongs to {vm}, and is not a named volume",
-                hint=f"make it one: formation volume keep {vm} {volume.name}",
-            )
+            raise _not_named(ConflictError, volume)
         return volume
 
     def _refresh(self, volume: Volume) -> Volume:
-        return _volume_of(self._api.get(f"/v1/volumes/{segment(volume.id)}"))
+        return _volume_of(self._api.fetch(GET_VOLUME, volume.id))
 
     def _change(self, volume: Volume, event: Event, object_id: str) -> Volume:
         self._submit(event, object_id)
@@ -291,6 +285,13 @@ def size_fields(size_gib: int | None, *, has_gib: int = 1) -> dict[str, Any]:
     return {"size_gib": has_gib, "is_growing": True} if size_gib is None else {"size_gib": size_gib}
 
 
-def _volume_of(record: Mapping[str, Any]) -> Volume:
-    fields = {name: record[name] for name in ("name", "owner", "is_named", "size_gib", "state", "vm_id", "node")}
-    return Volume(id=record["volume_id"], **fields, is_growing=bool(record.get("is_growing")), record=record)
+def _volume_of(record: ShownVolume) -> Volume:
+    fields: dict[str, Any] = {key: record[key] for key in ("name", "owner", "is_named", "size_gib", "state", "vm_id", "node")}
+    return Volume(id=record["volume_id"], **fields, is_growing=record.get("is_growing", False), record=record)
+
+
+def _not_named(kind: type[FormationError], volume: Volume) -> FormationError:
+    vm, name = volume.record["vm"], volume.name
+    return kind(
+        f"volume {name} belongs to {vm}, and is not a named volume", hint=f"make it one: formation volume keep {vm} {name}"
+    )

@@ -54,7 +54,7 @@ def parse_timeout_s(text: str | None) -> float | None:
     return parse_duration_s(f"{text}s" if text.isdecimal() else text, what="--timeout")
 
 
-def print_plan(cli: Cli, plan: AppPlan) -> None:
+def _print_plan(cli: Cli, plan: AppPlan) -> None:
     """Print a plan as the command's result."""
     from formation.cli.apps.plan_output import plan_lines
 
@@ -65,10 +65,17 @@ def print_plan(cli: Cli, plan: AppPlan) -> None:
         cli.out.styled_line(line)
 
 
+def preview_plan(cli: Cli, plan: AppPlan) -> int:
+    """Print a plan without applying it, and raise if it could not be applied."""
+    _print_plan(cli, plan)
+    plan.check()
+    return 0
+
+
 def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     if cli.out.is_for_people and (plan.has_changes or plan.plan.problems):
-        print_plan(cli, plan)
+        _print_plan(cli, plan)
     plan.check()
     if plan.questions and not yes:
         hint = "confirm it with --yes" + ", or name this app with -p NAME" * plan.may_be_other_project

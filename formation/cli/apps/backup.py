@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,17 +22,21 @@ from formation.client.backups.lookup import time_text
 from formation.core.errors import UsageError
 from formation.core.units import format_size
 
+if TYPE_CHECKING:
+    from formation.api.backups import SentBackup
+    from formation.client.apps.backups.choice import ListedBackup
+
 App = Annotated[str | None, typer.Argument(metavar="[APP]", help="Default: the app of this directory.")]
 
-RESULT_COLUMNS = (
-    Column("TARGET", lambda row: str(row["target"] or "the cluster")),
+RESULT_COLUMNS: tuple[Column[SentBackup], ...] = (
+    Column("TARGET", lambda row: row["target"] or "the cluster"),
     Column("TAKEN", lambda row: time_text(row["taken_ms"]), whole=True),
     Column("SENT", lambda row: format_size(row["sent_bytes"])),
 )
-BACKUP_COLUMNS = (
-    Column("AT", lambda row: str(row["at"]), whole=True),
+BACKUP_COLUMNS: tuple[Column[ListedBackup], ...] = (
+    Column("AT", lambda row: row["at"], whole=True),
     Column("AGE", lambda row: since_text(row["taken_ms"])),
-    Column("SOURCE", lambda row: str(row["source"])),
+    Column("SOURCE", lambda row: row["source"]),
 )
 
 
@@ -42,7 +46,7 @@ def back_up_app(cli: Cli, app: App = None) -> None:
 
     Returns when all your backup targets have its definition, secrets, images and volumes.
     """
-    name = find_app_name(cli, app)
+    name = find_app_name(app)
     with shown_progress(cli, f"backed up {name}") as on_progress:
         rows = apps_of(cli).backup(name, on_progress=on_progress)
     cli.out.rows(rows, RESULT_COLUMNS, name="target")
@@ -80,7 +84,7 @@ def restore_app(
 
     Brings back its definition, secrets, images and volumes, and needs no Compose file. The data that it replaces is retained.
     """
-    name, apps, timeout_s = find_app_name(cli, app), apps_of(cli), parse_timeout_s(timeout)
+    name, apps, timeout_s = find_app_name(app), apps_of(cli), parse_timeout_s(timeout)
     targets = [row["name"] for row in backups_of(cli).targets.list()]
     source = from_ if from_ is None or from_ in targets else access_of(cli, from_, credentials)
     if only_list:

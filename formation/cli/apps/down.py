@@ -9,6 +9,7 @@ import typer
 
 from formation.cli.apps.applying import Yes, live_progress, parse_timeout_s
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName
+from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import command, root
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -53,11 +54,10 @@ def remove_app(
     from formation.client.apps.session import Session
 
     timeout_s = parse_timeout_s(timeout)
-    app, directory = find_project(name, files, project_directory, env_files)
+    options = ProjectOptions(name=name, files=files, env_files=env_files, directory=project_directory)
+    app, directory = find_project(options)
     session = Session(cli.client, cli.signer, app)
-    removal = prepare_removal(
-        session, volumes=volumes, named=named_volumes(app, files, project_directory, env_files) if volumes else ()
-    )
+    removal = prepare_removal(session, volumes=volumes, named=named_volumes(app, options) if volumes else ())
     if not (yes or is_removal_confirmed(cli, removal, directory)):
         return 1
     with live_progress(cli, app) as on_progress:

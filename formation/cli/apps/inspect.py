@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
@@ -11,9 +11,24 @@ from formation.cli.actions.lookup import own_id
 from formation.cli.actions.usage_columns import USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell, size_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.group import group
+from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import PHASE_STYLES, Column, Row
+from formation.cli.framework.output import PHASE_STYLES, Column
+
+if TYPE_CHECKING:
+    from formation.api.records import CopySummaryJson
+    from formation.api.volumes import ShownVolume
+    from formation.client.apps.status import AppStatus, AppSummary, MemberStatus, ReleaseStatus
+
+    class _VmRow(MemberStatus):
+        """A service without a VM has only `service` and `state`."""
+
+        service: str
+
+    class _VolumeRow(ShownVolume):
+        copies: CopySummaryJson | None
+
 
 App = Annotated[
     str | None, typer.Argument(metavar="[APP]", help="App name. Default: the Compose project in the current directory.")
@@ -28,23 +43,15 @@ _STYLES = {
 }
 
 
-def _styled(title: str, key: str) -> Column:
-    return Column(title, lambda row: str(row.get(key, "")), style=lambda row: _STYLES.get(row.get(key, ""), ""))
-
-
-def _text(title: str, key: str, *, wide: bool = False, whole: bool = False) -> Column:
-    return Column(title, lambda row: str(row.get(key, "")), wide=wide, whole=whole)
-
-
-def _ready(app: Row) -> str:
+def _ready(app: AppSummary) -> str:
     return f"{app['ready_count']}/{len(app['services'])}"
 
 
-def _nodes(app: Row) -> str:
+def _nodes(app: AppSummary) -> str:
     return ", ".join(sorted({vm["node"] for service in app["services"] for vm in service["vms"] if vm["node"]}))
 
 
-def _release(release: Row | None) -> str:
+def _release(release: ReleaseStatus | None) -> str:
     if release is None:
         return ""
     text = f"{release['number']}, {release['outcome']}, created {since_text(release['created_ms'])} ago"
@@ -52,77 +59,78 @@ def _release(release: Row | None) -> str:
     return f"{text}: {release['reason']}" if release["reason"] else text
 
 
-def _left_over(app: Row) -> str:
-    found = app["interruption"] or {}
-    stopped = [f"{name} is stopped" for name in found.get("stopped_vms", ())]
-    return ", ".join([*stopped, *(f"the stand-in {name} remains" for name in found.get("stand_ins", ()))])
+def _left_over(app: AppSummary) -> str:
+    if not (found := app["interruption"]):
+        return ""
+    stopped = [f"{name} is stopped" for name in found["stopped_vms"]]
+    return ", ".join([*stopped, *(f"the stand-in {name} remains" for name in found["stand_ins"])])
 
 
-def _urls(app: Row) -> str:
+def _urls(app: AppStatus) -> str:
     from formation.client.apps.urls import Endpoint
 
     endpoints = (Endpoint(**each) for each in app["urls"])
     return "\n".join(f"{each.url}  {each.service}" + (f" ({each.remark})" if each.remark else "") for each in endpoints)
 
 
-def _changes(release: Row) -> str:
+def _changes(release: ReleaseStatus) -> str:
     changes = ", ".join(release["changes"])
     return f"rollback to {release['rollback_of']}{changes and ': '}{changes}" if release["rollback_of"] else changes
 
 
-_LIST_COLUMNS = (
-    _text("NAME", "name"),
-    _styled("STATE", "state"),
+_LIST_COLUMNS: tuple[Column[AppSummary], ...] = (
+    Column("NAME", lambda row: row["name"]),
+    Column("STATE", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("READY", _ready),
-    Column("RELEASE", lambda app: str((app["release"] or {}).get("number", ""))),
+    Column("RELEASE", lambda app: str(app["release"]["number"]) if app["release"] else ""),
     Column("NODES", _nodes),
-    Column("UPDATED", lambda app: since_text((app["newest_release"] or {}).get("created_ms"))),
+    Column("UPDATED", lambda app: since_text(app["newest_release"]["created_ms"] if app["newest_release"] else 0)),
 )
-_FIELDS = (
-    _text("Name", "name"),
-    _styled("State", "state"),
+_FIELDS: tuple[Column[AppStatus], ...] = (
+    Column("Name", lambda row: row["name"]),
+    Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", lambda app: _release(app["release"])),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
     Column("Left over", _left_over),
     Column("URLs", _urls),
 )
-_VM_COLUMNS = (
-    _text("SERVICE", "service"),
-    _text("VM", "name", whole=True),
-    _styled("STATE", "state"),
-    _styled("HEALTH", "health"),
-    _text("NODE", "node"),
+_VM_COLUMNS: tuple[Column[_VmRow], ...] = (
+    Column("SERVICE", lambda row: row["service"]),
+    Column("VM", lambda row: row.get("name", ""), whole=True),
+    Column("STATE", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
+    Column("HEALTH", lambda row: row.get("health", ""), style=lambda row: _STYLES.get(row.get("health", ""), "")),
+    Column("NODE", lambda row: row.get("node", "")),
     Column("CPU", cpu_cell),
     Column("MEMORY", memory_cell),
     Column("DISK", root_cell),
-    _text("IMAGE", "image_name"),
-    _text("ID", "vm_id", wide=True),
-    _text("REASON", "reason", whole=True),
+    Column("IMAGE", lambda row: row.get("image_name", "")),
+    Column("ID", lambda row: row.get("vm_id", ""), wide=True),
+    Column("REASON", lambda row: row.get("reason", ""), whole=True),
 )
-_VOLUME_COLUMNS = (
-    _text("VOLUME", "name", whole=True),
+_VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
+    Column("VOLUME", lambda row: row["name"], whole=True),
     Column("SIZE", size_cell),
     USED_COLUMN,
     Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),
     Column("COPY", lambda row: copy_cell(row) or _stored_copy(row), style=lambda row: copy_style(row) if row["copies"] else ""),
 )
-_HISTORY_COLUMNS = (
-    _text("RELEASE", "number"),
+_HISTORY_COLUMNS: tuple[Column[ReleaseStatus], ...] = (
+    Column("RELEASE", lambda row: str(row["number"])),
     Column("CURRENT", lambda release: "yes" if release["is_current"] and release["outcome"] != "removed" else ""),
-    _styled("OUTCOME", "outcome"),
+    Column("OUTCOME", lambda row: row["outcome"], style=lambda row: _STYLES.get(row["outcome"], "")),
     Column("AGE", lambda release: since_text(release["created_ms"])),
     Column("CHANGES", _changes),
-    _text("REASON", "reason", whole=True),
+    Column("REASON", lambda row: row["reason"], whole=True),
 )
 
 
-def _stored_copy(volume: Row) -> str:
+def _stored_copy(volume: ShownVolume) -> str:
     """Describe the copy of a volume that no running VM reports on."""
     copy = volume["copy"]
     holders = [holder for holder in copy["holders"] if holder != volume["node"]] if copy else []
-    return f"{since_text(copy['taken_ms'])} {', '.join(holders)}" if holders else "none"
+    return f"{since_text(copy['taken_ms'])} {', '.join(holders)}" if copy and holders else "none"
 
 
 @command(group, "list", examples=("formation app list", "formation app list -o json"), aliases=("ls",))
@@ -133,7 +141,7 @@ def list_apps(cli: Cli) -> None:
     rows = app_summaries(cli.client, own_id(cli))
     cli.out.rows(rows, _LIST_COLUMNS, name="name", empty="No apps yet. In a directory with a Compose file: formation up")
     for app in rows:
-        if app["interruption"] and cli.out.is_for_people:
+        if app["interruption"] and app["newest_release"] and cli.out.is_for_people:
             parts = (f"the release of {app['name']} was interrupted", _left_over(app), app["newest_release"]["reason"])
             cli.out.warn("; ".join(filter(None, parts)))
 
@@ -146,20 +154,25 @@ def list_apps(cli: Cli) -> None:
 )
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
-    from formation.cli.apps.project import find_app_name
     from formation.client.apps.status import app_status
 
-    status = app_status(cli.client, own_id(cli), find_app_name(cli, app))
+    status = app_status(cli.client, own_id(cli), find_app_name(app))
     cli.out.record(status, _FIELDS, name="name")
     if not cli.out.is_for_people:
         return
-    vms = [vm | {"service": each["name"]} for each in status["services"] for vm in each["vms"] or [{"state": each["state"]}]]
-    copies = {vm["vm_id"]: vm["copies"] for vm in vms if "vm_id" in vm}
-    volumes = [volume | {"copies": copies.get(volume["vm_id"])} for volume in status["volumes"]]
-    for rows, columns in ((vms, _VM_COLUMNS), (volumes, _VOLUME_COLUMNS)):
-        if rows and (columns is _VM_COLUMNS or not cli.out.has_chosen_columns):
-            cli.out.line("")
-            cli.out.rows(rows, columns, name="name")
+    vms: list[_VmRow] = [
+        {**vm, "service": each["name"]}
+        for each in status["services"]
+        for vm in each["vms"] or [cast("MemberStatus", {"state": each["state"]})]
+    ]
+    copies = {vm["vm_id"]: vm["copies"] for each in status["services"] for vm in each["vms"]}
+    volumes: list[_VolumeRow] = [{**volume, "copies": copies.get(volume["vm_id"])} for volume in status["volumes"]]
+    if vms:
+        cli.out.line("")
+        cli.out.rows(vms, _VM_COLUMNS, name="name")
+    if volumes and not cli.out.has_chosen_columns:
+        cli.out.line("")
+        cli.out.rows(volumes, _VOLUME_COLUMNS, name="name")
     print_warnings(cli.out, vms)
 
 
@@ -169,9 +182,8 @@ def show_history(cli: Cli, app: App = None) -> None:
 
     The last ten are kept. formation app rollback applies an earlier one again.
     """
-    from formation.cli.apps.project import find_app_name
     from formation.client.apps.heartbeat import resume_command
     from formation.client.apps.status import app_history, find_app
 
-    record = find_app(cli.client, own_id(cli), find_app_name(cli, app))
+    record = find_app(cli.client, own_id(cli), find_app_name(app))
     cli.out.rows(app_history(record, resume=resume_command(cli.client, record)), _HISTORY_COLUMNS, name="number")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.records import JobRunJson
+from formation.api.vms import LIST_VMS, ShownVm
 from formation.cli.actions.flags import Follow, Name, NoWait
 from formation.cli.actions.job_columns import (
     job_of,
@@ -21,42 +23,46 @@ from formation.cli.actions.lookup import find_vm, label_of
 from formation.cli.actions.tracker import short_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import EXIT_PENDING, InterruptedByUserError
 from formation.core.units import format_duration, parse_duration_s
 
 group = root_group("job")
 
 
-def _duration(run: Row) -> str:
+class _Run(JobRunJson):
+    node: str
+
+
+def _duration(run: _Run) -> str:
     return format_duration((run["ended_ms"] - run["started_ms"]) / 1000) if run.get("ended_ms") else ""
 
 
-JOB_COLUMNS = (
-    Column("NAME", lambda vm: label_of(dict(vm))),
+JOB_COLUMNS: tuple[Column[ShownVm], ...] = (
+    Column("NAME", label_of),  # type: ignore[arg-type]
     Column("SCHEDULE", schedule_text),
     Column("NEXT", next_tick_text),
-    Column("NODE", lambda vm: str(vm.get("node") or "")),
+    Column("NODE", lambda vm: vm["node"]),
     Column("LAST RESULT", last_result_text, style=lambda vm: result_style(runs_of(vm)[-1]) if runs_of(vm) else ""),
-    Column("ID", lambda vm: str(vm["vm_id"]), wide=True),
+    Column("ID", lambda vm: vm["vm_id"], wide=True),
 )
-RUN_COLUMNS = (
+RUN_COLUMNS: tuple[Column[_Run], ...] = (
     Column("RUN", lambda run: str(run["number"])),
     Column("TICK", lambda run: time_text(run["tick_ms"]) or "requested"),
     Column("STARTED", lambda run: time_text(run["started_ms"])),
     Column("DURATION", _duration),
-    Column("NODE", lambda run: str(run["node"])),
+    Column("NODE", lambda run: run["node"]),
     Column("RESULT", result_text, style=result_style),
     Column("ENDED", lambda run: time_text(run["ended_ms"]), wide=True),
 )
 
 
-def _find_job(cli: Cli, wanted: str) -> dict[str, Any]:
+def _find_job(cli: Cli, wanted: str) -> ShownVm:
     from formation.client.vms.jobs import check_is_job
 
     vm = find_vm(cli, wanted)
     check_is_job(vm)
-    return vm
+    return vm  # type: ignore[return-value]
 
 
 @command(group, "list", examples=("formation job list",), aliases=("ls",))
@@ -66,7 +72,7 @@ def list_jobs(cli: Cli) -> None:
     Create a job with `formation create --job` or `--schedule`. `formation stop` suspends a schedule, `formation start`
     resumes it, and `formation rm` deletes the job.
     """
-    jobs = sorted(filter(job_of, cli.client.rows("/v1/vms", "vms")), key=label_of)
+    jobs = sorted((vm for vm in cli.client.fetch(LIST_VMS) if job_of(vm)), key=label_of)  # type: ignore[arg-type]
     cli.out.rows(jobs, JOB_COLUMNS, name="vm_id", empty="No jobs yet. Create one: formation create IMAGE --schedule @daily")
 
 
@@ -76,8 +82,8 @@ def list_runs(cli: Cli, vm: Name) -> None:
     from formation.cli.actions.signing import node_names
 
     job, names = _find_job(cli, vm), node_names(cli)
-    rows = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]
-    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")
+    rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]  # type: ignore[typeddict-item]
+    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")  # type: ignore[arg-type]
 
 
 @command(
@@ -95,7 +101,7 @@ def show_run_log(
     """Show the output of a job's run."""
     from formation.cli.actions.job_output import print_output
 
-    print_output(cli, str(_find_job(cli, vm)["vm_id"]), run, follow=follow)
+    print_output(cli, _find_job(cli, vm)["vm_id"], run, follow=follow)
 
 
 @command(group, "run", examples=("formation job run backup", "formation job run backup --no-wait"), output=False)

@@ -9,10 +9,12 @@ import typer
 from formation.cli.actions.flags import Follow, Lines, Since
 from formation.cli.actions.lookup import own_id
 from formation.cli.apps.group import group
+from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import paint
 from formation.cli.framework.terminal_text import printable_lines, without_sequences
+from formation.client.apps import service_of
 from formation.core.errors import FormationError, UnavailableError
 
 # Red is left out, because it would look like an error.
@@ -53,9 +55,9 @@ def show_app_logs(
     from formation.client.vms.log_lines import format_time
 
     app, services = (app, names or []) if app else _split(cli, names or [])
-    vms = [vm["spec"] for vm in app_vms(cli.client, own_id(cli), app)]
-    colours = {name: index for index, name in enumerate(sorted({spec["app"]["service"] for spec in vms}))}
-    shown = (spec["name"] for spec in vms if not services or spec["app"]["service"] in services)
+    vms = app_vms(cli.client, own_id(cli), app)
+    colours = {name: index for index, name in enumerate(sorted(set(map(service_of, vms))))}
+    shown = (vm["spec"]["name"] for vm in vms if not services or service_of(vm) in services)
     width, status = max((len(name.removeprefix(f"{app}-")) for name in shown), default=0), 0
     for line in app_logs(cli.client, cli.signer(), app, services, lines=lines, since=since or "", follow=follow):
         label = line.vm.removeprefix(f"{app}-")
@@ -80,13 +82,12 @@ def print_log_text(cli: Cli, prefix: str, text: str) -> None:
 
 def _split(cli: Cli, names: list[str]) -> tuple[str, list[str]]:
     """Tell the app from its services. A service of the current directory's app takes precedence over an app of its name."""
-    from formation.cli.apps.project import find_app_name
     from formation.client.apps.records import list_apps
 
     if not names:
-        return find_app_name(cli, None), []
+        return find_app_name(None), []
     try:
-        here = find_app_name(cli, None)
+        here = find_app_name(None)
     except FormationError:
         return names[0], names[1:]
     apps = {record.name: record for record in list_apps(cli.client, own_id(cli))}

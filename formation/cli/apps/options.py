@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,6 +13,7 @@ from formation.core.errors import UsageError
 from formation.core.units import format_count
 
 if TYPE_CHECKING:
+    from formation.cli.apps.suggestions import ProjectOptions
     from formation.cli.framework.context import Cli
     from formation.compose.definition import AppDefinition, Finding
 
@@ -39,34 +39,15 @@ Strict = Annotated[bool, typer.Option("--strict", help="Treat warnings about the
 
 
 def load_definition(
-    cli: Cli,
-    *,
-    files: Sequence[Path] | None = None,
-    name: str = "",
-    profiles: Sequence[str] | None = None,
-    env_files: Sequence[Path] | None = None,
-    project_directory: Path | None = None,
-    services: Sequence[str] | None = None,
-    strict: bool = False,
+    cli: Cli, options: ProjectOptions, services: Sequence[str] | None, *, strict: bool = False
 ) -> AppDefinition:
     """Load the app and print its warnings. Raises UsageError, with every reason, if it cannot be deployed."""
-    app, errors, warnings = _load(files, name, profiles, env_files, project_directory, services)
-    return _accepted(cli, app, errors, warnings, strict=strict)
+    return _accepted(cli, *_load(options, services), strict=strict)
 
 
-def check(
-    cli: Cli,
-    *,
-    files: Sequence[Path] | None = None,
-    name: str = "",
-    profiles: Sequence[str] | None = None,
-    env_files: Sequence[Path] | None = None,
-    project_directory: Path | None = None,
-    services: Sequence[str] | None = None,
-    strict: bool = False,
-) -> int:
+def check(cli: Cli, options: ProjectOptions, services: Sequence[str] | None, *, strict: bool) -> int:
     """Report whether the app can be deployed, and return the exit status. It needs no node, key or network."""
-    app, errors, warnings = _load(files, name, profiles, env_files, project_directory, services)
+    app, errors, warnings = _load(options, services)
     errors = errors if app is None else _source_errors(app)
     if cli.format in (Format.JSON, Format.JSONL, Format.YAML):
         is_ok = not errors and not (strict and warnings)
@@ -87,28 +68,14 @@ def check(
 
 
 def _load(
-    files: Sequence[Path] | None,
-    name: str,
-    profiles: Sequence[str] | None,
-    env_files: Sequence[Path] | None,
-    project_directory: Path | None,
-    services: Sequence[str] | None,
+    options: ProjectOptions, services: Sequence[str] | None
 ) -> tuple[AppDefinition | None, Sequence[Finding], Sequence[Finding]]:
     """Return the app if there is one, the errors and the warnings."""
     from formation.compose.app import load_app
     from formation.compose.load.model import ComposeError
 
     try:
-        app = load_app(
-            files or (),
-            directory=Path.cwd(),
-            project_directory=project_directory,
-            name=name or "",
-            env_files=env_files or (),
-            profiles=profiles or (),
-            services=services or (),
-            environ=os.environ,
-        )
+        app = options.read(load_app, profiles=options.profiles or (), services=services or ())
     except ComposeError as exc:
         return None, exc.findings, exc.warnings
     return app, (), app.warnings
@@ -155,5 +122,5 @@ def _text(finding: Finding) -> str:
     return f"{shown}{f':{line}' if line else ''}: {finding.message}"
 
 
-def _record(finding: Finding) -> dict[str, Any]:
+def _record(finding: Finding) -> dict[str, str | int]:
     return {"file": str(finding.location.path), "line": finding.location.line, "message": finding.message, "hint": finding.hint}

@@ -12,18 +12,18 @@ from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import UnavailableError
 from formation.core.units import format_count
 
 _STYLES = {"current": "green", "moved": "yellow", "unknown": "red"}
 
 
-def _column(key: str) -> Column:
-    def style(row: Row) -> str:
+def _column(key: str) -> Column[dict[str, str]]:
+    def style(row: dict[str, str]) -> str:
         return _STYLES[row[key]] if key == "status" else ""
 
-    return Column(key.upper(), lambda row: str(row[key]), style=style, whole=True)
+    return Column(key.upper(), lambda row: row[key], style=style, whole=True)
 
 
 @command(
@@ -40,7 +40,7 @@ def list_outdated(
 
     Asks each registry what a tag means now, and downloads nothing. The exit status is 3 if that is unknown for a tag.
     """
-    tags = apps_of(cli).outdated(find_app_name(cli, app) if app else "")
+    tags = apps_of(cli).outdated(find_app_name(app) if app else "")
     rows = [asdict(tag) for tag in tags if all_ or tag.status != "current"]
     columns = tuple(map(_column, ("app", "service", "image", "status", "reason")))
     empty = f"No tag has moved; checked {format_count(len(tags), 'service')}." if tags else "No service runs a registry's tag."

@@ -6,8 +6,9 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, preview_plan
 from formation.cli.apps.group import group
+from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 
@@ -33,12 +34,8 @@ def roll_back_app(
 
     Needs no Compose file. Data in volumes stays as it is, and jobs that have succeeded do not run again.
     """
-    from formation.cli.apps.project import find_app_name
-
     timeout_s = parse_timeout_s(timeout)
-    plan = apps_of(cli).plan_rollback(find_app_name(cli, app), to=to)
-    if not dry_run:
-        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
-    print_plan(cli, plan)
-    plan.check()
-    return 0
+    plan = apps_of(cli).plan_rollback(find_app_name(app), to=to)
+    if dry_run:
+        return preview_plan(cli, plan)
+    return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)

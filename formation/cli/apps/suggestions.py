@@ -1,16 +1,19 @@
-"""Gives a suggested command the options that chose the project. Without them, it could act on another file or app."""
+"""The options that choose a project. A suggested command gets them too, or it could act on another file or app."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from formation.core.errors import FormationError
+
+T = TypeVar("T")
 
 _SUGGESTED = re.compile(r"\bformation (?:up\b|compose (?=[a-z]))")
 
@@ -26,6 +29,18 @@ class ProjectOptions:
     directory: Path | None = None
     is_compose: bool = False
     """The user ran `formation compose`, whose `up` differs from `formation up`."""
+
+    def read(self, load: Callable[..., T], **more: Sequence[str]) -> T:
+        """Call a function of `formation.compose` that reads the project's files."""
+        return load(
+            self.files or (),
+            directory=Path.cwd(),
+            project_directory=self.directory,
+            name=self.name,
+            env_files=self.env_files or (),
+            environ=os.environ,
+            **more,
+        )
 
     def up(self, *arguments: str) -> str:
         """Return the command that deploys the project."""

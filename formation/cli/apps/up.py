@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, print_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, preview_plan
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import command, root
@@ -67,24 +67,13 @@ def plan_app(
 
     Lists what would be pulled, built, created, changed and removed, with placement and total size. Changes nothing.
     """
-    load = check if is_check else load_definition
-    loaded = load(
-        cli,
-        files=files,
-        name=name,
-        profiles=profiles,
-        env_files=env_files,
-        project_directory=project_directory,
-        services=services,
-        strict=strict,
-    )
-    if isinstance(loaded, int):
-        return loaded
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
+    if is_check:
+        return check(cli, options, services, strict=strict)
+    app = load_definition(cli, options, services, strict=strict)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
     with options.in_hints():
-        print_plan(cli, plan := request.plan(cli, loaded))
-        plan.check()
+        preview_plan(cli, plan := request.plan(cli, app))
     cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes else "Nothing would change.")
     return 0
 
@@ -132,26 +121,15 @@ def deploy_app(
     resume after an interruption, or to repair the app.
     """
     timeout_s = parse_timeout_s(timeout)
-    app = load_definition(
-        cli,
-        files=files,
-        name=name,
-        profiles=profiles,
-        env_files=env_files,
-        project_directory=project_directory,
-        services=services,
-        strict=strict,
-    )
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
+    app = load_definition(cli, options, services, strict=strict)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
     with options.in_hints():
         plan = request.plan(cli, app)
-        if not dry_run:
-            plan = replace(plan, command=replace(options, name=app.name).up(*request.words()))
-            return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
-        print_plan(cli, plan)
-        plan.check()
-    return 0
+        if dry_run:
+            return preview_plan(cli, plan)
+        plan = replace(plan, command=replace(options, name=app.name).up(*request.words()))
+        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
 
 
 @dataclass(frozen=True, slots=True)

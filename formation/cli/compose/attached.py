@@ -6,12 +6,14 @@ import signal
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
+from formation.api.vms import ShownVm
 from formation.cli.apps.applying import live_progress
 from formation.cli.compose.logs import ROUTINE, LogPrinter
-from formation.cli.compose.project import Project, service_of
+from formation.cli.compose.project import Project
 from formation.cli.compose.states import exit_status_of, has_ended, is_file_server
+from formation.client.apps import service_of
 from formation.client.vms.log_lines import format_time
 from formation.core.errors import EXIT_INTERRUPTED, InterruptedByUserError
 
@@ -92,7 +94,7 @@ class _Watcher:
                 timeout_s = self._attachment.stop_timeout_s
                 project.apps.stop(project.name, names, stop_timeout_s=timeout_s, on_progress=on_progress)
 
-    def _is_over(self, vms: Sequence[Mapping[str, Any]]) -> bool:
+    def _is_over(self, vms: Sequence[ShownVm]) -> bool:
         if self._cause:
             return True
         own = [vm for vm in vms if not (is_file_server(vm) or vm["spec"].get("stands_in_for") or vm["phase"] == "standby")]

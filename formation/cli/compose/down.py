@@ -11,9 +11,10 @@ from formation.cli.apps.down import is_removal_confirmed, print_removal
 from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
-from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
 from formation.cli.framework.confirm import is_confirmed
+from formation.client.apps import service_of
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def take_down(
     from formation.client.apps.services.removal import narrowed, remove_images, remove_services
 
     cli, session, names = project.messages, project.session, set[str]()
-    named = named_volumes(project.name, project.files, project.directory, project.env_files) if volumes else ()
+    named = named_volumes(project.name, project.source) if volumes else ()
     removal = prepare_removal(session, volumes=volumes, named=named)
     if services:
         names = reachable(set(map(service_of, project.vms(services))), reversed_edges(dependencies_of(removal.observed)))

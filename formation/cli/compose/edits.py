@@ -66,6 +66,6 @@ def _first_plan(
         return project.apps.plan(app, files_only=list(services), stopped=list(services), prefer=prefer)
     except (UsageError, NotFoundError) as exc:
         # With -p alone, there need not be any file.
-        if project.files or not project.given_name:
+        if project.source.files or not project.source.name:
             project.cli.out.warn(f"edits of mounted files are not delivered: {exc.message.splitlines()[0]}")
         return None

@@ -70,11 +70,7 @@ def _read_options(
             color="never" if no_ansi else ansi or _variable("COMPOSE_ANSI", _Ansi),
             is_verbose=verbose,
         ),
-        files=tuple(files or ()),
-        given_name=name,
-        profiles=tuple(profiles or ()),
-        env_files=tuple(env_files or ()),
-        directory=project_directory,
+        source=replace(options, files=files, directory=project_directory),
         is_dry_run=dry_run,
         options=options,
     )

@@ -10,12 +10,15 @@ from typing import Annotated
 import typer
 
 from formation import __version__
+from formation.api.images import LIST_IMAGES
+from formation.api.vms import LIST_VMS
 from formation.cli.actions.lookup import own_id
 from formation.cli.compose.group import verb
 from formation.cli.compose.listing import Format, print_rows
-from formation.cli.compose.project import Index, Project, Service, Services, service_of
+from formation.cli.compose.project import Index, Project, Service, Services
 from formation.cli.compose.states import STATES, is_file_server, publishers_of, state_of, summary_of
 from formation.cli.framework.output import to_json_line
+from formation.client.apps import app_of, service_of
 from formation.client.vms.condition import running_digest
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import format_endpoint, format_size
@@ -87,11 +90,11 @@ def list_projects(
         raise UsageError(f"cannot filter by {filter_[:60]!r}", hint="write --filter name=TEXT")
     cli, apps = project.cli, dict[str, Counter[str]]()
     owner = own_id(cli)
-    for vm in cli.client.rows("/v1/vms", "vms"):
+    for vm in cli.client.fetch(LIST_VMS):
         spec, state = vm["spec"], state_of(vm)
-        is_member = vm["owner"] == owner and spec.get("app") and not (spec.get("stands_in_for") or is_file_server(vm))
-        if is_member and filter_.removeprefix("name=") in spec["app"]["app"] and (all_ or state not in _RESTING):
-            apps.setdefault(spec["app"]["app"], Counter())[state] += 1
+        is_member = vm["owner"] == owner and app_of(vm) and not (spec.get("stands_in_for") or is_file_server(vm))
+        if is_member and filter_.removeprefix("name=") in app_of(vm) and (all_ or state not in _RESTING):
+            apps.setdefault(app_of(vm), Counter())[state] += 1
     rows = [
         {"Name": name, "Status": ", ".join(f"{state}({count})" for state, count in sorted(counts.items()))}
         for name, counts in sorted(apps.items())
@@ -120,17 +123,17 @@ def print_port(
 @verb("images", examples=("formation compose images",), has_dry_run=True)
 def list_images(project: Project, services: Services = None, quiet: Quiet = False, format_: Format = "table") -> None:
     """List the images that the services run."""
-    sizes = {image["digest"]: image["size_bytes"] for image in project.cli.client.rows("/v1/images", "images")}
+    sizes = {image["digest"]: image["size_bytes"] for image in project.cli.client.fetch(LIST_IMAGES)}
     rows = []
     for spec in (vm["spec"] for vm in project.vms(services) if services or not is_file_server(vm)):
         path, slash, last = spec["image_name"].partition("@")[0].rpartition("/")
         name, _, tag = last.partition(":")
         size = sizes.get(digest := running_digest(spec), 0)
         row = {"ID": digest, "ContainerName": spec["name"], "Repository": path + slash + name, "Tag": tag or "latest"}
-        rows.append(row | {"Size": size, "ShortID": digest.removeprefix("sha256:")[:12], "SizeText": format_size(size)})
+        rows.append({**row, "Size": size, "ShortID": digest.removeprefix("sha256:")[:12], "SizeText": format_size(size)})
     if not quiet:
         print_rows(project.cli, rows, _IMAGE_TITLES, format_)
-    for digest in dict.fromkeys(row["ID"] for row in rows if quiet):
+    for digest in dict.fromkeys(str(row["ID"]) for row in rows if quiet):
         project.cli.out.line(digest.removeprefix("sha256:"))
 
 

@@ -11,8 +11,9 @@ from formation.cli.apps.applying import Yes, live_progress
 from formation.cli.apps.up import Prefer
 from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
-from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
+from formation.client.apps import service_of
 from formation.core.errors import FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 

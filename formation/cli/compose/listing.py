@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row, table_lines, to_json_line
+from formation.cli.framework.output import Column, table_lines, to_json_line
 from formation.core.errors import UsageError
 
 Format = Annotated[str, typer.Option("--format", metavar="FORMAT", help="table, json, or a template such as '{{.Name}}'.")]
@@ -17,7 +17,9 @@ _ACTION = re.compile(r"\{\{([^{}]*)\}\}")
 _FIELD = re.compile(r"\s*(json\s+)?\.(\w*)\s*")
 
 
-def print_rows(cli: Cli, rows: Sequence[Row], titles: Mapping[str, str], format_: str, *, is_json_array: bool = True) -> None:
+def print_rows(
+    cli: Cli, rows: Sequence[Mapping[str, object]], titles: Mapping[str, str], format_: str, *, is_json_array: bool = True
+) -> None:
     """Print rows. `titles` has the keys of the default table, each with its heading."""
     if format_ == "json":
         for value in [list(rows)] if is_json_array else rows:
@@ -37,19 +39,19 @@ def print_rows(cli: Cli, rows: Sequence[Row], titles: Mapping[str, str], format_
         cli.out.line(line)
 
 
-def _column(cell: str, titles: Mapping[str, str]) -> Column:
+def _column(cell: str, titles: Mapping[str, str]) -> Column[Mapping[str, object]]:
     title = _ACTION.sub(lambda found: titles.get(key := found[1].strip(" ."), key.upper()), cell)
     # A blank keeps an empty cell from being shown as a dash.
     return Column(title, lambda row: _expand(cell, row) or " ")
 
 
-def _expand(template: str, row: Row) -> str:
+def _expand(template: str, row: Mapping[str, object]) -> str:
     def value_of(action: re.Match[str]) -> str:
         field = _FIELD.fullmatch(action[1])
         if field is None or (field[2] and field[2] not in row):
             hint = f"use fields such as {{{{.{next(iter(row))}}}}} ({', '.join(row)}), or --format json with jq"
             raise UsageError(f"--format: {action[0][:60]} is not supported", hint=hint)
-        value: Any = row[field[2]] if field[2] else row
+        value = row[field[2]] if field[2] else row
         return value if isinstance(value, str) and not field[1] else to_json_line(value)
 
     return _ACTION.sub(value_of, template)

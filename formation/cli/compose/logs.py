@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.cli.apps.logs import COLOURS, print_log_text
 from formation.cli.compose.group import verb
-from formation.cli.compose.project import Index, Project, Services, Vm, replica_of, service_of
+from formation.cli.compose.project import Index, Project, Services, replica_of
 from formation.cli.compose.states import has_ended, is_file_server
 from formation.cli.framework.output import paint
+from formation.client.apps import service_of
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, format_time
 from formation.core.errors import UsageError
 
@@ -34,7 +36,7 @@ ROUTINE = re.compile(
 class LogPrinter:
     """Prints the lines of some VMs with Docker's prefixes, such as `web-1  | `."""
 
-    def __init__(self, project: Project, vms: Sequence[Vm], *, has_color: bool, has_prefix: bool, has_times: bool) -> None:
+    def __init__(self, project: Project, vms: Sequence[ShownVm], *, has_color: bool, has_prefix: bool, has_times: bool) -> None:
         self._cli, self._has_prefix, self._has_times = project.cli, has_prefix, has_times
         self._has_color = has_color and project.cli.out.color_out
         self._app = project.name

@@ -6,23 +6,24 @@ deployed, or none at all with `-p`, does not keep anyone from a running app.
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.lookup import own_id
 from formation.cli.apps.applying import apps_of
 from formation.cli.apps.options import load_definition
 from formation.cli.apps.project import find_project
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
+from formation.client.apps import service_of
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 Service = Annotated[str, typer.Argument(metavar="SERVICE", help="A service, by its name in the Compose file.")]
 Services = Annotated[list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Default: all services.")]
 Index = Annotated[int, typer.Option("--index", metavar="NUMBER", help="The replica, from 1, if the service has several.")]
-Vm = dict[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,18 +42,15 @@ class Project:
     """One invocation of `formation compose`, with the options before its verb."""
 
     cli: Cli
-    files: tuple[Path, ...] = ()
-    given_name: str = ""
-    profiles: tuple[str, ...] = ()
-    env_files: tuple[Path, ...] = ()
-    directory: Path | None = None
+    source: ProjectOptions
+    """What is read. A file from standard input has been saved."""
     is_dry_run: bool = False
     options: ProjectOptions
-    """The same options, for suggested commands."""
+    """The options as they were given, for suggested commands."""
 
     @cached_property
     def _found(self) -> tuple[str, Path | None]:
-        return find_project(self.given_name, self.files, self.directory, self.env_files)
+        return find_project(self.source)
 
     @property
     def name(self) -> str:
@@ -88,32 +85,15 @@ class Project:
 
     def definition(self, services: Sequence[str] | None = None) -> AppDefinition:
         """Load the app, or some services with their dependencies, and print its warnings. Raises UsageError."""
-        return load_definition(
-            self.cli,
-            files=self.files,
-            name=self.given_name,
-            profiles=self.profiles,
-            env_files=self.env_files,
-            project_directory=self.directory,
-            services=services,
-        )
+        return load_definition(self.cli, self.source, services)
 
     def model(self, services: Sequence[str] = ()) -> Model:
         """Load the merged files, whether or not they can be deployed. Raises ComposeError."""
         from formation.compose.load.project import load_project
 
-        return load_project(
-            self.files,
-            directory=Path.cwd(),
-            project_directory=self.directory,
-            name=self.given_name,
-            env_files=self.env_files,
-            profiles=self.profiles,
-            services=services,
-            environ=os.environ,
-        )
+        return self.source.read(load_project, profiles=self.source.profiles or (), services=services)
 
-    def vms(self, services: Sequence[str] | None = None) -> list[Vm]:
+    def vms(self, services: Sequence[str] | None = None) -> list[ShownVm]:
         """Return the API's records of the VMs of all or some services, by service and replica, without stand-ins.
 
         Raises:
@@ -131,7 +111,7 @@ class Project:
         chosen = (vm for vm in vms if not services or service_of(vm) in services)
         return sorted(chosen, key=lambda vm: (service_of(vm), replica_of(vm)))
 
-    def vm(self, service: str, index: int = 0) -> Vm:
+    def vm(self, service: str, index: int = 0) -> ShownVm:
         """Return the API's record of a service's VM, in any state. Without an index, a replica that runs is preferred.
 
         Raises:
@@ -153,11 +133,6 @@ class Project:
         return {*model.model.entries["services"].entries, *model.inactive_services}
 
 
-def service_of(vm: Mapping[str, Any]) -> str:
-    """Return the name that a VM's service has in the Compose file."""
-    return str(vm["spec"]["app"]["service"])
-
-
-def replica_of(vm: Vm) -> int:
+def replica_of(vm: ShownVm) -> int:
     """Return a VM's number among its service's replicas, from 1."""
-    return int(vm["spec"].get("replica") or 1)
+    return vm["spec"].get("replica") or 1

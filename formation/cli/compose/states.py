@@ -4,31 +4,40 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypedDict
 
+from formation.api.vms import ShownVm
+from formation.client.apps import app_of, health_of, service_of
 from formation.client.vms.condition import is_failing, shown_state
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.units import format_duration, format_endpoint
 
-Vm = Mapping[str, Any]
 STATES = ("created", "running", "paused", "restarting", "exited", "removing", "dead", "unknown")
 _BY_PHASE = {"stopped": "exited", "failed": "exited", "paused": "paused", "deleting": "removing", "unknown": "unknown"}
 _ENDED_WITH = re.compile(r"the service (?:ended with status ([0-9]{1,3})|ran out of memory)")
 _KILLED_STATUS = 137
 
 
-def is_file_server(vm: Vm) -> bool:
+class Publisher(TypedDict):
+    """A published port."""
+
+    URL: str
+    TargetPort: int
+    PublishedPort: int
+    Protocol: str
+
+
+def is_file_server(vm: ShownVm) -> bool:
     """Whether a VM serves the app's shared volumes. The verbs show it only if it is named, or has a problem."""
     return any(volume["path"].startswith(f"{EXPORTS_DIRECTORY}/") for volume in vm["spec"].get("volumes") or ())
 
 
-def state_of(vm: Vm) -> str:
+def state_of(vm: ShownVm) -> str:
     """Return one of `STATES`."""
     phase, kind = vm["phase"], parse_reason(vm["reason"])
-    if not vm.get("placement") or kind is Reason.WAITING or (phase == "stopped" and not _has_run(vm)):
+    if not vm["placement"] or kind is Reason.WAITING or (phase == "stopped" and not _has_run(vm)):
         return "created"
     if phase in _BY_PHASE or kind is Reason.MAINTENANCE:
         return _BY_PHASE.get(phase, "exited")
@@ -36,25 +45,25 @@ def state_of(vm: Vm) -> str:
     return "restarting" if is_restarting else "running" if phase in ("booting", "running", "stopping") else "created"
 
 
-def has_ended(vm: Vm) -> bool:
+def has_ended(vm: ShownVm) -> bool:
     """Whether a VM is off, and neither a start nor a schedule is pending."""
     spec = vm["spec"]
     if spec.get("desired") == "running" and (spec.get("job") or {}).get("schedule"):
         return False
     is_off = vm["phase"] in ("stopped", "failed") and vm["status"].get("generation", 0) >= spec.get("generation", 0)
-    return is_off or (not vm.get("placement") and spec.get("desired") == "stopped")
+    return is_off or (not vm["placement"] and spec.get("desired") == "stopped")
 
 
-def exit_status_of(vm: Vm) -> int | None:
+def exit_status_of(vm: ShownVm) -> int | None:
     """Return the status with which the service last ended by itself, also if its guest restarts it; None if it has not."""
     if has_ended(vm):
-        status: int | None = vm["status"].get("exit_status")
+        status = vm["status"].get("exit_status")
         return 1 if status is None and vm["phase"] == "failed" else status
     found = _ENDED_WITH.search(vm["reason"]) if vm["status"].get("generation") == vm["spec"].get("generation") else None
     return int(found[1] or _KILLED_STATUS) if found else None
 
 
-def publishers_of(vm: Vm) -> list[dict[str, Any]]:
+def publishers_of(vm: ShownVm) -> list[Publisher]:
     """Return the ports that a VM's node has opened for it."""
     spec, status = vm["spec"], vm["status"]
     if state_of(vm) not in ("running", "paused", "restarting"):
@@ -63,14 +72,15 @@ def publishers_of(vm: Vm) -> list[dict[str, Any]]:
     ports = [(status["address"], *port) for port in status["ports"] if tuple(port[:2]) in public]
     assigned = {(guest, transport): host for guest, transport, host in status.get("local_ports") or ()}
     ports += [
-        ("127.0.0.1", guest, kind, host or assigned.get((guest, kind))) for guest, kind, host in spec.get("local_ports") or ()
+        ("127.0.0.1", guest, kind, host or assigned.get((guest, kind), 0))
+        for guest, kind, host in spec.get("local_ports") or ()
     ]
     return [
         {"URL": url, "TargetPort": guest, "PublishedPort": host, "Protocol": kind} for url, guest, kind, host in ports if host
     ]
 
 
-def summary_of(vm: Vm, *, now_ms: int) -> dict[str, Any]:
+def summary_of(vm: ShownVm, *, now_ms: int) -> dict[str, Any]:
     """Return a row of `ps`."""
     spec, state, publishers = vm["spec"], state_of(vm), publishers_of(vm)
     process = spec.get("process") or {}
@@ -81,8 +91,8 @@ def summary_of(vm: Vm, *, now_ms: int) -> dict[str, Any]:
         "Names": spec["name"],
         "Image": spec["image_name"],
         "Command": f'"{command}"' if command else "",
-        "Project": spec["app"]["app"],
-        "Service": spec["app"]["service"],
+        "Project": app_of(vm),
+        "Service": service_of(vm),
         "CreatedAt": datetime.fromtimestamp(vm["created_ms"] // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC"),
         "RunningFor": f"{_age(vm['created_ms'], now_ms)} ago",
         "State": state,
@@ -101,7 +111,7 @@ def summary_of(vm: Vm, *, now_ms: int) -> dict[str, Any]:
     }
 
 
-def _has_run(vm: Vm) -> bool:
+def _has_run(vm: ShownVm) -> bool:
     status = vm["status"]
     return bool(status.get("boot_ms") or status.get("exit_status") is not None or vm["spec"].get("generation"))
 
@@ -110,14 +120,11 @@ def _age(since_ms: int, now_ms: int) -> str:
     return format_duration(max(1, (now_ms - since_ms) // 1000))
 
 
-def _health_of(vm: Vm, state: str) -> str:
-    if not vm["spec"].get("health") or state != "running":
-        return ""
-    is_unhealthy = shown_state(vm) == "unhealthy" or (vm["phase"] == "running" and vm["reason"] and not vm.get("serving"))
-    return "unhealthy" if is_unhealthy else "healthy" if vm["phase"] == "running" else "starting"
+def _health_of(vm: ShownVm, state: str) -> str:
+    return health_of(vm) if vm["spec"].get("health") and state == "running" else ""
 
 
-def _status_text(vm: Vm, state: str, age: str) -> str:
+def _status_text(vm: ShownVm, state: str, age: str) -> str:
     if state in ("exited", "restarting"):
         status = exit_status_of(vm)
         return f"{state.title()}{'' if status is None else f' ({status})'} {age} ago"

@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Yes, apply_plan, live_progress, print_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Yes, apply_plan, live_progress, preview_plan
 from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate
 from formation.cli.compose.attached import Attachment, run_attached
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeout_of
 from formation.cli.compose.logs import NoColor, NoPrefix
-from formation.cli.compose.project import Project, Services, service_of
+from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
+from formation.client.apps import service_of
 from formation.core.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -149,7 +150,7 @@ def bring_up(
         return status
 
     if project.is_dry_run:
-        return _preview(project, plan)
+        return preview_plan(replace(project.cli, quiet=False), plan)
     if is_detached or no_start:
         return deploy()
     named = own if attach_dependencies else services or own
@@ -200,12 +201,6 @@ def create_services(
 def _refuse_both(is_both: object, one: str, other: str) -> None:
     if is_both:
         raise UsageError(f"{one} cannot be combined with {other}", hint="omit one of them")
-
-
-def _preview(project: Project, plan: AppPlan) -> int:
-    print_plan(replace(project.cli, quiet=False), plan)
-    plan.check()
-    return 0
 
 
 def _plan(project: Project, model: Model, request: _Request, *, is_attached: bool) -> tuple[AppPlan, list[str]]:
@@ -269,7 +264,7 @@ def _definition(project: Project, model: Model, request: _Request) -> AppDefinit
     else:
         with tempfile.TemporaryDirectory() as directory:
             (path := Path(directory, "flags.yaml")).write_text(json.dumps({"services": overrides}))
-            with_flags = replace(project, files=(*model.files, path), directory=model.directory)
+            with_flags = replace(project, source=replace(project.source, files=(*model.files, path), directory=model.directory))
             app = with_flags.definition(request.services)
     if request.no_build:
         app = replace(app, services=tuple(replace(each, build=None) if each.image else each for each in app.services))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.vms import LIST_VMS
 from formation.cli.actions.flags import Name
 from formation.cli.actions.lookup import find_vm, label_of, own_account
 from formation.cli.framework.command import command, root_group
@@ -20,8 +21,12 @@ from formation.core.errors import UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
-    from formation.client.backups.api import Backups
+    from formation.client.backups.api import Backups, PointOfSet
     from formation.core.crypto.keys import KeyPair
+
+    class _Removed(PointOfSet):
+        is_removed: bool
+
 
 group = root_group("backup")
 
@@ -66,8 +71,8 @@ def list_backups(
     if vm is None:
         cli.out.rows(sets, SET_COLUMNS, name="set_id", empty="No backups. Take one: formation backup create VM")
         return
-    found = pick_set(vm, sets=sets, vms=cli.client.rows("/v1/vms", "vms"), account=own_account(cli).get("account", ""))
-    points = [{"set_id": found["set_id"], **point} for point in found["points"]]
+    found = pick_set(vm, sets=sets, vms=cli.client.fetch(LIST_VMS), account=own_account(cli).get("account", ""))  # type: ignore[arg-type]
+    points: list[PointOfSet] = [{"set_id": found["set_id"], **point} for point in found["points"]]
     cli.out.rows(points, POINT_COLUMNS, name="number", empty=f"{found['name']} has no points.")
     if found["state"] != "active":
         cli.out.hint(f"These are the points of {set_text(found)}. Restore it: formation backup restore {found['set_id']}")
@@ -95,7 +100,7 @@ def create_backup(
     found = find_vm(cli, vm)
     label = label_of(found)
     with shown_progress(cli, f"backed up {label}") as on_progress:
-        point = backups_of(cli).create(str(found["vm_id"]), name=name, on_progress=on_progress)
+        point = backups_of(cli).create(found["vm_id"], name=name, on_progress=on_progress)
     if cli.out.is_for_people:
         size = format_size(point["size_bytes"])
         cli.out.line(f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}")
@@ -139,9 +144,8 @@ def remove_backup(
         return 1
     is_removed = client.remove(backups["set_id"], None if point is None else points[0]["number"])
     if not cli.out.is_for_people:
-        cli.out.rows(
-            [{"set_id": backups["set_id"], **each, "is_removed": is_removed} for each in points], POINT_COLUMNS, name="number"
-        )
+        rows: list[_Removed] = [{"set_id": backups["set_id"], **each, "is_removed": is_removed} for each in points]
+        cli.out.rows(rows, POINT_COLUMNS, name="number")
         return 0
     if not is_removed:
         cli.out.line(f"Point {points[0]['number']} has lost its name. It stays until newer points replace it.")

@@ -8,10 +8,11 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import typer
 
+from formation.api.backups import ShownBackups, ShownPoint
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_backups
 from formation.cli.framework.context import Cli
@@ -30,7 +31,21 @@ At = Annotated[
     typer.Option("--at", "--point", metavar="POINT", help="Number, name, or a time such as 2h. Default: the newest point."),
 ]
 IsVolume = Annotated[bool, typer.Option("--volume", help="SOURCE is a named volume, even if a VM has that name.")]
-_COLUMNS = (
+
+
+class _FileRow(TypedDict):
+    name: str
+    path: str
+    disk: str
+    mode: str
+    uid: int
+    gid: int
+    size_bytes: int
+    modified_ms: int
+    target: str
+
+
+_COLUMNS: tuple[Column[_FileRow], ...] = (
     Column("MODE", lambda row: row["mode"]),
     Column("OWNER", lambda row: f"{row['uid']}:{row['gid']}"),
     Column("SIZE", lambda row: format_size(row["size_bytes"]) if row["mode"][0] == "-" else ""),
@@ -170,7 +185,7 @@ def _open(cli: Cli, source: str, *, at: str | None, is_volume: bool, key: Path |
         yield files
 
 
-def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[dict[str, Any], dict[str, Any], str]:
+def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[ShownBackups, ShownPoint, str]:
     """Return a set and its point, and the volume's name if `name` is that of a named volume and not of a VM with backups."""
     from formation.cli.actions.named_volumes import volumes_of
 
@@ -190,7 +205,7 @@ def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tupl
     return *client.point(newest["set_id"], at or newest["number"]), volume.name
 
 
-def _row(file: GuestFile) -> dict[str, Any]:
+def _row(file: GuestFile) -> _FileRow:
     entry = file.entry
     return {
         "name": _text(entry.name),

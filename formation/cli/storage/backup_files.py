@@ -4,21 +4,34 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 import typer
 
+from formation.api.node import LIST_NODES
+from formation.api.vms import LIST_VMS
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_points
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import SET_COLUMNS, holders_text, point_text, shown_progress
-from formation.core.errors import ConflictError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.units import format_size
 
 Source = Annotated[Path, typer.Argument(metavar="FILE", help="An exported file, or - for standard input.")]
 _SOURCE_HINT = "give a file that formation backup export wrote"
+
+
+class _Disk(TypedDict):
+    path: str
+    size_bytes: int
+
+
+_DISK_COLUMNS: tuple[Column[_Disk], ...] = (
+    Column("FILE", lambda row: row["path"], whole=True),
+    Column("SIZE", lambda row: format_size(row["size_bytes"])),
+)
 
 
 @command(
@@ -72,8 +85,8 @@ def export_backup(
             on_progress=on_progress,
         )
     if pipe is None:
-        wrote = Column("Wrote", lambda row: f"{row['path']}, {format_size(row['size_bytes'])}")
-        cli.out.record({"path": str(path), **exported}, (wrote,), name="path")
+        summary = f"{path}, {format_size(exported['size_bytes'])}"
+        cli.out.record({"path": str(path), **exported}, (Column("Wrote", lambda _: summary),), name="path")
         cli.out.hint("Only your key opens it, so keep that safe too: formation key backup FILE")
 
 
@@ -96,7 +109,6 @@ def import_backup(
     The connected node stores the point and its image for your account. It is kept until you remove it.
     """
     from formation.client.images.platforms import Needs, architecture_in, choose, node_hint, nodes_text
-    from formation.core.errors import NotFoundError
     from formation.core.files.user_file import open_user_file
 
     secret, path = decryption_key(cli, key), _source_path(file)
@@ -111,12 +123,12 @@ def import_backup(
         cli.out.record(backups, SET_COLUMNS, name="set_id")
     try:
         image = cli.client.get(f"/v1/images/{point['image']}")
-        architecture, offered = architecture_in(image), choose(cli.client.rows("/v1/nodes", "nodes"), "", Needs()).nodes
+        architecture, offered = architecture_in(image), choose(cli.client.fetch(LIST_NODES), "", Needs()).nodes  # type: ignore[arg-type]
         if offered and architecture not in offered:
             cli.out.warn(f"it ran on linux/{architecture}, but {nodes_text(offered)}; to restore it, {node_hint(architecture)}")
     except NotFoundError:
         cli.out.warn(f"the file has no image; before you restore it, import or build {point['image']}")
-    is_taken = any(vm["spec"]["name"] == backups["name"] for vm in cli.client.rows("/v1/vms", "vms"))
+    is_taken = any(vm["spec"]["name"] == backups["name"] for vm in cli.client.fetch(LIST_VMS))
     cli.out.hint(f"Restore it: formation backup restore {backups['set_id']}{' --as NAME' * is_taken}")
 
 
@@ -140,8 +152,7 @@ def extract_backup(
     what = str(path or "standard input")
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"decrypted {what}") as on_progress:
         paths = extract_disks(VerifiedFile(read_chunks(source, what), secret, what=what), directory, on_progress)
-    columns = (Column("FILE", lambda row: row["path"], whole=True), Column("SIZE", lambda row: format_size(row["size_bytes"])))
-    cli.out.rows([{"path": str(each), "size_bytes": each.stat().st_size} for each in paths], columns, name="path")
+    cli.out.rows([_Disk(path=str(each), size_bytes=each.stat().st_size) for each in paths], _DISK_COLUMNS, name="path")
 
 
 def _source_path(file: Path) -> Path | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -23,6 +23,7 @@ from formation.core.units import MIB, format_size, parse_duration_s
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from formation.api.backups import ShownBackups, ShownPoint
     from formation.client.backups.new_vm import NewVm
     from formation.core.crypto.keys import KeyPair
 
@@ -91,8 +92,8 @@ def restore_backup(
 
 def _restore_in_place(
     cli: Cli,
-    backups: dict[str, Any],
-    point: dict[str, Any],
+    backups: ShownBackups,
+    point: ShownPoint,
     key: KeyPair,
     *,
     to: str,
@@ -129,10 +130,9 @@ def _describe(plan: NewVm, node_names: Mapping[str, str]) -> str:
     """List what the VM gets, and everything that gives it access or exposes it."""
     import shlex
 
-    spec = plan.request.spec
-    process = spec.process
     from formation.core.model.secret import PRIVATE_NAME
 
+    spec, process = plan.request.spec, plan.request.spec.process
     fields = {
         "Name": [spec.name],
         "Image": [f"{spec.image_name} {spec.image[:19]}"],

@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.backups import CheckedBackups, ShownTarget
+from formation.api.vms import LIST_VMS
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup import group as backup_group
 from formation.cli.storage.backup_output import shown_progress
+from formation.client.apps import app_of
 from formation.client.backups.lookup import time_text
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.units import format_count, format_duration, format_size, parse_duration_s
@@ -32,7 +35,7 @@ Credentials = Annotated[
 ]
 
 
-def _state_text(row: Row) -> str:
+def _state_text(row: ShownTarget) -> str:
     if not row["location"]:
         return "listed on its node" if row["is_node_up"] else "its node is unreachable"
     errors = (f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"])
@@ -40,22 +43,22 @@ def _state_text(row: Row) -> str:
     return next(errors, "") or row["activity"] or ("no apps" if not row["apps"] else "ok" if is_done else "waiting")
 
 
-def _last_text(row: Row) -> str:
+def _last_text(row: ShownTarget) -> str:
     ages = ((app, f"{since_text(each['done_ms'])} ago" if each["done_ms"] else "never") for app, each in row["apps"].items())
     return ", ".join(map(" ".join, ages))
 
 
-TARGET_COLUMNS = (
-    Column("NAME", lambda row: str(row["name"]), whole=True),
-    Column("NODE", lambda row: str(row["node"])),
-    Column("LOCATION", lambda row: str(row["location"])),
+TARGET_COLUMNS: tuple[Column[ShownTarget], ...] = (
+    Column("NAME", lambda row: row["name"], whole=True),
+    Column("NODE", lambda row: row["node"]),
+    Column("LOCATION", lambda row: row["location"]),
     Column("EVERY", lambda row: format_duration(row["schedule"]["every_s"]) if row["schedule"] else ""),
     Column("LAST BACKUP", _last_text),
     Column("STATE", _state_text),
 )
-CHECK_COLUMNS = (
-    Column("TARGET", lambda row: str(row["target"])),
-    Column("APP", lambda row: str(row["app"])),
+CHECK_COLUMNS: tuple[Column[CheckedBackups], ...] = (
+    Column("TARGET", lambda row: row["target"]),
+    Column("APP", lambda row: row["app"]),
     Column("WHOLE", lambda row: str(row["whole_count"] or 0)),
     Column("SIZE", lambda row: format_size(row["size_bytes"])),
     Column("DAMAGED", lambda row: ", ".join(map(time_text, row["damaged_ms"])) or "none"),
@@ -74,9 +77,10 @@ def access_of(cli: Cli, location: str, credentials: Path | None) -> Access:
 
 def warn_of_omissions(cli: Cli, app: str = "") -> None:
     """Name the data of one app, or of the account, that targets do not get."""
-    for spec in (vm["spec"] for vm in cli.client.rows("/v1/vms", "vms") if vm["owner"] == cli.signer().account_id):
-        if app and (spec.get("app") or {}).get("app") != app:
+    for vm in cli.client.fetch(LIST_VMS):
+        if vm["owner"] != cli.signer().account_id or app not in ("", app_of(vm)):
             continue
+        spec = vm["spec"]
         included = spec["named_volumes"] if spec.get("app") else ()
         omitted = [f"volume {each['name']}" for each in spec["volumes"] if each["name"] not in included]
         if omitted := [*omitted, *(f"share {each['name']}" for each in spec["shares"] if not each["is_read_only"])]:
@@ -118,7 +122,7 @@ def add_target(
         cli.out.line("Keep your key (formation key backup FILE), any credentials and this command away from this machine:")
         cli.out.line(f"  formation app restore APP --from {shlex.quote(added['location'])}")
     else:
-        cli.out.record(added, TARGET_COLUMNS[:1], name="name")
+        cli.out.record(added, (Column("NAME", lambda _: name, whole=True),), name="name")
     if added["is_on_data_disk"]:
         cli.out.warn(f"{added['location']} is on the same file system as the node's data, and would be lost with it")
     warn_of_omissions(cli)
@@ -151,7 +155,7 @@ def check_targets(
 
     The next backup replaces damaged data that the cluster still has.
     """
-    targets, rows, status = backups_of(cli).targets, list[Row](), 0
+    targets, rows, status = backups_of(cli).targets, list[CheckedBackups](), 0
     if not (names := [row["name"] for row in targets.list() if row["location"]] if name is None else [name]):
         raise NotFoundError("this node has no backup targets", hint=ADD_HINT)
     for each in names:

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, WITHDRAW_FOLDER, ShownFolder
 from formation.cli.actions.lookup import find_account, own_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
@@ -17,18 +18,15 @@ from formation.core.errors import UsageError
 
 group = root_group("folder")
 
-# The node waits for a slow disk, and then for a quorum.
-_TIMEOUT_S = 60.0
-
 Directory = Annotated[Path, typer.Argument(metavar="PATH", help="A directory on the node's machine.")]
 
-COLUMNS = (
-    Column("PATH", lambda row: str(row["path"]), whole=True),
+COLUMNS: tuple[Column[ShownFolder], ...] = (
+    Column("PATH", lambda row: row["path"], whole=True),
     Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "writable"),
-    Column("ACCOUNT", lambda row: str(row["account"])),
+    Column("ACCOUNT", lambda row: row["account"]),
     Column("UID", lambda row: str(row["user"])),
     Column("USED BY", lambda row: ", ".join(row["vms"])),
-    Column("STATE", lambda row: str(row["missing"] or "present")),
+    Column("STATE", lambda row: row["missing"] or "present"),
 )
 
 
@@ -55,9 +53,9 @@ def offer_folder(
     if not real.isprintable():
         raise UsageError(f"cannot offer {real!r}: its name is not printable text", hint="rename the directory")
     body = {"path": real, "account": account, "is_read_only": not write}
-    result = cli.client.post_json("/v1/folders", body, timeout_s=_TIMEOUT_S)
+    result = cli.client.post(OFFER_FOLDER, body=body)
     if not cli.out.is_for_people:
-        cli.out.record(body | result, (), name="share")
+        cli.out.record({**body, **result}, (), name="share")
         return
     cli.out.line(f"{real} is offered {'for writing' if write else 'read-only'} to {account}")
     if result["owners"]:
@@ -67,7 +65,7 @@ def offer_folder(
 @command(group, "list", examples=("formation folder list",))
 def list_folders(cli: Cli) -> None:
     """List the directories that this node offers."""
-    cli.out.rows(cli.client.get("/v1/folders")["folders"], COLUMNS, name="path")
+    cli.out.rows(cli.client.fetch(LIST_FOLDERS)["folders"], COLUMNS, name="path")
 
 
 @command(group, "withdraw", examples=("formation folder withdraw /mnt/photos",))
@@ -81,14 +79,14 @@ def withdraw_folder(
 
     The services that use it shut down, and wait until it is offered again. No file is deleted.
     """
-    rows, account = cli.client.get("/v1/folders")["folders"], account and find_account(cli, account)
+    rows, account = cli.client.fetch(LIST_FOLDERS)["folders"], account and find_account(cli, account)
     # The offered path may have become a link since.
     offered = os.path.abspath(path) if any(row["path"] == os.path.abspath(path) for row in rows) else _node_path(cli, path)
     users = [name for row in rows if row["path"] == offered and account in ("", row["account"]) for name in row["vms"]]
     refusal = UsageError(f"this would shut down {', '.join(users)}", hint="confirm it with --yes")
     if users and not yes and not is_confirmed(cli, f"Shut down {', '.join(users)}?", refusal=refusal):
         return
-    gone = cli.client.post_json("/v1/folders/withdrawals", {"path": offered, "account": account}, timeout_s=_TIMEOUT_S)
+    gone = cli.client.post(WITHDRAW_FOLDER, body={"path": offered, "account": account})
     if cli.out.is_for_people:
         cli.out.line(f"{offered} is no longer offered")
     else:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.volumes import ShownVolume
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, own_account
 from formation.cli.actions.named_volumes import volumes_of
@@ -14,7 +15,7 @@ from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.vm.resize import (
     MountPath,
     ReadOnly,
@@ -47,18 +48,18 @@ _STATE_TEXTS = {
 }
 
 
-def _node(row: Row) -> str:
-    return f"{row['node']} (unreachable)" if row["node"] and not row["is_node_up"] else str(row["node"])
+def _node(row: ShownVolume) -> str:
+    return f"{row['node']} (unreachable)" if row["node"] and not row["is_node_up"] else row["node"]
 
 
-def _copy_age(row: Row) -> str:
+def _copy_age(row: ShownVolume) -> str:
     copy = row["copy"]
     if copy is None or not set(copy["holders"]) - {row["node"] if row["state"] != "recovered" else ""}:
         return "-" if row["state"] == "new" else "none"
     return "current" if copy["is_current"] else f"{since_text(copy['taken_ms'])} old"
 
 
-def _copy(row: Row) -> str:
+def _copy(row: ShownVolume) -> str:
     copy = row["copy"]
     if copy is None:
         return "" if row["state"] == "new" else "none"
@@ -71,36 +72,34 @@ def _copy(row: Row) -> str:
     return f"none on another node ({text})" if _copy_age(row) == "none" else text
 
 
-def _mount(row: Row) -> str:
+def _mount(row: ShownVolume) -> str:
     return f"{row['vm']} at {row['path']}{', read-only' if row['is_read_only'] else ''}" if row["vm"] else ""
 
 
-VOLUME_COLUMNS = (
-    Column("NAME", lambda row: str(row["name"])),
+VOLUME_COLUMNS: tuple[Column[ShownVolume], ...] = (
+    Column("NAME", lambda row: row["name"]),
     Column("SIZE", size_cell),
-    Column("STATE", lambda row: str(row["state"]) if row["is_named"] else "part of VM"),
-    Column("VM", lambda row: str(row["vm"] or "-")),
+    Column("STATE", lambda row: row["state"] if row["is_named"] else "part of VM"),
+    Column("VM", lambda row: row["vm"] or "-"),
     Column("NODE", lambda row: _node(row) or "-"),
     Column("COPY", _copy_age),
     USED_COLUMN,
-    Column("PATH", lambda row: str(row["path"]), wide=True),
-    Column("ID", lambda row: str(row["volume_id"]), wide=True),
-    Column("OWNER", lambda row: str(row["owner"]), wide=True),
+    Column("PATH", lambda row: row["path"], wide=True),
+    Column("ID", lambda row: row["volume_id"], wide=True),
+    Column("OWNER", lambda row: row["owner"], wide=True),
 )
-VOLUME_FIELDS = (
-    Column("Name", lambda row: str(row["name"])),
-    Column("Id", lambda row: str(row["volume_id"])),
+VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
+    Column("Name", lambda row: row["name"]),
+    Column("Id", lambda row: row["volume_id"]),
     Column("Size", size_cell),
     Column("Used", volume_use_cell),
-    Column(
-        "State", lambda row: _STATE_TEXTS.get(row["state"], str(row["state"])) if row["is_named"] else "deleted with its VM"
-    ),
+    Column("State", lambda row: _STATE_TEXTS.get(row["state"], row["state"]) if row["is_named"] else "deleted with its VM"),
     Column("VM", _mount),
     Column("Node", _node),
     Column("Copy", _copy),
-    Column("Disk", lambda row: str(row["disk_id"])),
+    Column("Disk", lambda row: row["disk_id"]),
     Column("Only on", lambda row: "\n".join(row["only_on"])),
-    Column("Owner", lambda row: str(row["owner"])),
+    Column("Owner", lambda row: row["owner"]),
 )
 
 
@@ -174,7 +173,7 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
         return EXIT_PENDING if volume.state == "releasing" else 0
     if before.vm_id and volume.state == "releasing":
         vm, label = await_change(cli, before.vm_id, timeout_s=timeout_s), before.record["vm"]
-        rest = str(vm["status"].get("rest") or "")
+        rest = vm["status"].get("rest", "")
         if vm["phase"] in ("paused", "unknown") or (rest and not _is_released_soon(cli, volume)):
             raise ConflictError(
                 f"{label} has not released volume {volume.name}: {rest or 'the VM is ' + vm['phase']}",
@@ -222,7 +221,7 @@ def keep_volume(cli: Cli, vm: Name, name: VolumeName) -> None:
 
     It stays attached, and now outlives the VM.
     """
-    volume = volumes_of(cli).keep(str(find_vm(cli, vm)["vm_id"]), name)
+    volume = volumes_of(cli).keep(find_vm(cli, vm)["vm_id"], name)
     _report(cli, volume, f"volume {volume.name} now outlives {volume.record['vm']}")
 
 
@@ -283,8 +282,7 @@ def _target(cli: Cli, volume: Volume, wanted: str) -> str:
 
     if wanted:
         return resolve_only_on(cli.client, (wanted,))[0]
-    vm = find_vm(cli, volume.vm_id) if volume.vm_id else {}
-    if vm.get("placement") and vm["phase"] != "unknown":
+    if volume.vm_id and (vm := find_vm(cli, volume.vm_id))["placement"] and vm["phase"] != "unknown":
         return str(vm["placement"]["node_id"])
     return volumes_of(cli).recovery_node(volume)
 

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from formation.core.errors import NotFoundError, UsageError, error_from_code
 
 if TYPE_CHECKING:
-    from formation.client.apps.backups.choice import Source
+    from formation.api.backups import SentBackup
+    from formation.client.apps.backups.choice import ListedBackup, Source
     from formation.client.apps.backups.plan import RestorePlan
     from formation.client.apps.logs import LogLine
     from formation.client.apps.progress import OnProgress
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from formation.client.apps.removal import Removal
     from formation.client.apps.services.outdated import TagStatus
     from formation.client.apps.session import Session
+    from formation.client.apps.status import AppStatus
     from formation.client.apps.urls import Endpoint
     from formation.client.backups import files
     from formation.client.images.session import ImageSession
@@ -338,7 +340,7 @@ class Apps:
 
         return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
 
-    def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[dict[str, Any], ...]:
+    def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. Without a target, the backup stays in the cluster.
 
         Raises:
@@ -353,12 +355,12 @@ class Apps:
         if failed := [row for row in rows if "failure" in row]:
             lines = [f"the backup of {name} to {row['target']} failed: {row['failure']['message']}" for row in failed]
             lines += [f"{row['target']} has the backup" for row in rows if row not in failed]
-            raise error_from_code(failed[0]["failure"]["code"], "\n".join(lines), failed[0]["failure"].get("hint", ""))
+            raise error_from_code(failed[0]["failure"]["code"], "\n".join(lines), failed[0]["failure"]["hint"])
         return rows
 
     def list_backups(
         self, name: str, *, source: Source | None = None, warn: Callable[[str], None] = lambda _: None
-    ) -> tuple[dict[str, Any], ...]:
+    ) -> tuple[ListedBackup, ...]:
         """List the times to which an app can be restored. `warn` receives why a target was left out."""
         from formation.client.apps.backups.choice import Finder
 
@@ -420,7 +422,7 @@ class Apps:
         """Return an app's kept releases, the newest last. `status` says whether one that is `applying` was interrupted."""
         return self.get(name).releases
 
-    def status(self, name: str) -> dict[str, Any]:
+    def status(self, name: str) -> AppStatus:
         """Return an app's services, VMs, volumes and URLs, as `formation app show -o json` prints them."""
         from formation.client.apps.status import app_status
 

@@ -15,6 +15,7 @@ from contextlib import nullcontext, suppress
 import msgspec
 from msgspec import UNSET
 
+from formation.api.backups import GET_BACKUPS
 from formation.client.apps.data.guest_trees import DataSteps
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.observed import ObservedVm, service_of
@@ -349,7 +350,7 @@ class Deployer:
     def _named_points(self, vm_id: str) -> dict[int, int]:
         """Return the numbers of the points that releases have taken, by release."""
         try:
-            points = self._session.api.get(f"/v1/backups/{vm_id}")["points"]
+            points = self._session.api.fetch(GET_BACKUPS, vm_id)["points"]
         except NotFoundError:
             return {}
         return {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}

@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.vms import ShownVm
+from formation.client.apps import service_of
 from formation.client.apps.status import app_vms, find_app
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.intents import network_id_of, sign_permit
@@ -43,8 +45,6 @@ _QUEUED_COUNT_MAX = 10_000
 _EARLIER_COUNT = 1000
 _ENDED = ("stopped", "failed")
 
-Vm = Mapping[str, Any]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogLine:
@@ -69,7 +69,7 @@ def app_logs(
     lines: int | None = None,
     since: str = "",
     follow: bool = False,
-    is_over: Callable[[Sequence[Vm]], bool] = lambda _: False,
+    is_over: Callable[[Sequence[ShownVm]], bool] = lambda _: False,
     omitted: re.Pattern[str] | None = None,
 ) -> Iterator[LogLine]:
     """Return the log lines of an app, or of some of its services, oldest first. Closing the iterator ends its connections.
@@ -89,13 +89,13 @@ def app_logs(
     if not 0 <= lines <= TAIL_COUNT_MAX:
         raise UsageError(f"cannot show {lines} lines of a log", hint=f"give 0 to {TAIL_COUNT_MAX}")
     record, vms = find_app(api, signer.account_id, app), app_vms(api, signer.account_id, app)
-    known = {service.name for release in record.releases for service in release.services} | set(map(_service_of, vms))
+    known = {service.name for release in record.releases for service in release.services} | set(map(service_of, vms))
     if unknown := [service for service in services if service not in known]:
         raise NotFoundError(f"app {app} has no service {unknown[0][:80]!r}", hint=f"its services: {', '.join(sorted(known))}")
     network_id = network_id_of(api)
 
-    def selected(found: Iterable[Vm]) -> list[Vm]:
-        return [vm for vm in found if not services or _service_of(vm) in services]
+    def selected(found: Iterable[ShownVm]) -> list[ShownVm]:
+        return [vm for vm in found if not services or service_of(vm) in services]
 
     def request(vm_id: str, query: Mapping[str, str]) -> Iterator[bytes]:
         permit = sign_permit(signer, network_id, "vm.attach", vm_id)
@@ -106,10 +106,6 @@ def app_logs(
     return logs.run(selected(vms), lines, (lambda: selected(app_vms(api, signer.account_id, app))) if follow else None)
 
 
-def _service_of(vm: Vm) -> str:
-    return str(vm["spec"]["app"]["service"])
-
-
 def _by_time(logs: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
     """Each VM's lines keep their order, even if its node's clock has jumped."""
     return heapq.merge(*logs, key=attrgetter("time_ms"))
@@ -118,7 +114,7 @@ def _by_time(logs: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
 class _Reader:
     """Reads one VM's log, one request at a time."""
 
-    def __init__(self, vm: Vm, request: Callable[[str, Mapping[str, str]], Iterator[bytes]], since: str) -> None:
+    def __init__(self, vm: ShownVm, request: Callable[[str, Mapping[str, str]], Iterator[bytes]], since: str) -> None:
         self.vm, self._request, self._since = vm, request, since
         self._cursor, self._tracker = LogCursor(), ConnectionTracker()
         self._thread: threading.Thread | None = None
@@ -186,7 +182,7 @@ class _Reader:
 
     def _line(self, time_ms: int, text: str, *, is_notice: bool = False) -> LogLine:
         name = str(self.vm["spec"]["name"])
-        return LogLine(service=_service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice)
+        return LogLine(service=service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice)
 
 
 class _Interleaver:
@@ -196,7 +192,7 @@ class _Interleaver:
         self,
         request: Callable[[str, Mapping[str, str]], Iterator[bytes]],
         since: str,
-        may_end: Callable[[Sequence[Vm]], bool] = lambda _: False,
+        may_end: Callable[[Sequence[ShownVm]], bool] = lambda _: False,
         omitted: re.Pattern[str] | None = None,
     ) -> None:
         self._request, self._since, self._may_end, self._omitted = request, since, may_end, omitted
@@ -204,7 +200,7 @@ class _Interleaver:
         self._queue: queue.Queue[LogLine] = queue.Queue(_QUEUED_COUNT_MAX)
         self._is_over = False
 
-    def run(self, vms: Sequence[Vm], lines: int, poll: Callable[[], Sequence[Vm]] | None) -> Iterator[LogLine]:
+    def run(self, vms: Sequence[ShownVm], lines: int, poll: Callable[[], Sequence[ShownVm]] | None) -> Iterator[LogLine]:
         try:
             self._update(vms)
             is_exact = poll is None and self._omitted is None
@@ -233,7 +229,7 @@ class _Interleaver:
         yield from _by_time(logs)
         yield from notices
 
-    def _follow(self, poll: Callable[[], Sequence[Vm]]) -> Iterator[LogLine]:
+    def _follow(self, poll: Callable[[], Sequence[ShownVm]]) -> Iterator[LogLine]:
         seen_s, tracker = time.monotonic(), CURRENT_TRACKER.get()
         while tracker is None or not tracker.is_over:
             self._start_readers()
@@ -252,8 +248,8 @@ class _Interleaver:
                 if time.monotonic() - seen_s > ABSENCE_S_MAX:
                     raise
 
-    def _update(self, vms: Sequence[Vm]) -> None:
-        current = {str(vm["vm_id"]): vm for vm in vms}
+    def _update(self, vms: Sequence[ShownVm]) -> None:
+        current = {vm["vm_id"]: vm for vm in vms}
         for vm_id in self._readers.keys() - current.keys():
             # A deleted VM's last lines may still be on their way.
             if not self._readers[vm_id].is_busy:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import time
 
-from formation.client.node import Client, segment
+from formation.api.apps import GET_ROUTING
+from formation.client.node import Client
 
 POLL_INTERVAL_S = 0.25
-# The node gives each member 6 s.
-_REQUEST_TIMEOUT_S = 30.0
 
 
 def await_routed(api: Client, vm_id: str, *, timeout_s: float) -> tuple[str, ...]:
@@ -22,7 +21,7 @@ def await_routed(api: Client, vm_id: str, *, timeout_s: float) -> tuple[str, ...
     """
     deadline_s = time.monotonic() + timeout_s
     while True:
-        pending = tuple(api.get(f"/v1/vms/{segment(vm_id)}/routing", timeout_s=_REQUEST_TIMEOUT_S)["pending"])
+        pending = tuple(api.fetch(GET_ROUTING, vm_id)["pending"])
         if not pending or time.monotonic() >= deadline_s:
             return pending
         time.sleep(POLL_INTERVAL_S)

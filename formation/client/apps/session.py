@@ -10,6 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from formation.api.backups import GET_BACKUPS
+from formation.api.node import LIST_NODES, ShownNode
+from formation.api.vms import LIST_VMS, ShownVm
+from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.client.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
 from formation.client.apps.records import get_app
 from formation.client.apps.urls import node_ports
@@ -67,7 +71,7 @@ class Session:
             name=self.name,
             app=app,
             vms=self.vms(),
-            volumes={row["name"]: _volume_of(row | {"is_imported": self._is_imported(row)}) for row in self.volumes()},
+            volumes={row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()},
             networks={
                 row["name"]: {each["target"]: tuple(each["names"]) for each in row.get("aliases", ())}
                 for row in self.networks()
@@ -83,38 +87,38 @@ class Session:
 
     def vms(self) -> dict[str, ObservedVm]:
         """Return the account's VMs by name."""
-        return {row["spec"]["name"]: _vm_of(row) for row in self.api.rows("/v1/vms", "vms") if row["owner"] == self.owner}
+        return {row["spec"]["name"]: _vm_of(row) for row in self.api.fetch(LIST_VMS) if row["owner"] == self.owner}
 
-    def volumes(self) -> list[dict[str, Any]]:
+    def volumes(self) -> list[ShownVolume]:
         """Return the API's records of the account's named volumes."""
-        return [row for row in self.api.rows("/v1/volumes", "volumes") if row["owner"] == self.owner and row["is_named"]]
+        return [row for row in self.api.fetch(LIST_VOLUMES) if row["owner"] == self.owner and row["is_named"]]
 
-    def _is_imported(self, volume: dict[str, Any]) -> bool:
+    def _is_imported(self, volume: ShownVolume) -> bool:
         """An import's temporary VM leaves the newest point of a detached volume."""
-        if volume["vm_id"] or not volume.get("copy"):
+        if volume["vm_id"] or not volume["copy"]:
             return False
         with suppress(NotFoundError):
-            return bool(self.api.get(f"/v1/backups/{volume['copy']['set_id']}")["name"] == f"{TRANSFER_NAME}-{volume['name']}")
+            return self.api.fetch(GET_BACKUPS, volume["copy"]["set_id"])["name"] == f"{TRANSFER_NAME}-{volume['name']}"
         return False
 
     def networks(self) -> list[dict[str, Any]]:
         """Return the API's records of the account's networks."""
         return self.api.rows("/v1/networks", "networks", {"account": self.owner})
 
-    def nodes(self) -> list[dict[str, Any]]:
+    def nodes(self) -> list[ShownNode]:
         """Return the API's records of the nodes."""
-        return self.api.rows("/v1/nodes", "nodes")
+        return self.api.fetch(LIST_NODES)
 
 
-def _vm_of(row: dict[str, Any]) -> ObservedVm:
-    record = msgspec.convert({name: row[name] for name in VmRecord.__struct_fields__ if name in row}, VmRecord)
+def _vm_of(row: ShownVm) -> ObservedVm:
+    record = msgspec.convert({key: value for key, value in row.items() if key in VmRecord.__struct_fields__}, VmRecord)
     return ObservedVm(
         record=record,
         phase=VmPhase(row["phase"]),
         reason=row["reason"],
         node=row["node"],
-        is_serving=bool(row.get("serving")),
-        has_points=bool((row.get("copies") or {}).get("point_count")),
+        is_serving=row.get("serving", False),
+        has_points="copies" in row and row["copies"]["point_count"] > 0,
         is_on_trial=record.spec.trial is not None,
         has_completed=has_completed(record) and record.status.generation >= record.spec.generation,
     )

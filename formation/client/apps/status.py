@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
 
+from formation.api.records import CopySummaryJson, VmUseJson
+from formation.api.vms import LIST_VMS, FullDisk, ShownVm
+from formation.api.volumes import LIST_VOLUMES, ShownVolume
+from formation.client.apps import app_of, health_of, service_of
 from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
 from formation.client.vms.condition import STARTING_PHASES, running_digest, shown_state
@@ -19,11 +23,77 @@ from formation.core.spec.architectures import images_of
 if TYPE_CHECKING:
     from formation.client.node import Client
 
-Vm = Mapping[str, Any]
-
 # The states in which a service does what its file says.
 _READY = ("running", SLEEPING, "completed", "scheduled")
 INTERRUPTED = "interrupted"
+
+
+class ReleaseStatus(TypedDict):
+    """A release, and what it has changed."""
+
+    number: int
+    created_ms: int
+    outcome: str
+    reason: str
+    rollback_of: int
+    is_current: bool
+    changes: list[str]
+    images: dict[str, str]
+
+
+class MemberStatus(TypedDict):
+    """A VM of a service."""
+
+    name: str
+    vm_id: str
+    state: str
+    phase: str
+    health: str
+    reason: str
+    exit_status: int | None
+    node: str
+    image: str
+    image_name: str
+    is_stand_in: bool
+    copies: CopySummaryJson | None
+    use: VmUseJson | None
+    warnings: list[FullDisk]
+
+
+class ServiceStatus(TypedDict):
+    """A service and its VMs."""
+
+    name: str
+    state: str
+    vms: list[MemberStatus]
+
+
+class Interruption(TypedDict):
+    """The command that resumes an interrupted release, and what the release has left over."""
+
+    resume: str
+    stopped_vms: list[str]
+    stand_ins: list[str]
+
+
+class AppSummary(TypedDict):
+    """A row of `formation app list`."""
+
+    name: str
+    owner: str
+    state: str
+    interruption: Interruption | None
+    ready_count: int
+    release: ReleaseStatus | None
+    newest_release: ReleaseStatus | None
+    services: list[ServiceStatus]
+
+
+class AppStatus(AppSummary):
+    """The result of `formation app show`. Each URL has the fields of an `Endpoint`."""
+
+    urls: list[dict[str, str]]
+    volumes: list[ShownVolume]
 
 
 def find_app(api: Client, owner: str, name: str) -> AppRecord:
@@ -34,39 +104,39 @@ def find_app(api: Client, owner: str, name: str) -> AppRecord:
     return record
 
 
-def app_vms(api: Client, owner: str, name: str) -> list[dict[str, Any]]:
+def app_vms(api: Client, owner: str, name: str) -> list[ShownVm]:
     """Return the API records of an app's VMs, including stand-ins, by name."""
-    return _members(api.rows("/v1/vms", "vms"), owner, name)
+    return _members(api.fetch(LIST_VMS), owner, name)  # type: ignore[arg-type]
 
 
-def app_summaries(api: Client, owner: str) -> list[dict[str, Any]]:
+def app_summaries(api: Client, owner: str) -> list[AppSummary]:
     """Describe each of an account's apps as `app_status` does, without URLs and volumes."""
-    records, vms = list_apps(api, owner), api.rows("/v1/vms", "vms")
+    records, vms = list_apps(api, owner), api.fetch(LIST_VMS)
     return [
         summarise(record, _members(vms, record.owner, record.name), resume=resume_command(api, record))
         for record in sorted(records, key=lambda a: a.name)
     ]
 
 
-def app_status(api: Client, owner: str, name: str) -> dict[str, Any]:
+def app_status(api: Client, owner: str, name: str) -> AppStatus:
     """Describe an app: its state, release, services with their VMs, URLs and volumes. Raises NotFoundError."""
     from formation.client.apps.urls import app_urls
 
     record = find_app(api, owner, name)
     resume = resume_command(api, record)
     names = {*record.volumes, *(record.releases[-1].external_volumes if record.releases else ())}
-    volumes = [v for v in api.rows("/v1/volumes", "volumes") if v["owner"] == owner and v["is_named"] and v["name"] in names]
+    volumes = [v for v in api.fetch(LIST_VOLUMES) if v["owner"] == owner and v["is_named"] and v["name"] in names]
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
-    return summarise(record, vms, resume=resume) | {"urls": urls, "volumes": sorted(volumes, key=lambda v: v["name"])}
+    return {**summarise(record, vms, resume=resume), "urls": urls, "volumes": sorted(volumes, key=lambda v: v["name"])}
 
 
-def summarise(record: AppRecord, vms: Sequence[Vm], *, resume: str = "") -> dict[str, Any]:
+def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") -> AppSummary:
     """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
     history, current = app_history(record, resume=resume), _current_release(record)
     wanted = [] if current is None or current.outcome is Outcome.REMOVED else [service.name for service in current.services]
-    names = dict.fromkeys((*wanted, *(vm["spec"]["app"]["service"] for vm in vms)))
-    services = [_service(name, [vm for vm in vms if vm["spec"]["app"]["service"] == name]) for name in names]
+    names = dict.fromkeys((*wanted, *(service_of(vm) for vm in vms)))
+    services = [_service(name, [vm for vm in vms if service_of(vm) == name]) for name in names]
     ready_count = sum(service["state"] in _READY for service in services)
     if resume:
         state = INTERRUPTED
@@ -79,7 +149,7 @@ def summarise(record: AppRecord, vms: Sequence[Vm], *, resume: str = "") -> dict
     else:
         state = "stopped" if {service["state"] for service in services} <= {"stopped", "completed"} else "degraded"
     specs = [vm["spec"] for vm in vms]
-    interruption = {
+    interruption: Interruption = {
         "resume": resume,
         "stopped_vms": [spec["name"] for spec in specs if spec.get("desired") == "stopped"],
         "stand_ins": [spec["name"] for spec in specs if spec.get("stands_in_for")],
@@ -96,9 +166,9 @@ def summarise(record: AppRecord, vms: Sequence[Vm], *, resume: str = "") -> dict
     }
 
 
-def app_history(record: AppRecord, *, resume: str = "") -> list[dict[str, Any]]:
+def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
     """Describe the kept releases, oldest first. `changes` compares each with the last one before it that was applied."""
-    current, history = _current_release(record), []
+    current, history = _current_release(record), list[ReleaseStatus]()
     before: Mapping[str, ServiceRelease] | None = {} if record.releases and record.releases[0].number == 1 else None
     for release in record.releases:
         services = {service.name: service for service in release.services}
@@ -137,12 +207,12 @@ def _changes(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRe
     return changes + [f"-{name}" for name in before if name not in after]
 
 
-def _members(vms: Sequence[dict[str, Any]], owner: str, name: str) -> list[dict[str, Any]]:
-    found = (vm for vm in vms if vm["owner"] == owner and (vm["spec"].get("app") or {}).get("app") == name)
+def _members(vms: Sequence[ShownVm], owner: str, name: str) -> list[ShownVm]:
+    found = (vm for vm in vms if vm["owner"] == owner and app_of(vm) == name)
     return sorted(found, key=lambda vm: vm["spec"]["name"])
 
 
-def _service(name: str, vms: Sequence[Vm]) -> dict[str, Any]:
+def _service(name: str, vms: Sequence[ShownVm]) -> ServiceStatus:
     """A service is in the state of its first VM that is not ready. Stand-ins and standby replicas do not count."""
     rows = [_vm(vm) for vm in vms]
     states = [row["state"] for row in rows if not row["is_stand_in"] and row["phase"] != "standby"]
@@ -152,13 +222,12 @@ def _service(name: str, vms: Sequence[Vm]) -> dict[str, Any]:
     return {"name": name, "state": state, "vms": rows}
 
 
-def _vm(vm: Vm) -> dict[str, Any]:
-    spec, phase, exit_status = vm["spec"], str(vm["phase"]), vm["status"].get("exit_status")
+def _vm(vm: ShownVm) -> MemberStatus:
+    spec, phase, exit_status = vm["spec"], vm["phase"], vm["status"].get("exit_status")
     state, health = shown_state(vm), ""
     has_service = spec.get("maintenance_generation", -1) != spec.get("generation")
     if has_service and spec.get("health") and phase in (*STARTING_PHASES, "running"):
-        is_unhealthy = state == "unhealthy" or (phase == "running" and vm["reason"] and not vm.get("serving"))
-        health = "unhealthy" if is_unhealthy else "healthy" if phase == "running" else "starting"
+        health = health_of(vm)
         state = "unhealthy" if health == "unhealthy" else state
     elif has_service and phase == "stopped" and spec.get("desired") == "running":
         state = "scheduled" if (spec.get("job") or {}).get("schedule") else "completed" if exit_status == 0 else phase

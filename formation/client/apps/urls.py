@@ -6,6 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from formation.api.apps import GET_NODE_PORTS, NodePorts
+from formation.api.vms import ShownVm
+from formation.client.apps import app_of, service_of
 from formation.core.errors import NotFoundError
 from formation.core.units import format_endpoint
 
@@ -35,21 +38,22 @@ class Endpoint:
         return "; ".join(filter(None, (self.problem, self.local_name and f"on the LAN also {self.local_name}")))
 
 
-def node_ports(api: Client) -> Mapping[str, Any]:
+def node_ports(api: Client) -> NodePorts:
     """Return where the connected node answers on the ports of apps."""
     try:
-        return dict(api.get("/v1/net/ports"))
+        return api.fetch(GET_NODE_PORTS)
     except NotFoundError:
         # The node has version 0.2.0.
-        flags = dict.fromkeys(("is_routing", "is_detected", "is_hidden"), False)
-        return {"node_id": "", "name": "", "ports": (), "foreign_ports": (), **flags}
+        return NodePorts(
+            node_id="", name="", address="", is_detected=False, is_hidden=False, is_routing=False, ports=[], foreign_ports=[]
+        )
 
 
-def app_urls(api: Client, owner: str, members: Sequence[Mapping[str, Any]]) -> tuple[Endpoint, ...]:
+def app_urls(api: Client, owner: str, members: Sequence[ShownVm]) -> tuple[Endpoint, ...]:
     """Return an app's routes, and then its published ports. `members` is the result of `status.app_vms`."""
     vms = [vm for vm in members if not vm["spec"].get("stands_in_for")]
     services = {
-        (vm["spec"].get("scaling") or {}).get("service") or vm["spec"]["name"]: vm["spec"]["app"]["service"] for vm in vms
+        scaling["service"] if (scaling := vm["spec"].get("scaling")) else vm["spec"]["name"]: service_of(vm) for vm in vms
     }
     ingress = api.get("/v1/net/ingress")
     routes = [each for each in ingress["published"] if each["owner"] == owner and each["to"] in services]
@@ -78,17 +82,17 @@ def _route_url(route: Mapping[str, Any], ingress: Mapping[str, Any]) -> str:
 
 
 def _ports(
-    vm: Mapping[str, Any], routed: set[tuple[str, int]], node: Mapping[str, Any], *, client_host: str, login: str = ""
+    vm: ShownVm, routed: set[tuple[str, int]], node: NodePorts, *, client_host: str, login: str = ""
 ) -> Iterator[Endpoint]:
     """Yield a VM's ports, at the connected node if that answers on them.
 
     For a remote client, `client_host` is that node's address, and `login` the ssh command that reaches it, if any.
     """
-    spec, service = vm["spec"], vm["spec"]["app"]["service"]
+    spec, service = vm["spec"], service_of(vm)
     if vm["phase"] != "running":
         return
-    is_on_node = (vm["placement"] or {}).get("node_id") == node["node_id"]
-    own = (vm["owner"], spec["app"]["app"], service)
+    is_on_node = vm["placement"] is not None and vm["placement"]["node_id"] == node["node_id"]
+    own = (vm["owner"], app_of(vm), service)
     known = {
         (each["transport"], each["port"]): each
         for each in node["ports"]
@@ -112,15 +116,15 @@ def _ports(
         if port is not None and port["problem"]:
             problems.append(f"not on {node['name']}, because {port['problem']}")
         elif port is not None and port["is_local_name_taken"]:
-            problems.append(f"{spec['app']['app']}.local is another device")
+            problems.append(f"{app_of(vm)}.local is another device")
         elif port is not None and port["local_name"]:
             name = f"{port['local_name']}:{host}"
         yield Endpoint(service, _port_url(address, guest, transport, host), "; ".join(problems), name)
     assigned = {(guest, transport): host for guest, transport, host in vm["status"].get("local_ports") or ()}
     for guest, transport, host in spec.get("local_ports") or ():
-        if port := assigned.get((guest, transport), host):
-            problems = [f"only on {vm['node']}", *(_tunnel(login, transport, port) if is_on_node else [])]
-            yield Endpoint(service, _port_url("127.0.0.1", guest, transport, port), "; ".join(problems))
+        if number := assigned.get((guest, transport), host):
+            problems = [f"only on {vm['node']}", *(_tunnel(login, transport, number) if is_on_node else [])]
+            yield Endpoint(service, _port_url("127.0.0.1", guest, transport, number), "; ".join(problems))
 
 
 def _tunnel(login: str, transport: str, port: int) -> list[str]:

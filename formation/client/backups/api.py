@@ -13,15 +13,19 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, TypedDict
 
-from formation.client.backups.jobs import await_line
-from formation.client.backups.lookup import Record, check_point_name, pick_point, pick_set
+from formation.api.backups import GET_BACKUPS, GET_POINT_ROOT, IMPORT_POINT, LIST_BACKUPS, TAKE_POINT, ShownBackups, ShownPoint
+from formation.api.node import LIST_NODES
+from formation.api.vms import GET_VM, LIST_VMS
+from formation.client.backups.jobs import await_line, checked_lines, start_job
+from formation.client.backups.lookup import check_point_name, pick_point, pick_set
 from formation.client.backups.targets import Targets
 from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
     ConflictError,
+    DecodeError,
     DeniedError,
     FormationError,
     NotFoundError,
@@ -39,11 +43,26 @@ if TYPE_CHECKING:
     from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event, VmRequested
 
-# The node may first fetch the point's index from a holder, or fetch a damaged object again.
+# The node may have to fetch a damaged object again.
 STALL_S_MAX = 600.0
 # An export whose fetch has failed resumes with a new permit if the last one may have expired: this is half of its lifetime.
 RENEW_AFTER_S = 300.0
 RENEWAL_COUNT_MAX = 100
+
+
+class PointOfSet(ShownPoint):
+    """A point, with the id of its set."""
+
+    set_id: str
+
+
+class ExportedPoint(TypedDict):
+    """The point that was exported, and the size of the file."""
+
+    set_id: str
+    vm: str
+    point: ShownPoint
+    size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +83,11 @@ class Backups:
         recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
         return tuple(filter(None, (signer.key.public_key, recovery_key)))
 
-    def list(self) -> tuple[dict[str, Any], ...]:
+    def list(self) -> tuple[ShownBackups, ...]:
         """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
-        return tuple(self._api.rows("/v1/backups", "backups"))
+        return tuple(self._api.fetch(LIST_BACKUPS))  # type: ignore[arg-type]
 
-    def get(self, vm: str) -> dict[str, Any]:
+    def get(self, vm: str) -> ShownBackups:
         """Find a set. A name means this account's existing VM, or else its only other set of that name.
 
         Raises:
@@ -78,26 +97,26 @@ class Backups:
             account = self._find_signer().account_id
         except (NotFoundError, UsageError):
             account = ""
-        return dict(pick_set(vm, sets=self.list(), vms=self._api.rows("/v1/vms", "vms"), account=account))
+        return pick_set(vm, sets=self.list(), vms=self._api.fetch(LIST_VMS), account=account)  # type: ignore[arg-type]
 
-    def get_own(self, vm: str) -> dict[str, Any]:
+    def get_own(self, vm: str) -> ShownBackups:
         """Like `get`, but raise DeniedError for another account's set."""
         backups = self.get(vm)
         if backups["owner"] != self._find_signer().account_id:
             raise DeniedError(f"the backups of {backups['name']} belong to another account", hint="use the owner's account")
         return backups
 
-    def point(self, vm: str, point: str | int | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
+    def point(self, vm: str, point: str | int | None = None) -> tuple[ShownBackups, ShownPoint]:
         """Find a set of this account and one of its points, by default the newest."""
         backups = self.get_own(vm)
-        return backups, dict(pick_point(backups, point, now_ms=time.time_ns() // 1_000_000))
+        return backups, pick_point(backups, point, now_ms=time.time_ns() // 1_000_000)
 
     def take_point(self, vm_id: str, *, on_progress: OnProgress | None = None) -> int:
         """Take a point of the VM with this id, to which the retention rule applies, and return its number."""
-        path, permit = f"/v1/backups/{segment(vm_id)}/points", self._permit("backup.create", vm_id)
-        return int(await_line(self._api.post_stream(path, {}, (), permit=permit), "result", on_progress)["number"])
+        lines = start_job(self._api, TAKE_POINT, vm_id, permit=self._permit("backup.create", vm_id))
+        return await_line(lines, "result", on_progress)["result"]["number"]
 
-    def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> dict[str, Any]:
+    def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> PointOfSet:
         """Take a point of the VM with this id, and keep it until it is removed. The name defaults to the time in UTC.
 
         If nothing has changed since the newest point, that point gets the name. If it has one, a point that shares all of
@@ -112,7 +131,7 @@ class Backups:
         if name is not None:
             check_point_name(name)
         with suppress(NotFoundError):
-            backups = self._api.get(f"/v1/backups/{segment(vm_id)}")
+            backups = self._api.fetch(GET_BACKUPS, vm_id)
             if any(point["name"] == name for point in backups["points"]):
                 raise ConflictError(
                     f"{backups['name']} already has a point named {name}",
@@ -139,7 +158,9 @@ class Backups:
 
         backups = self.get_own(vm)
         set_id, found = backups["set_id"], None if point is None else pick_point(backups, point, now_ms=0, is_exact=True)
-        is_head = found is not None and backups["state"] == "active" and backups["head"] == [set_id, found["number"]]
+        is_head = (
+            found is not None and backups["state"] == "active" and tuple(backups["head"] or ()) == (set_id, found["number"])
+        )
         if found is None or (is_head and len(backups["points"]) == 1 and not backups["policy"]["count"]):
             self._change(BackupSetRemoved(), set_id)
         elif is_head and found["name"]:
@@ -149,18 +170,20 @@ class Backups:
             self._change(PointRemoved(number=found["number"]), set_id)
         return True
 
-    def contents(self, backups: Record, point: Record, *, key: KeyPair | None = None) -> tuple[PointManifest, Attachment]:
+    def contents(
+        self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None
+    ) -> tuple[PointManifest, Attachment]:
         """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
         from formation.backup.attachment import decode_attachment
         from formation.backup.objects import object_id
         from formation.backup.reader import read_manifest
         from formation.client.backup_sets import set_of
         from formation.client.backups.files import invalid_content, unseal
-        from formation.core.errors import DecodeError
 
         what = f"point {point['number']} of {backups['name']}"
         keyring = unseal(set_of(backups).sealed_keys, key or self._find_signer().key, what=what)
-        root = b64decode(json.loads(b"".join(self._read(backups, point, "root")))["root"])
+        permit = self._permit("backup.read", backups["set_id"])
+        root = b64decode(self._api.fetch(GET_POINT_ROOT, backups["set_id"], str(point["number"]), permit=permit)["root"])
         with invalid_content(what):
             if object_id(root) != b64decode(point["root"]):
                 raise DecodeError("the root object does not match its hash")
@@ -169,8 +192,8 @@ class Backups:
 
     def plan(
         self,
-        backups: Record,
-        point: Record,
+        backups: ShownBackups,
+        point: ShownPoint,
         *,
         name: str,
         only_on: Sequence[str] | None = None,
@@ -182,15 +205,15 @@ class Backups:
 
         _, attachment = self.contents(backups, point, key=key)
         around = Surroundings(
-            nodes=self._api.rows("/v1/nodes", "nodes"),
-            vms=self._api.rows("/v1/vms", "vms"),
+            nodes=self._api.fetch(LIST_NODES),  # type: ignore[arg-type]
+            vms=self._api.fetch(LIST_VMS),  # type: ignore[arg-type]
             networks={each["name"] for each in self._api.rows("/v1/networks", "networks", {"account": backups["owner"]})},
         )
         return plan_new_vm(
             attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around, to=to
         )
 
-    def create_vm(self, plan: NewVm, backups: Record, *, to: str = "", key: KeyPair | None = None) -> str:
+    def create_vm(self, plan: NewVm, backups: ShownBackups, *, to: str = "", key: KeyPair | None = None) -> str:
         """Create a planned VM without starting it, give its node the point's keys, and return the VM's id.
 
         Args:
@@ -204,7 +227,7 @@ class Backups:
         assert source is not None
         vm_id = self._submit(self._with_dependencies(plan))
         try:
-            vm, key = self._api.get(f"/v1/vms/{vm_id}"), key or self._find_signer().key
+            vm, key = self._api.fetch(GET_VM, vm_id), key or self._find_signer().key
             event = prepare_recovery(self._api, vm, set_of(backups), source.number, key, to=to)
         except FormationError as exc:
             # It has never run, so it has no data.
@@ -225,10 +248,10 @@ class Backups:
         for change in plan.changes:
             logging.getLogger("formation.client").warning("%s: %s", name, ascii(change)[1:-1])
         vm_id = self.create_vm(plan, backups, key=key)
-        return self._submit(desire_of(self._api.get(f"/v1/vms/{vm_id}"), "running"), vm_id)
+        return self._submit(desire_of(self._api.fetch(GET_VM, vm_id), "running"), vm_id)  # type: ignore[arg-type]
 
     @contextmanager
-    def keeping(self, backups: Record, point: Record) -> Iterator[None]:
+    def keeping(self, backups: ShownBackups, point: ShownPoint) -> Iterator[None]:
         """Keep an unnamed point during the block. Stopping a VM records a newer point, which may displace it."""
         from formation.core.event.copies import PointNamed
 
@@ -253,7 +276,7 @@ class Backups:
         has_image: bool = True,
         key: KeyPair | None = None,
         on_progress: OnProgress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ExportedPoint:
         """Export a point to a file, which is replaced only by a complete and verified one, or to a function that writes.
 
         Raises:
@@ -270,7 +293,7 @@ class Backups:
         return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
 
     def read_point(
-        self, backups: Record, point: Record, *, has_image: bool, key: KeyPair | None, on_progress: OnProgress | None
+        self, backups: ShownBackups, point: ShownPoint, *, has_image: bool, key: KeyPair | None, on_progress: OnProgress | None
     ) -> VerifiedFile:
         """Begin to download a point in the format of an exported file. Raises as `export` does."""
         from formation.client.backups.files import VerifiedFile
@@ -290,7 +313,7 @@ class Backups:
         key: KeyPair | None = None,
         what: str = "the file",
         on_progress: OnProgress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ShownBackups:
         """Import an exported file as a new set of this account, which the connected node holds.
 
         Args:
@@ -312,7 +335,7 @@ class Backups:
         sealed_keys = sealed_to(file.keyring, self.own_keys())
         set_id = import_set_id(signer.account_id, header.root)
         body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
-        lines = self._api.post_stream(f"/v1/backups/{set_id}/import", {}, body, permit=self._permit("backup.import", set_id))
+        lines = start_job(self._api, IMPORT_POINT, set_id, body=body, permit=self._permit("backup.import", set_id))
         event = BackupImported(
             name=name,
             sealed_keys=sealed_keys,
@@ -320,10 +343,10 @@ class Backups:
             taken_ms=header.taken_ms,
             size_bytes=file.manifest.size_bytes,
             image=header.image,
-            receipt=decode(b64decode(await_line(lines, "receipt", on_progress)), Receipt),
+            receipt=decode(b64decode(await_line(lines, "receipt", on_progress)["receipt"]), Receipt),
         )
         self._submit(event, set_id)
-        return dict(self._api.get(f"/v1/backups/{set_id}"))
+        return self._api.fetch(GET_BACKUPS, set_id)
 
     def _with_dependencies(self, plan: NewVm) -> VmRequested:
         """Create the networks and upload the secrets of a planned VM, and return its request."""
@@ -343,14 +366,15 @@ class Backups:
         return msgspec.structs.replace(plan.request, secrets=digest)
 
     def _begin_export(
-        self, backups: Record, point: Record, query: Mapping[str, str], on_progress: OnProgress | None
+        self, backups: ShownBackups, point: ShownPoint, query: Mapping[str, str], on_progress: OnProgress | None
     ) -> Iterator[bytes]:
         """Wait until the node has fetched a point, and return the file's content. Holders check the permit on each stream."""
-        renewal_count = 0
+        renewal_count, path = 0, f"/v1/backups/{segment(backups['set_id'])}/points/{point['number']:d}/export"
         while True:
-            began_s, chunks, rest = time.monotonic(), self._read(backups, point, "export", query), bytearray()
+            began_s, rest = time.monotonic(), bytearray()
+            chunks = self._api.stream(path, query, permit=self._permit("backup.read", backups["set_id"]), timeout_s=STALL_S_MAX)
             try:
-                await_line(_leading_lines(chunks, rest), "result", on_progress)
+                await_line(checked_lines(_leading_lines(chunks, rest)), "result", on_progress)
             except (DeniedError, NotFoundError, UnavailableError):
                 renewal_count += 1
                 if time.monotonic() - began_s < RENEW_AFTER_S or renewal_count > RENEWAL_COUNT_MAX:
@@ -358,13 +382,8 @@ class Backups:
             else:
                 return chain([bytes(rest)], chunks)
 
-    def _read(self, backups: Record, point: Record, part: str, query: Mapping[str, str] | None = None) -> Iterator[bytes]:
-        path = f"/v1/backups/{segment(backups['set_id'])}/points/{int(point['number'])}/{part}"
-        return self._api.stream(path, query, permit=self._permit("backup.read", backups["set_id"]), timeout_s=STALL_S_MAX)
-
     def _permit(self, verb: str, object_id: str) -> bytes:
-        signer, network_id = self._find_signer(), network_id_of(self._api)
-        return sign_permit(signer, network_id, verb, object_id)
+        return sign_permit(self._find_signer(), network_id_of(self._api), verb, object_id)
 
     def _change(self, event: Event, set_id: str) -> None:
         try:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Any
 
+from formation.api.backups import ShownBackups, ShownPoint
+from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 from formation.core.ids import check_label, pick_by_name_or_prefix
-
-Record = Mapping[str, Any]
 
 _AGO = re.compile(r"([0-9]{1,6})([smhd])")
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -19,7 +17,7 @@ _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _LISTED_COUNT_MAX = 5
 
 
-def pick_set(wanted: str, *, sets: Sequence[Record], vms: Sequence[Record], account: str) -> Record:
+def pick_set(wanted: str, *, sets: Sequence[ShownBackups], vms: Sequence[ShownVm], account: str) -> ShownBackups:
     """Return the set that a name, id or id prefix means to an account.
 
     A name means the account's existing VM, even if that has no backups yet, so that no command acts on a deleted VM's backups
@@ -54,17 +52,17 @@ def pick_set(wanted: str, *, sets: Sequence[Record], vms: Sequence[Record], acco
         raise NotFoundError(f"no backups match {wanted[:80]!r}", hint="formation backup list") from None
 
 
-def describe_sets(sets: Sequence[Record]) -> str:
+def describe_sets(sets: Sequence[ShownBackups]) -> str:
     """List sets so that a user can tell them apart."""
 
-    def describe(each: Record) -> str:
+    def describe(each: ShownBackups) -> str:
         newest = f", newest point {time_text(each['points'][-1]['taken_ms'])}" if each["points"] else ""
         return f"{each['set_id']} ({each['state']}{newest})"
 
     return ", ".join(map(describe, sets[:_LISTED_COUNT_MAX])) + (", …" if len(sets) > _LISTED_COUNT_MAX else "")
 
 
-def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exact: bool = False) -> Record:
+def pick_point(backups: ShownBackups, wanted: str | int | None, *, now_ms: int, is_exact: bool = False) -> ShownPoint:
     """Return a point by number or name, or the newest one that is not lost, at or before a time or at all.
 
     Args:
@@ -78,7 +76,7 @@ def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exa
     hint = f"formation backup list {backups['set_id']}"
     for point in reversed(points):
         if wanted is not None and text and text in (str(point["number"]), point["name"]):
-            return dict(point)
+            return point
     until_ms = None if wanted is None or is_exact else parse_time_ms(text, now_ms)
     if wanted is not None and until_ms is None:
         raise NotFoundError(f"{backups['name']} has no point {text[:80]!r}", hint=hint)
@@ -87,8 +85,8 @@ def pick_point(backups: Record, wanted: str | int | None, *, now_ms: int, is_exa
         when = "" if until_ms is None else f" from {time_text(max(until_ms, 0))} or earlier"
         raise NotFoundError(f"{backups['name']} has no point{when} that a node holds", hint=hint)
     # Dates from before a clock was set back would outrank all later points.
-    newest_ms = max(points, key=lambda point: point["number"]).get("recorded_ms", math.inf)
-    return dict(max(held, key=lambda point: (point["taken_ms"] <= newest_ms, point["taken_ms"], point["number"])))
+    newest_ms = max(points, key=lambda point: point["number"])["recorded_ms"]
+    return max(held, key=lambda point: (point["taken_ms"] <= newest_ms, point["taken_ms"], point["number"]))
 
 
 def check_point_name(name: str) -> str:

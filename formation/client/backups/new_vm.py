@@ -6,12 +6,14 @@ would clash with an existing VM or could never be placed is changed. Each change
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from msgspec.structs import replace
 
+from formation.api.backups import ShownBackups, ShownPoint
+from formation.api.node import ShownNode
+from formation.api.vms import ShownVm
 from formation.client.images.platforms import Needs, choose, node_hint, nodes_text, offer_of
 from formation.client.vm_request import request_like
 from formation.core.errors import ConflictError, DecodeError, UsageError
@@ -25,15 +27,13 @@ from formation.core.share import lacking_share
 from formation.core.spec import Desired, PortMap, VmSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 
-Record = Mapping[str, Any]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
     """What exists in the cluster, as API records."""
 
-    nodes: Sequence[Record]
-    vms: Sequence[Record]
+    nodes: Sequence[ShownNode]
+    vms: Sequence[ShownVm]
     networks: Collection[str]
     """The names of the account's networks."""
 
@@ -54,8 +54,8 @@ def plan_new_vm(
     stored: VmSpec,
     secrets: bytes,
     *,
-    backups: Record,
-    point: Record,
+    backups: ShownBackups,
+    point: ShownPoint,
     name: str,
     only_on: Sequence[str] | None,
     around: Surroundings,
@@ -113,7 +113,7 @@ def plan_new_vm(
     # No node offers a host folder without an account, so a copy never mounts its original's.
     shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
     changes += [f"share {share.name} is not mounted: {nowhere}" for share in stored.shares if share not in shares]
-    require = {key: value for key, value in stored.require.items() if any(_has_label(node, key, value) for node in nodes)}
+    require = {key: value for key, value in stored.require.items() if any(node["labels"].get(key) == value for node in nodes)}
     changes += [f"{key}={value} is not required: {nowhere}" for key, value in stored.require.items() if key not in require]
     is_copy = any(vm["vm_id"] == backups["set_id"] for vm in around.vms)
     if is_copy and stored.apart:
@@ -141,7 +141,7 @@ def plan_new_vm(
     return NewVm(request=request, secrets=values, new_networks=new_networks, changes=tuple(changes))
 
 
-def _restriction(stored: VmSpec, backups: Record, around: Surroundings) -> tuple[str, ...]:
+def _restriction(stored: VmSpec, backups: ShownBackups, around: Surroundings) -> tuple[str, ...]:
     # The owner signed the set's restriction, so it takes precedence. An imported set has none.
     only_on = tuple(backups["only_on"]) or stored.only_on
     if only_on and not any(node["node_id"] in only_on for node in around.nodes):
@@ -153,11 +153,7 @@ def _restriction(stored: VmSpec, backups: Record, around: Surroundings) -> tuple
     return only_on
 
 
-def _has_label(node: Record, key: str, value: str) -> bool:
-    return bool(value == node["labels"].get(key))
-
-
-def _free_ports(publish: Sequence[PortMap], vms: Sequence[Record], changes: list[str]) -> tuple[PortMap, ...]:
+def _free_ports(publish: Sequence[PortMap], vms: Sequence[ShownVm], changes: list[str]) -> tuple[PortMap, ...]:
     taken = {
         (transport, host): vm["spec"]["name"]
         for vm in vms

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import json
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
+from formation.api import Operation, backups
+from formation.api.backups import AddedTarget, CheckedBackups, SentBackup, ShownTarget, TargetSchedule
+from formation.api.node import GET_STATUS
 from formation.backup.target.entries import APP_VERB, TARGETS_VERB, target_key
-from formation.client.backups.jobs import await_line, checked_lines
+from formation.client.backups.jobs import Line, await_line, start_job
 from formation.client.intents import network_id_of, put_value, sign_permit
-from formation.client.node import Client, segment
+from formation.client.node import Client
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import NetworkId, check_label
 from formation.core.model.activity import restore_key
@@ -23,7 +25,13 @@ if TYPE_CHECKING:
     from formation.client.backups.files import OnProgress
     from formation.client.keystore import Signer
 
-Rows = tuple[dict[str, Any], ...]
+
+class NewTarget(AddedTarget):
+    """A target that was added or changed."""
+
+    name: str
+    location: str
+    schedule: TargetSchedule
 
 
 class Targets:
@@ -35,18 +43,17 @@ class Targets:
     @cached_property
     def node_id(self) -> str:
         """The id of the connected node."""
-        return str(self._api.get("/v1/status")["node"]["id"])
+        return self._api.fetch(GET_STATUS)["node"]["id"]
 
     @cached_property
     def _network_id(self) -> NetworkId:
         return network_id_of(self._api)
 
-    def list(self) -> Rows:
+    def list(self) -> tuple[ShownTarget, ...]:
         """List the targets on all nodes. Only those of the connected node have a `location`, a `schedule` and `apps`."""
-        permit = self._permit(TARGETS_VERB, self.node_id)
-        return tuple(json.loads(b"".join(self._api.stream("/v1/backup-targets", permit=permit)))["targets"])
+        return tuple(self._api.fetch(backups.LIST_TARGETS, permit=self._permit(TARGETS_VERB, self.node_id))["targets"])
 
-    def add(self, /, name: str, location: str | Access, **schedule: int) -> dict[str, Any]:
+    def add(self, /, name: str, location: str | Access, **schedule: int) -> NewTarget:
         """Add a target, or change its credentials or schedule.
 
         Args:
@@ -59,18 +66,19 @@ class Targets:
         from formation.client.backups.credentials import find_access
 
         same = [row for row in self.list() if row["name"] == name]
+        known = next((row["schedule"] for row in same if row["schedule"]), None)
         try:
-            plan = msgspec.convert(next((row["schedule"] for row in same if row["schedule"]), {}) | schedule, Schedule)
+            plan = msgspec.convert({**(known or {}), **schedule}, Schedule)
         except msgspec.ValidationError as exc:
             raise UsageError(f"invalid schedule: {exc}", hint="give an interval of 10s to 31d, and counts up to 1000") from exc
         access = find_access(location) if isinstance(location, str) else location
         body = AddTarget(access=access, schedule=plan, key=WriterKey.derive(self._find_signer().key, self.node_id))
-        result = await_line(self.post(f"/v1/backup-targets/{check_label(name, what='target name')}", body), "result", None)
+        line = await_line(self.start(backups.ADD_TARGET, check_label(name, what="target name"), body=body), "result", None)
         self._put(self.node_id, name, b"")
         for row in same:
             if not row["is_node_up"]:
                 self._put(row["node_id"], name, None)
-        return {"name": name, "location": access.location, "schedule": msgspec.to_builtins(plan), **result}
+        return {"name": name, "location": access.location, "schedule": msgspec.to_builtins(plan), **line["result"]}
 
     def remove(self, name: str) -> None:
         """Stop backing up to a target. Its backups stay."""
@@ -79,33 +87,34 @@ class Targets:
             raise NotFoundError(f"there is no backup target {name[:64]!r}", hint="formation backup target list")
         row = min(same, key=lambda each: (each["node_id"] != self.node_id, each["is_node_up"]))
         if row["node_id"] == self.node_id:
-            await_line(self.post(f"/v1/backup-targets/{segment(name)}/remove", {}), "result", None)
+            await_line(self.start(backups.REMOVE_TARGET, name, body={}), "result", None)
         elif row["is_node_up"]:
             raise ConflictError(f"target {name} belongs to node {row['node']}", hint="run the command there")
         self._put(row["node_id"], name, None)
 
     def check(
         self, name: str, *, quick: bool = False, remove_damaged: bool = False, on_progress: OnProgress | None = None
-    ) -> Rows:
+    ) -> tuple[CheckedBackups, ...]:
         """Read the node's backups at a target, or with `quick` only their records and file sizes. Return a row per app."""
         body = {"reads_data": not quick, "removes_damaged": remove_damaged}
-        return tuple(await_line(self.post(f"/v1/backup-targets/{segment(name)}/check", body), "result", on_progress))
+        return tuple(await_line(self.start(backups.CHECK_TARGET, name, body=body), "result", on_progress)["result"])
 
-    def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> Rows:
+    def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""
         # The next restore means this backup, even if an earlier restore was left unfinished.
         put_value(self._api, self._find_signer(), self._network_id, restore_key(app), None)
-        lines = self._api.post_stream(f"/v1/apps/{segment(app)}/backups", {}, (), permit=self._permit(APP_VERB, app))
-        return tuple(await_line(lines, "result", on_progress))
+        lines = start_job(self._api, backups.BACK_UP_APP, app, permit=self._permit(APP_VERB, app))
+        return tuple(await_line(lines, "result", on_progress)["result"])
 
     def read(self, source: str | Access, backup: str = "") -> bytes:
         """Return a record, or else the names of all records."""
-        lines = checked_lines(self.post("/v1/app-backups/read", {"source": source, "backup": backup}))
+        lines = self.start(backups.READ_APP_BACKUP, body={"source": source, "backup": backup})
         return b"".join(b64decode(line.get("piece", "")) for line in lines)
 
-    def post(self, path: str, body: object) -> Iterator[dict[str, Any]]:
+    def start(self, operation: Operation[Line], *arguments: str, body: object) -> Iterator[Line]:
         """Start a job that needs a `backup.targets` permit."""
-        return self._api.post_stream(path, {}, [msgspec.json.encode(body)], permit=self._permit(TARGETS_VERB, self.node_id))
+        permit = self._permit(TARGETS_VERB, self.node_id)
+        return start_job(self._api, operation, *arguments, body=[msgspec.json.encode(body)], permit=permit)
 
     def _put(self, node_id: str, name: str, value: bytes | None) -> None:
         put_value(self._api, self._find_signer(), self._network_id, target_key(node_id, name), value)

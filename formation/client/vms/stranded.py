@@ -135,7 +135,7 @@ class StrandedRecovery:
             vm, volumes = self._api.get(f"/v1/vms/{item.id}"), self._disks_of(item.id)
             if source := self._point_of(vm):
                 point_times_ms = [source[1].taken_ms]
-                volumes = [volume for volume in volumes if (volume.record["copy"] or {}).get("set_id") != item.id]
+                volumes = [volume for volume in volumes if (volume.record["copy"] or {}).get("set_id") != item.id]  # type: ignore[call-overload]
             else:
                 has_uncopied_data = _keeps_root_disk(vm["spec"]) or _has_untracked_volumes(vm)
         copies = [volume.record["copy"] if volume.is_named else None for volume in volumes]
@@ -162,7 +162,7 @@ class StrandedRecovery:
     def _recover_vm(self, vm: Row) -> None:
         # A volume that is newer in the VM than the VM's point comes from the copy that an earlier VM made.
         copied = (volume for volume in self._disks_of(vm["vm_id"]) if volume.record["copy"])
-        inherited = [volume for volume in copied if volume.record["copy"]["set_id"] != vm["vm_id"]]
+        inherited = [volume for volume in copied if volume.record["copy"]["set_id"] != vm["vm_id"]]  # type: ignore[index]
         event: VmRecovered | VmRecoveredFromPoint
         if source := self._point_of(vm):
             event = prepare_recovery(self._api, vm, source[0], source[1].number, self._signer.key)

@@ -6,10 +6,11 @@ import os
 
 import msgspec
 
+from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, WITHDRAW_FOLDER, OfferResult, ShownFolder, ShownFolders
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 from formation.node.sharing.api import parse_body
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
@@ -27,45 +28,12 @@ class OfferRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Only check whether the offer can be made."""
 
 
-class OfferResult(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An offer that was made, or can be made."""
-
-    share: str
-    """The name by which a VM requests the folder."""
-    owners: str
-    """How the owners of files differ from Docker's; empty if they do not."""
-
-
 class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A request to end an offer."""
 
     path: str
     account: str = ""
     """Empty: all accounts."""
-
-
-class ShownFolder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An offered folder."""
-
-    path: str
-    account: str
-    is_read_only: bool
-    share: str
-    user: int
-    """The uid whose rights it is served with."""
-    missing: str
-    """Why it cannot be mounted now; empty if it can."""
-    vms: list[str]
-    """The names of the VMs on this node that use it."""
-
-
-class ShownFolders(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A node's offers. A remote caller gets only those to its own account."""
-
-    node_id: str
-    may_offer: bool
-    """The caller is the operator, on the node's own machine."""
-    folders: list[ShownFolder]
 
 
 class FolderApi:
@@ -77,19 +45,19 @@ class FolderApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/folders", self.get_folders, answer=ShownFolders),
-            ApiRoute("POST", "/v1/folders", self.post_offer, body=OfferRequest, answer=OfferResult),
-            ApiRoute("POST", "/v1/folders/withdrawals", self.post_withdrawal, body=Withdrawal, answer=list[ShownFolder]),
+            json_route(LIST_FOLDERS, self.get_folders),
+            json_route(OFFER_FOLDER, self.post_offer, body=OfferRequest),
+            json_route(WITHDRAW_FOLDER, self.post_withdrawal, body=Withdrawal),
         )
 
-    async def get_folders(self, request: RouteRequest) -> RouteResponse:
+    async def get_folders(self, request: RouteRequest) -> ShownFolders:
         """List the host folders that this node offers."""
         folders = self._reads.vmm.folders
         offers = [each for each in folders.offers if request.is_local or each.account == request.account_id] if folders else []
         rows = [self._shown(each, await self._folders().why_missing(each)) for each in offers]
-        return msgspec.to_builtins(ShownFolders(node_id=self._reads.node_id, may_offer=request.uid is not None, folders=rows))
+        return ShownFolders(node_id=self._reads.node_id, may_offer=request.uid is not None, folders=rows)
 
-    async def post_offer(self, request: RouteRequest) -> RouteResponse:
+    async def post_offer(self, request: RouteRequest) -> OfferResult:
         """Offer a directory to an account, with the rights of the calling user, and publish that.
 
         Raises:
@@ -107,9 +75,9 @@ class FolderApi:
         owners = await self._folders().add(offer, is_preview=body.is_preview)
         if not body.is_preview:
             await publish_change(self._reads, what="the folder is offered")
-        return msgspec.to_builtins(OfferResult(share=offer.name, owners=describe_owners(owners)))
+        return OfferResult(share=offer.name, owners=describe_owners(owners))
 
-    async def post_withdrawal(self, request: RouteRequest) -> RouteResponse:
+    async def post_withdrawal(self, request: RouteRequest) -> list[ShownFolder]:
         """Withdraw an offer. The VMs that use the folder shut down, and wait for it. No file is deleted.
 
         Raises:
@@ -123,7 +91,7 @@ class FolderApi:
         body = parse_body(request, Withdrawal, example='{"path": "/mnt/photos"}')
         rows = [self._shown(each, "") for each in await self._folders().withdraw(body.path, body.account)]
         await publish_change(self._reads, what="the folder is withdrawn")
-        return msgspec.to_builtins(rows)
+        return rows
 
     def _folders(self) -> FolderOffers:
         if self._reads.vmm.folders is None:

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
+from formation.api.apps import GET_APP, LIST_APPS, ShownApp
+from formation.api.records import AppRecordJson
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, NotFoundError
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
-
-
-class ShownApp(AppRecord, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An app and its releases."""
-
-    app_id: str
-    """`OWNER/NAME`."""
 
 
 class AppRecords:
@@ -28,15 +21,15 @@ class AppRecords:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/apps", self.get_apps, query=("owner",), answer=list[ShownApp], listed_by="app_id"),
-            ApiRoute("GET", "/v1/apps/{name}", self.get_app, query=("owner",), answer=ShownApp),
+            json_route(LIST_APPS, self.get_apps, query=("owner",), listed_by="app_id"),
+            json_route(GET_APP, self.get_app, query=("owner",)),
         )
 
-    async def get_apps(self, request: RouteRequest) -> RouteResponse:
+    async def get_apps(self, request: RouteRequest) -> list[ShownApp]:
         """List the apps of one account or of all, with their releases."""
         return [_shown(app) for app in self._of_owner(request)]
 
-    async def get_app(self, request: RouteRequest) -> RouteResponse:
+    async def get_app(self, request: RouteRequest) -> ShownApp:
         """Get an app with its releases.
 
         Raises:
@@ -55,5 +48,6 @@ class AppRecords:
         return [app for app in self._reads.state.view.apps() if request.query.get("owner", "") in ("", app.owner)]
 
 
-def _shown(app: AppRecord) -> dict[str, Any]:
-    return {**msgspec.to_builtins(app), "app_id": f"{app.owner}/{app.name}"}
+def _shown(app: AppRecord) -> ShownApp:
+    record: AppRecordJson = msgspec.to_builtins(app)
+    return {**record, "app_id": f"{app.owner}/{app.name}"}

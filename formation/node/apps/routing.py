@@ -12,10 +12,11 @@ from typing import Annotated
 import msgspec
 import trio
 
+from formation.api.apps import GET_ROUTING, Routing
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.ids import NodeId
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 
 PROTOCOL = "/formation/routing/1"
@@ -37,16 +38,6 @@ class RoutingResponse(msgspec.Struct, array_like=True, frozen=True, forbid_unkno
     is_routed: bool
 
 
-class Routing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The names of the members, by whether their DNS answers and their ingress use a VM."""
-
-    routed: tuple[str, ...]
-    pending: tuple[str, ...]
-    """Those that do not use it yet, or did not respond in time."""
-    unreachable: tuple[str, ...]
-    """Those that are not connected to this node."""
-
-
 class RoutingApi:
     """The API route, and the protocol behind it."""
 
@@ -55,13 +46,13 @@ class RoutingApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("GET", "/v1/vms/{ref}/routing", self.get_routing, answer=Routing),)
+        return (json_route(GET_ROUTING, self.get_routing),)
 
     def serve(self) -> None:
         """Register the protocol handler."""
         self._reads.p2p.serve_requests(PROTOCOL, self._respond, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
 
-    async def get_routing(self, request: RouteRequest) -> RouteResponse:
+    async def get_routing(self, request: RouteRequest) -> Routing:
         """Ask every member whether its DNS answers and its ingress use a VM.
 
         Raises:
@@ -69,20 +60,19 @@ class RoutingApi:
         """
         reads = self._reads
         vm_id = reads.find_vm(request.path["ref"]).vm_id
-        found: dict[str, list[str]] = {name: [] for name in Routing.__struct_fields__}
+        routed, pending, unreachable = list[str](), list[str](), list[str]()
 
         async def ask(node_id: NodeId) -> None:
             if not reads.liveness.is_live(node_id):
-                kind = "unreachable"
+                unreachable.append(reads.node_name(node_id))
             else:
-                kind = "routed" if await self._ask(node_id, vm_id) else "pending"
-            found[kind].append(reads.node_name(node_id))
+                (routed if await self._ask(node_id, vm_id) else pending).append(reads.node_name(node_id))
 
         async with trio.open_nursery() as nursery:
             for node in reads.state.view.nodes():
                 if reads.state.view.may_write(node.node_id):
                     nursery.start_soon(ask, NodeId(node.node_id))
-        return {kind: sorted(names) for kind, names in found.items()}
+        return {"routed": sorted(routed), "pending": sorted(pending), "unreachable": sorted(unreachable)}
 
     async def _ask(self, node_id: NodeId, vm_id: str) -> bool:
         if node_id == self._reads.node_id:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from formation.api.backups import GET_POINT_ROOT, IMPORT_POINT, TAKE_POINT
 from formation.backup.archive import MEDIA_TYPE
 from formation.node.backups.access import is_read_permitted
 from formation.node.backups.create import PointRequests
@@ -11,7 +12,7 @@ from formation.node.backups.export import PointExports
 from formation.node.backups.imports import PointImports
 from formation.node.backups.targets.api import TargetApi
 from formation.node.backups.targets.service import BackupTargets
-from formation.node.http.route import JSON_LINES, ApiRoute
+from formation.node.http.route import ApiRoute, job_route, json_route
 from formation.node.queries.node import NodeQueries
 from formation.node.submit import IntentSubmitter
 from formation.pack.service import PackService
@@ -27,15 +28,12 @@ def backup_routes(
     reads: NodeQueries, pack: PackService, submitter: IntentSubmitter, targets: BackupTargets
 ) -> tuple[ApiRoute, ...]:
     """Return the HTTP routes. Each needs a permit of the owner."""
-    exports, imports, point = (
-        PointExports(reads, pack),
-        PointImports(reads, pack, submitter),
-        "/v1/backups/{id}/points/{number}",
-    )
+    exports, imports = PointExports(reads, pack), PointImports(reads, pack, submitter)
+    export_path = "/v1/backups/{id}/points/{number}/export"
     return (
-        ApiRoute("POST", "/v1/backups/{id}/points", PointRequests(reads).post_point, answer=JSON_LINES),
-        ApiRoute("GET", f"{point}/root", exports.get_point_root, into_guest=True),
-        ApiRoute("GET", f"{point}/export", exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
-        ApiRoute("POST", "/v1/backups/{id}/import", imports.post_import, takes_stream=True, body=MEDIA_TYPE, answer=JSON_LINES),
+        job_route(TAKE_POINT, PointRequests(reads).post_point),
+        json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
+        ApiRoute("GET", export_path, exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
+        job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
         *TargetApi(reads, pack, imports, targets).routes(),
     )

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 import trio
 
+from formation.api.backups import BackupProgress, PointRoot, TakenPointLine
 from formation.backup.archive import IMAGE_PIECE_SIZE_MAX_BYTES, MEDIA_TYPE, ArchiveWriter, Header, Kind, TreeOrder
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
@@ -42,7 +42,7 @@ class PointExports:
         self._reads, self._pack = reads, pack
         self._exports = trio.CapacityLimiter(EXPORT_COUNT_MAX)
 
-    async def get_point_root(self, request: RouteRequest) -> RouteResponse:
+    async def get_point_root(self, request: RouteRequest) -> PointRoot:
         """Get a point's encrypted root object, which has the VM's configuration. Requires a `backup.read` permit.
 
         Raises:
@@ -78,13 +78,13 @@ class PointExports:
                     return await send(data)
                 raise UnavailableError("the client stopped reading the export")
 
-            async def send_line(line: Mapping[str, Any]) -> None:
+            async def send_line(line: object) -> None:
                 await send_in_time(json.dumps(line).encode() + b"\n")
 
             prepared: list[ImageBundle | None] = []
 
-            async def prepare(report: SendLine) -> None:
-                status: dict[str, Any] = {"activity": "fetching"}
+            async def prepare(report: SendLine[TakenPointLine]) -> None:
+                status: TakenPointLine = {"activity": "fetching"}
                 beat = partial(report, status)
                 bundle = (
                     None if request.has_flag("no_image") else await with_heartbeat(partial(self._bundle, point.image), beat)
@@ -107,10 +107,10 @@ class PointExports:
         return await bundle_image(self._reads, self._pack, digest, hint=hint)
 
     async def _fetch(
-        self, backups: BackupSet, point: Point, permit: bytes, status: dict[str, Any], *, index_only: bool = False
+        self, backups: BackupSet, point: Point, permit: bytes, status: BackupProgress, *, index_only: bool = False
     ) -> None:
         def progress(done_bytes: int) -> None:
-            status.update(done_bytes=done_bytes, total_bytes=point.size_bytes)
+            status.update({"done_bytes": done_bytes, "total_bytes": point.size_bytes})
 
         if not point.holders:
             raise ConflictError(

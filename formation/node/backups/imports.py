@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from formation.api.backups import BackupTransferLine
 from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.store import ObjectStore
 from formation.core.codec import encode
@@ -24,7 +25,7 @@ from formation.core.model.build_context import CONTEXT_SIZE_MAX_BYTES
 from formation.core.units import format_size
 from formation.node.backups.access import IMPORT_VERB, check_permit
 from formation.node.backups.peer_jobs import with_heartbeat
-from formation.node.http.route import Job, RouteRequest, RouteResponse, SendLine
+from formation.node.http.route import Job, RouteRequest, SendLine
 from formation.node.images.build import announce_image
 from formation.node.images.context_store import scratch_directory
 from formation.node.queries.node import NodeQueries
@@ -49,7 +50,7 @@ class PointImports:
         self._reads, self._pack, self._submitter = reads, pack, submitter
         self._running: set[str] = set()
 
-    async def post_import(self, request: RouteRequest) -> RouteResponse:
+    async def post_import(self, request: RouteRequest) -> Job[BackupTransferLine]:
         """Upload an exported file as the set with this id, which is derived from its owner and root.
 
         Requires a `backup.import` permit.
@@ -64,7 +65,7 @@ class PointImports:
         set_id = request.path["id"]
         owner = check_permit(self._reads, request.permit, verb=IMPORT_VERB, object_id=set_id, caller=request.account_id)
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[BackupTransferLine]) -> None:
             # A retry can arrive while the node still removes the remains of the failed attempt.
             with trio.move_on_after(RETRY_WAIT_S):
                 while set_id in self._running:  # noqa: ASYNC110 - short and rare
@@ -86,7 +87,7 @@ class PointImports:
         if len(self._running) >= IMPORT_COUNT_MAX:
             raise UnavailableError(f"this node is already importing {IMPORT_COUNT_MAX} backups", hint="try again later")
 
-    async def _import(self, set_id: str, owner: str, chunks: AsyncIterator[bytes], send: SendLine) -> None:
+    async def _import(self, set_id: str, owner: str, chunks: AsyncIterator[bytes], send: SendLine[BackupTransferLine]) -> None:
         reader, records = ArchiveReader(what="the uploaded file"), list[Record]()
         while not records:
             records = reader.feed(await _next_chunk(chunks, reader))
@@ -115,7 +116,7 @@ class PointImports:
                 with trio.CancelScope(shield=True):
                     await self._reads.vmm.copies.stores.discard(set_id)
 
-    async def await_record(self, set_id: str, root: bytes, send: SendLine) -> None:
+    async def await_record(self, set_id: str, root: bytes, send: SendLine[BackupTransferLine]) -> None:
         """Send the receipt for a stored point, and wait for its owner to record it."""
 
         def is_recorded() -> bool:

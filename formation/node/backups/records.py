@@ -4,40 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any, Literal
 
 import msgspec
 
+from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, ShownPoint
+from formation.api.records import PointJson
 from formation.core.clock import NS_PER_MS
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.node.backups.access import find_set
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 from formation.state.machine.copies.retention import kept_reasons
-
-
-class ShownPoint(Point, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A point's record, as seen from this node."""
-
-    holder_names: tuple[str, ...]
-    """In the order of `holders`."""
-    unreachable: tuple[str, ...]
-    """The names of the holders that this node cannot reach."""
-    kept_by: tuple[str, ...]
-    """The rules that keep it; see docs/reference/backups.md. Without one, it is removed when the next point is recorded."""
-
-
-class ShownBackups(BackupSet, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The backups of one VM, or of one imported file."""
-
-    points: tuple[ShownPoint, ...] = ()
-    state: Literal["active", "deleted", "imported"]
-    """Whether the VM still exists."""
-    expiry_ms: int
-    """When the points that are neither named nor in use are removed; 0: the VM exists, or there are no such points."""
-    owner_handle: str
-    """Empty if the account has none."""
 
 
 class BackupRecords:
@@ -49,16 +27,16 @@ class BackupRecords:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/backups", self.get_backups, answer=list[ShownBackups], listed_by="set_id"),
-            ApiRoute("GET", "/v1/backups/{id}", self.get_backup_set, answer=ShownBackups),
+            json_route(LIST_BACKUPS, self.get_backups, listed_by="set_id"),
+            json_route(GET_BACKUPS, self.get_backup_set),
         )
 
-    async def get_backups(self, _: RouteRequest) -> RouteResponse:
+    async def get_backups(self, _: RouteRequest) -> list[ShownBackups]:
         """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
         used = self._used()
         return [self._shown(backups, used) for backups in self._reads.state.view.backup_sets()]
 
-    async def get_backup_set(self, request: RouteRequest) -> RouteResponse:
+    async def get_backup_set(self, request: RouteRequest) -> ShownBackups:
         """Get a backup set by its id, which for a VM's set is the VM's id.
 
         Raises:
@@ -76,23 +54,25 @@ class BackupRecords:
                 used[backups.head].append(backups.name)
         return used
 
-    def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> dict[str, Any]:
+    def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> ShownBackups:
         reads = self._reads
         reasons = kept_reasons(backups.points, backups.policy, now_ms=reads.clock.now_ns() // NS_PER_MS)
 
-        def shown(point: Point) -> dict[str, Any]:
+        def shown(point: Point) -> ShownPoint:
             users = used.get(PointRef(backups.set_id, point.number), ())
             away = (one for one in point.holders if one != reads.node_id and not reads.liveness.is_live(NodeId(one)))
+            record: PointJson = msgspec.to_builtins(point)
             return {
-                **msgspec.to_builtins(point),
+                **record,
                 "holder_names": [reads.node_name(holder) for holder in point.holders],
                 "unreachable": [reads.node_name(holder) for holder in away],
                 "kept_by": [*reasons.get(point.number, ()), *(f"start of {name}" for name in users)],
             }
 
         is_imported = bool(backups.points) and not backups.points[0].runner
+        record: ShownBackups = msgspec.to_builtins(msgspec.structs.replace(backups, points=()))
         return {
-            **msgspec.to_builtins(msgspec.structs.replace(backups, points=())),
+            **record,
             "points": [shown(point) for point in backups.points],
             "state": "active" if not backups.deleted_ms else "imported" if is_imported else "deleted",
             "expiry_ms": 0 if all(point.name for point in backups.points) else backups.expires_ms,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypedDict
 
 from formation.backup.keyring import Keyring
 from formation.backup.target.history import BackupName, candidates, parse_backup_name
@@ -40,6 +40,14 @@ class Found:
     """Whether the account's current key, or the one that opened it, has vouched for its writer."""
 
 
+class ListedBackup(TypedDict):
+    """A time to which an app can be restored."""
+
+    at: str
+    taken_ms: int
+    source: str
+
+
 def source_text(source: Source | None) -> str:
     """Name a source in a message."""
     return CLUSTER if source is None else source if isinstance(source, str) else source.location
@@ -63,7 +71,7 @@ class Finder:
             except FormationError as exc:
                 self.doubts.append(exc)
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[ListedBackup]:
         """Return the time and the source of each backup, oldest first."""
         found = [(name.taken_ms, source_text(source)) for source in self._names for name in self._of_app(source)]
         found += [(taken_ms, CLUSTER) for taken_ms in (self._cluster.times_ms() if self._cluster else ())]

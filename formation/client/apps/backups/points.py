@@ -7,12 +7,12 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
 from formation.client.backup_sets import set_of
 from formation.client.backups.api import Backups
-from formation.client.backups.lookup import Record
 from formation.client.intents import now_ms
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
@@ -84,7 +84,7 @@ class ClusterPoints:
         )
 
     def _find_volume(self, name: str, until_ms: int | None) -> SavedVolume | None:
-        def order(pair: tuple[Record, Record]) -> tuple[bool, int]:
+        def order(pair: tuple[ShownBackups, ShownPoint]) -> tuple[bool, int]:
             is_named = pair[1]["name"] == f"app-backup-{until_ms}"
             return is_named, pair[1]["taken_ms"]
 
@@ -96,11 +96,11 @@ class ClusterPoints:
                     return SavedVolume.of(volumes[name], typed, typed.points[backups["points"].index(point)])
         return None
 
-    def _all_points(self) -> Iterator[Record]:
+    def _all_points(self) -> Iterator[ShownPoint]:
         names = {name for release in self._observed.releases for each in release.services for name in each.spec.named_volumes}
         return (point for name in names for _, point in self._points(name))
 
-    def _points(self, volume: str) -> Iterator[tuple[Record, Record]]:
+    def _points(self, volume: str) -> Iterator[tuple[ShownBackups, ShownPoint]]:
         """Yield the reachable points that may have a volume."""
         specs = (service.spec for release in self._observed.releases for service in release.services)
         users = {spec.name for spec in specs if volume in spec.named_volumes}

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 
 from msgspec import UNSET
 
+from formation.api.backups import FETCH_APP_BACKUP
 from formation.backup.target.location import Access
 from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
@@ -127,13 +128,14 @@ class Restore:
             images=found.backup.images,
             image_keyring=found.keyring.encode(),
         )
-        lines = targets.post("/v1/app-backups/fetch", request)
+        lines = targets.start(FETCH_APP_BACKUP, body=request)
         for volume, each in zip(self._volumes, wanted, strict=True):
             with self._report.task("", f"fetched volume {volume.name}"):
                 if each.keyring:
-                    restored.append(self._restored(volume, **await_line(lines, "disk", progress)))
+                    restored.append(self._restored(volume, **await_line(lines, "disk", progress)["disk"]))
                 else:
-                    restored.append(self._restored(volume, point=self._import(volume, await_line(lines, "receipt", progress))))
+                    receipt = await_line(lines, "receipt", progress)["receipt"]
+                    restored.append(self._restored(volume, point=self._import(volume, receipt)))
         with self._report.task("", "fetched its images"):
             await_line(lines, "result", progress)
         return restored

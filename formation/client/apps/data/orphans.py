@@ -22,13 +22,13 @@ def orphan_questions(session: Session, target: Target, observed: Observed, *, sh
         return
     known = {row["name"]: row for row in session.volumes()}
     for name in sorted(names):
-        volume, found = known.get(name, {}), [row for row in orphans if name in row["disks"]]
-        if any(row["id"] == volume.get("disk_id") for row in found):
+        volume, found = known.get(name), [row for row in orphans if name in row["disks"]]
+        if any(volume and row["id"] == volume["disk_id"] for row in found):
             continue
         # Beside a volume with data, a file without a VM is one that the owner has replaced.
-        found = [row for row in found if row["vm_id"] or not volume.get("node_id")]
-        if found and found[0]["written_ms"] > volume.get("written_ms", 0):
-            first = f"formation vm delete {volume['vm']} && " if volume.get("vm_id") else ""
+        found = [row for row in found if row["vm_id"] or not (volume and volume["node_id"])]
+        if found and found[0]["written_ms"] > (volume["written_ms"] if volume else 0):
+            first = f"formation vm delete {volume['vm']} && " if volume and volume["vm_id"] else ""
             yield (
                 f"volume {name} would start without data on {found[0]['node']} that the cluster has forgotten "
                 f"(see formation disk list; to use it, first run: {first}"

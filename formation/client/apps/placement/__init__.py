@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
+from formation.api.node import ShownNode
 from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.capacity import Amounts, Candidate, Estimate, amounts_of, estimate, shortage, total_of
 from formation.client.apps.planning.changes import fixed_ports
@@ -76,7 +76,7 @@ def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Coll
                 yield Problem(message, f"have its operator run this there: {command}")
 
 
-def _mesh_notes(target: Target, hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _mesh_notes(target: Target, hosts: Sequence[ShownNode]) -> Iterator[str]:
     """Name the nodes on which services cannot reach each other. Some apps work all the same, so this is no error."""
     networks = [name for service in target.services for name in service.spec.networks]
     for node in hosts if len(set(networks)) < len(networks) else ():
@@ -100,11 +100,11 @@ def _new_vms(plan: Plan) -> list[VmSpec]:
     return [spec for spec in specs if spec.scaling is None or spec.replica <= spec.scaling.replicas_min]
 
 
-def _free_of(node: Mapping[str, Any]) -> Amounts:
+def _free_of(node: ShownNode) -> Amounts:
     capacity, promised = node["capacity"], node["promised"]
     cpu_millis = capacity["vcpus"] * MILLIS_PER_CPU - promised.get("cpu_millis", promised["vcpus"] * MILLIS_PER_CPU)
-    memory_mib, disk_gib = (max(0, capacity[key] - promised[key]) for key in ("memory_mib", "disk_gib"))
-    return max(0, cpu_millis), memory_mib, disk_gib
+    memory_mib, disk_gib = capacity["memory_mib"] - promised["memory_mib"], capacity["disk_gib"] - promised["disk_gib"]
+    return max(0, cpu_millis), max(0, memory_mib), max(0, disk_gib)
 
 
 def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collection[str]) -> Candidate:

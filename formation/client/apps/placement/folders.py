@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
 from formation.client.apps.session import Session
@@ -23,8 +24,6 @@ from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, la
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 
-# The node waits for a slow disk, and then for a quorum.
-OFFER_TIMEOUT_S = 60.0
 _ALTERNATIVE = "or keep the files in a volume with `data` in x-formation.mounts"
 
 
@@ -51,7 +50,7 @@ def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> Fo
     if not any(service.folders for service in app.services):
         return FolderPlan(app=app)
     try:
-        shown = session.api.get("/v1/folders")
+        shown = session.api.fetch(LIST_FOLDERS)
     except NotFoundError:
         problem = Problem("host folders need version 0.3.0 on the connected node", f"upgrade it, {_ALTERNATIVE}")
         return FolderPlan(app=app, problems=(problem,))
@@ -74,10 +73,9 @@ def offer_folders(session: Session, plan: FolderPlan) -> None:
 
 
 class _Planner:
-    def __init__(self, session: Session, observed: Observed, shown: Mapping[str, Any]) -> None:
+    def __init__(self, session: Session, observed: Observed, shown: ShownFolders) -> None:
         self._session, self._observed = session, observed
-        self._here: str = shown["node_id"]
-        self._may_offer: bool = shown["may_offer"]
+        self._here, self._may_offer = shown["node_id"], shown["may_offer"]
         self._missing = {row["share"]: row["missing"] for row in shown["folders"] if row["account"] == session.owner}
         self._needed: dict[tuple[str, Path], HostFolder] = {}
         self.questions: list[str] = []
@@ -158,9 +156,9 @@ def offer_command(path: str, account: str, *, is_read_only: bool) -> str:
     return f"formation folder offer {shlex.quote(path)} --account {account}{'' if is_read_only else ' --write'}"
 
 
-def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> Any:
+def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> OfferResult:
     body = {"path": str(folder.source), "account": session.owner, "is_read_only": folder.is_read_only, "is_preview": is_preview}
-    return session.api.post_json("/v1/folders", body, timeout_s=OFFER_TIMEOUT_S)
+    return session.api.post(OFFER_FOLDER, body=body)
 
 
 def _tied_node(observed: Observed, service: str) -> str:

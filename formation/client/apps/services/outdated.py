@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from formation.api.images import LIST_IMAGES
 from formation.client.images.login import login_body
 from formation.client.images.names import docker_reference
 from formation.client.images.session import ImageSession, ignore_line
@@ -30,7 +31,7 @@ class TagStatus:
 def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
     """Return a row for each service whose image was pulled by tag. An app that is down has none."""
     release = release_in_use(app.releases)
-    names = {image["digest"]: image["name"] for image in images.api.rows("/v1/images", "images")}
+    names = {image["digest"]: image["name"] for image in images.api.fetch(LIST_IMAGES)}
     rows, answers = [], dict[tuple[str, str], tuple[Status, str]]()
     for service in release.services if release.outcome is not Outcome.REMOVED else ():
         written, digest = service.spec.image_name, service.base_image or service.spec.image

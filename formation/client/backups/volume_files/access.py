@@ -10,12 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from formation.api.backups import GET_BACKUPS
+from formation.api.node import GET_STATUS, LIST_NODES, ShownNode
+from formation.api.vms import GET_VM, LIST_VMS, ShownVm
 from formation.client.backups.api import Backups
 from formation.client.images.lookup import needs_of_new_vm
 from formation.client.images.operations import build_formfile
 from formation.client.images.session import ImageSession
 from formation.client.intents import network_id_of, sign_and_submit
-from formation.client.node import Client, segment
+from formation.client.node import Client
 from formation.client.trees.channel import Connect, connector, open_channel
 from formation.client.trees.progress import Meter
 from formation.client.vm_request import desire_of, request_of
@@ -37,8 +40,6 @@ STOP_TIMEOUT_S = 180.0
 _CONTEXT = Path(__file__).parent / "image"
 _MOUNT_PATH = "/volume"
 
-Row = dict[str, Any]
-
 
 class Access:
     """One command's access to one volume."""
@@ -55,11 +56,11 @@ class Access:
         """Whether the guest is, or will be, a temporary one."""
         return self.vm is None or (spec_of(self.vm).name, spec_of(self.vm).image_name) == (self._temporary_name, TRANSFER_NAME)
 
-    def users(self) -> list[Row]:
+    def users(self) -> list[ShownVm]:
         """Return the volume's VM, and before it those that mount that VM's volumes through the network."""
         if self.vm is None or self.is_temporary:
             return []
-        name, rows = spec_of(self.vm).name, self._api.rows("/v1/vms", "vms")
+        name, rows = spec_of(self.vm).name, self._api.fetch(LIST_VMS)
         shared = ((row, (row["spec"].get("guest") or {}).get("shared", ())) for row in rows if row["owner"] == self.vm["owner"])
         return [*(row for row, mounts in shared if any(mount["server"] == name for mount in mounts)), self.vm]
 
@@ -82,7 +83,7 @@ class Access:
             stack.enter_context(maintenance.opened(self._api, self._signer, vm_id, on_tick=lambda _: self._meter.tick()))
             yield connector(self._api, self._signer, vm_id, path)
 
-    def stop(self, vms: Sequence[Row]) -> None:
+    def stop(self, vms: Sequence[ShownVm]) -> None:
         """Stop VMs one after the other."""
         for vm in vms:
             spec = spec_of(vm)
@@ -95,7 +96,7 @@ class Access:
                 self._meter.tick()
                 time.sleep(POLL_INTERVAL_S)
 
-    def start(self, vms: Sequence[Row]) -> None:
+    def start(self, vms: Sequence[ShownVm]) -> None:
         """Ask for VMs that `stop` has stopped to run again."""
         for vm in reversed(vms):
             self._submit(desire_of(self._read(vm["vm_id"]), Desired.RUNNING), vm["vm_id"])
@@ -117,7 +118,7 @@ class Access:
                     self._submit(VmDeleted(), now.vm_id)
         self._volumes.wait_released(self._volume.id)
 
-    def _remove_leftover(self, vm: Row) -> None:
+    def _remove_leftover(self, vm: ShownVm) -> None:
         """Delete the temporary VM of a command that was killed. That of one which is at work holds the volume's lock."""
         if maintenance.is_open(vm):
             with open_channel(self.connect_live(), self._meter, may_write=True) as channel:
@@ -127,8 +128,8 @@ class Access:
     def _request(self, volume: Volume, *, may_write: bool, node: str) -> Event:
         """The VM has the volume's restriction, which would otherwise be lost, and the copies that the volume has had."""
         session = ImageSession(self._api, lambda: self._signer)
-        nodes, copy = self._api.rows("/v1/nodes", "nodes"), volume.record["copy"]
-        where = {
+        nodes, copy = self._api.fetch(LIST_NODES), volume.record["copy"]
+        where: dict[str, Any] = {
             "named_volumes": (volume.name,),
             "only_on": volume.record["only_on"],
             "require": self._placement(volume, nodes, node),
@@ -137,7 +138,7 @@ class Access:
         image = build_formfile(session, _CONTEXT, on_line=lambda _: self._meter.tick())
         policy = CopyPolicy() if volume.state == "new" else None
         if copy is not None:
-            policy = msgspec.convert(self._api.get(f"/v1/backups/{segment(copy['set_id'])}")["policy"], CopyPolicy)
+            policy = msgspec.convert(self._api.fetch(GET_BACKUPS, copy["set_id"])["policy"], CopyPolicy)
         request = request_of(
             image,
             name=self._temporary_name,
@@ -148,7 +149,7 @@ class Access:
         )
         return with_growing_root(request, nodes)
 
-    def _placement(self, volume: Volume, nodes: Sequence[Row], wanted: str) -> dict[str, str]:
+    def _placement(self, volume: Volume, nodes: Sequence[ShownNode], wanted: str) -> dict[str, str]:
         """A new volume goes to the connected node if that can run VMs, because the files are nearest to it."""
         usable = {row["name"]: row["node_id"] for row in nodes if row["live"] and row["hypervisor"] and row["cordon"] == "open"}
         if volume.node and not volume.record["is_node_up"]:
@@ -157,7 +158,7 @@ class Access:
             raise NotFoundError(f"no node named {wanted[:64]!r} can run a VM now", hint="formation node list")
         if wanted or volume.node or volume.record["only_on"]:
             return {"node": wanted} if wanted else {}
-        own = self._api.get("/v1/status")["node"]["id"]
+        own = self._api.fetch(GET_STATUS)["node"]["id"]
         return next(({"node": name} for name, node_id in usable.items() if node_id == own), {})
 
     def _take_point(self, vm_id: str) -> None:
@@ -173,20 +174,20 @@ class Access:
         """Return where the guest has the whole volume. The volume's record says only where the service sees its files."""
         return _MOUNT_PATH if self.vm is None else mounted_at(spec_of(self.vm), self._volume.name)
 
-    def _read(self, vm_id: str) -> Row:
-        return dict(self._api.get(f"/v1/vms/{segment(vm_id)}"))
+    def _read(self, vm_id: str) -> ShownVm:
+        return self._api.fetch(GET_VM, vm_id)
 
     def _submit(self, event: Event, object_id: str) -> str:
         return sign_and_submit(self._api, self._signer, network_id_of(self._api), event, object_id)
 
 
-def is_active(vm: Row) -> bool:
+def is_active(vm: ShownVm) -> bool:
     """Whether a VM's service runs, or is meant to. A job that has ended is not."""
     spec = spec_of(vm)
     has_ended = spec.job is not None and not spec.job.schedule and _is_resting(vm)
     return spec.desired is not Desired.STOPPED and not spec.is_in_maintenance and not has_ended
 
 
-def _is_resting(vm: Row) -> bool:
+def _is_resting(vm: ShownVm) -> bool:
     is_current = vm["status"]["generation"] == vm["spec"]["generation"] or not vm.get("placement")
     return is_current and vm["phase"] in (VmPhase.STOPPED, VmPhase.FAILED)

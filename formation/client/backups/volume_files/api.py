@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from formation.api.apps import LIST_APPS, ShownApp
+from formation.api.records import BindMountJson
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.workload.copied import DATA_DIRECTORY
@@ -49,7 +51,7 @@ class VolumesWithFiles(Volumes):
 
         volume = None if app else self.get(name)
         owner = volume.owner if volume else self._find_signer().account_id
-        for row in self._api.rows("/v1/apps", "apps", {"owner": owner}):
+        for row in self._api.fetch(LIST_APPS, query={"owner": owner}):
             for mounts in _bind_mounts(row) if app in ("", row["name"]) else ():
                 found = {
                     each.get("subpath", ""): each for each in mounts if _matches(each, volume.name if volume else "", name)
@@ -152,14 +154,14 @@ class VolumesWithFiles(Volumes):
         return Access(self._api, self._find_signer(), content.volume, meter, on_warning)
 
 
-def _bind_mounts(app: dict[str, Any]) -> Iterator[list[dict[str, Any]]]:
+def _bind_mounts(app: ShownApp) -> Iterator[list[BindMountJson]]:
     """Yield the bind mounts that have volumes, for each release from the newest."""
     for release in reversed(app["releases"]):
         yield [mount for service in release["services"] for mount in service.get("bind_mounts") or () if mount.get("volume")]
 
 
-def _matches(mount: dict[str, Any], volume: str, source: str) -> bool:
-    return bool(mount["volume"] == volume if volume else os.path.normpath(mount["source"]) == os.path.normpath(source))
+def _matches(mount: BindMountJson, volume: str, source: str) -> bool:
+    return mount["volume"] == volume if volume else os.path.normpath(mount["source"]) == os.path.normpath(source)
 
 
 @contextmanager

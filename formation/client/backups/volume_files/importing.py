@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from formation.client.backups.volume_files.access import Access, Row, is_active
+from formation.api.vms import ShownVm
+from formation.client.backups.volume_files.access import Access, is_active
 from formation.client.trees.archive import Archive
 from formation.client.trees.channel import NotMountedError, OldRuntimeError, open_channel
 from formation.client.trees.local import LocalTree
@@ -70,6 +71,6 @@ def abort_import(access: Access, meter: Meter) -> bool:
     return True
 
 
-def _with_noted(users: Sequence[Row], known: Sequence[Row], note: bytes) -> list[Row]:
+def _with_noted(users: Sequence[ShownVm], known: Sequence[ShownVm], note: bytes) -> list[ShownVm]:
     """The note comes from the guest, so it only selects among the volume's users."""
     return [vm for vm in users if vm in known or vm["vm_id"].encode() in note.split()]

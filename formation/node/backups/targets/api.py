@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import os
 from base64 import b64encode
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 import msgspec
 import trio
 
+from formation.api import backups
+from formation.api.backups import (
+    AddedTargetLine,
+    BackupProgress,
+    BackupTransferLine,
+    CheckedBackupsLine,
+    SentBackup,
+    SentBackupsLine,
+    ShownTarget,
+    ShownTargets,
+)
 from formation.backup.target.entries import APP_VERB, TARGETS_VERB
 from formation.backup.target.history import BackupName, parse_backup_name
 from formation.backup.target.location import Access
@@ -27,12 +38,12 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.download import Download
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult
-from formation.node.http.problem import error_json
-from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine, check_admin
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, json_route
 from formation.node.queries.node import NodeQueries
 from formation.pack.service import PackService
 
 T = TypeVar("T")
+Line = TypeVar("Line", bound=BackupProgress)
 
 # The keyrings and image files of the largest app.
 FETCH_SIZE_MAX_BYTES = 4 * MIB
@@ -49,18 +60,19 @@ class TargetApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        job, target = partial(ApiRoute, "POST", answer=JSON_LINES), "/v1/backup-targets/{name}"
         return (
-            ApiRoute("GET", "/v1/backup-targets", self.get_backup_targets, into_guest=True),
-            job(target, self.post_backup_target, body=AddTarget),
-            job(f"{target}/remove", self.post_target_removal),
-            job(f"{target}/check", self.post_target_check, body=CheckTarget),
-            job("/v1/apps/{name}/backups", self.post_app_backup),
-            job("/v1/app-backups/read", self.post_backup_read, body=ReadTarget),
-            job("/v1/app-backups/fetch", self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES),
+            json_route(backups.LIST_TARGETS, self.get_backup_targets, into_guest=True),
+            job_route(backups.ADD_TARGET, self.post_backup_target, body=AddTarget),
+            job_route(backups.REMOVE_TARGET, self.post_target_removal),
+            job_route(backups.CHECK_TARGET, self.post_target_check, body=CheckTarget),
+            job_route(backups.BACK_UP_APP, self.post_app_backup),
+            job_route(backups.READ_APP_BACKUP, self.post_backup_read, body=ReadTarget),
+            job_route(
+                backups.FETCH_APP_BACKUP, self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES
+            ),
         )
 
-    async def get_backup_targets(self, request: RouteRequest) -> RouteResponse:
+    async def get_backup_targets(self, request: RouteRequest) -> ShownTargets:
         """List an account's targets. Those of this node come with their settings and their last backups.
 
         Raises:
@@ -69,21 +81,26 @@ class TargetApi:
         account, reads, rows = self._account(request), self._reads, []
         for node_id, name in self._targets.locations(account):
             is_up = node_id == reads.node_id or reads.vmm.copies.context.is_live(NodeId(node_id))
-            row: dict[str, Any] = {"name": name, "node_id": node_id, "node": reads.node_name(node_id), "is_node_up": is_up}
-            row |= {"location": "", "schedule": None, "activity": "", "apps": {}}
+            row = ShownTarget(
+                name=name,
+                node_id=node_id,
+                node=reads.node_name(node_id),
+                is_node_up=is_up,
+                location="",
+                schedule=None,
+                activity="",
+                apps={},
+            )
             if node_id == reads.node_id:
                 with suppress(NotFoundError):
                     target = self._targets.get(account, name)
-                    row |= {
-                        "location": target.access.location,
-                        "schedule": target.schedule,
-                        **self._targets.status(account, name),
-                    }
-                    row["apps"] = {app.name: target.apps.get(app.name, AppResult()) for app in self._targets.apps_of(account)}
+                    apps = {app.name: target.apps.get(app.name, AppResult()) for app in self._targets.apps_of(account)}
+                    row["location"], row["schedule"] = target.access.location, msgspec.to_builtins(target.schedule)
+                    row = {**row, **self._targets.status(account, name), "apps": msgspec.to_builtins(apps)}
             rows.append(row)
-        return {"targets": msgspec.to_builtins(rows)}
+        return {"targets": rows}
 
-    async def post_backup_target(self, request: RouteRequest) -> RouteResponse:
+    async def post_backup_target(self, request: RouteRequest) -> Job[AddedTargetLine]:
         """Add a target to this node, or change its credentials or schedule.
 
         Raises:
@@ -93,17 +110,16 @@ class TargetApi:
         check_admin(request, "add backup targets")
         account, name, settings = self._account(request), _name(request), _body(request, AddTarget)
 
-        async def add(_: SendLine) -> dict[str, Any]:
+        async def add(_: object) -> AddedTargetLine:
             await self._targets.add(account, name, settings)
+            is_on_data_disk = False
             with suppress(OSError):
-                return {
-                    "is_on_data_disk": os.stat(settings.access.location).st_dev == self._reads.settings.data_dir.stat().st_dev
-                }
-            return {"is_on_data_disk": False}
+                is_on_data_disk = os.stat(settings.access.location).st_dev == self._reads.settings.data_dir.stat().st_dev
+            return {"result": {"is_on_data_disk": is_on_data_disk}}
 
-        return _job(add, dict)
+        return _job(add)
 
-    async def post_target_removal(self, request: RouteRequest) -> RouteResponse:
+    async def post_target_removal(self, request: RouteRequest) -> Job[BackupTransferLine]:
         """Remove a target from this node. Its backups stay.
 
         Raises:
@@ -111,9 +127,14 @@ class TargetApi:
           UsageError: the name is invalid.
         """
         account, name = self._account(request), _name(request)
-        return _job(lambda _: self._targets.remove(account, name), dict)
 
-    async def post_target_check(self, request: RouteRequest) -> RouteResponse:
+        async def remove(_: object) -> BackupTransferLine:
+            await self._targets.remove(account, name)
+            return {"result": None}
+
+        return _job(remove)
+
+    async def post_target_check(self, request: RouteRequest) -> Job[CheckedBackupsLine]:
         """Check this node's backups at a target. The `result` has a row for each app.
 
         Raises:
@@ -121,35 +142,42 @@ class TargetApi:
           UsageError: the name or the body is invalid.
         """
         account, name, options = self._account(request), _name(request), _body(request, CheckTarget)
-        return _job(lambda _: self._targets.check(account, name, options), partial(self._targets.status, account, name))
 
-    async def post_app_backup(self, request: RouteRequest) -> RouteResponse:
+        async def check(_: object) -> CheckedBackupsLine:
+            return {"result": await self._targets.check(account, name, options)}
+
+        return _job(check, partial(self._targets.status, account, name))
+
+    async def post_app_backup(self, request: RouteRequest) -> Job[SentBackupsLine]:
         """Back up an app to all of its owner's targets. The `result` has a row for each, with a `failure` if it failed.
 
         Raises:
           DeniedError: the `backup.app` permit for the app is missing.
           NotFoundError: there is no such app.
         """
-        app, reads, rows = request.path["name"], self._reads, list[dict[str, Any]]()
+        app, reads, rows = request.path["name"], self._reads, list[SentBackup]()
         account = check_permit(reads, request.permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
         self._targets.find_app(account, app)
 
-        async def back_up(node_id: str, row: dict[str, Any]) -> None:
+        async def back_up(node_id: str, row: SentBackup) -> None:
             try:
                 row["taken_ms"], row["sent_bytes"] = await self._targets.back_up(node_id, row["target"], request.permit)
             except FormationError as exc:
-                row["failure"] = error_json(exc)["error"]
+                row["failure"] = {"code": exc.code, "message": exc.message, "hint": exc.hint}
 
-        async def back_up_all(_: SendLine) -> list[dict[str, Any]]:
+        async def back_up_all(_: object) -> SentBackupsLine:
             async with trio.open_nursery() as nursery:
                 for node_id, name in self._targets.locations(account):
                     rows.append({"target": name, "node": reads.node_name(node_id)})
                     nursery.start_soon(back_up, node_id, rows[-1])
-            return rows
+            return {"result": rows}
 
-        return _job(back_up_all, lambda: next(filter(None, (self._targets.status(account, row["target"]) for row in rows)), {}))
+        def status() -> BackupProgress:
+            return next(filter(None, (self._targets.status(account, row["target"]) for row in rows)), BackupProgress())
 
-    async def post_backup_read(self, request: RouteRequest) -> RouteResponse:
+        return _job(back_up_all, status)
+
+    async def post_backup_read(self, request: RouteRequest) -> Job[BackupTransferLine]:
         """Read a backup's encrypted record, or else the names of all records, one per line. Each `piece` is in base64.
 
         Raises:
@@ -160,7 +188,7 @@ class TargetApi:
         account, body = self._account(request), _body(request, ReadTarget)
         access = self._access(request, account, body)
 
-        async def read(send: SendLine) -> None:
+        async def read(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
             with closing(Connection(access)) as connection:
                 if body.backup:
                     data = await connection.run(read_record, connection.storage, _backup_name(body))
@@ -168,10 +196,11 @@ class TargetApi:
                     data = "\n".join(map(str, await connection.run(list_backups, connection.storage))).encode()
             for start in range(0, len(data), PIECE_SIZE_BYTES):
                 await send({"piece": b64encode(data[start : start + PIECE_SIZE_BYTES]).decode()})
+            return {"result": None}
 
-        return _job(read, dict)
+        return _job(read)
 
-    async def post_backup_fetch(self, request: RouteRequest) -> RouteResponse:
+    async def post_backup_fetch(self, request: RouteRequest) -> Job[BackupTransferLine]:
         """Fetch a backup's volumes and images. Each volume gets a line with its `disk`, or a `receipt` as for an import.
 
         Raises:
@@ -180,10 +209,10 @@ class TargetApi:
           UsageError: the body is invalid.
         """
         check_admin(request, "restore from a backup target")
-        account, body, status = self._account(request), _body(request, FetchBackup), dict[str, Any]()
+        account, body, status = self._account(request), _body(request, FetchBackup), BackupProgress()
         access, name = self._access(request, account, body), _backup_name(body)
 
-        async def fetch(send: SendLine) -> None:
+        async def fetch(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
             async with self._fetching, AsyncExitStack() as stack:
                 if isinstance(body.source, str):
                     await stack.enter_async_context(self._targets.paused(account, body.source))
@@ -191,6 +220,7 @@ class TargetApi:
                     reads=self._reads, pack=self._pack, imports=self._imports, owner=account, status=status, send=send
                 )
                 await download.run(access, name, body)
+            return {"result": None}
 
         return _job(fetch, lambda: status)
 
@@ -207,16 +237,17 @@ class TargetApi:
         return body.source
 
 
-def _job(work: Callable[[SendLine], Awaitable[object]], status: Callable[[], Mapping[str, Any]]) -> Job:
-    async def run(send: SendLine) -> None:
+def _job(work: Callable[[SendLine[Line]], Awaitable[Line]], status: Callable[[], BackupProgress] = BackupProgress) -> Job[Line]:
+    """Return a job that reports its `status` until `work` returns the last line."""
+
+    async def run(send: SendLine[Line]) -> None:
         lock = trio.Lock()
 
-        async def send_in_turn(line: Mapping[str, Any]) -> None:
+        async def send_in_turn(line: BackupProgress) -> None:
             async with lock:
-                await send(line)
+                await send(cast("Line", line))
 
-        result = await with_heartbeat(partial(work, send_in_turn), lambda: send_in_turn({"activity": "waiting", **status()}))
-        await send({"result": result})
+        await send(await with_heartbeat(partial(work, send_in_turn), lambda: send_in_turn({"activity": "waiting", **status()})))
 
     return Job(run)
 

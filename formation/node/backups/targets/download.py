@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+from formation.api.backups import BackupProgress, BackupTransferLine
 from formation.backup.keyring import Keyring
 from formation.backup.reader import restore_disk
 from formation.backup.store import ObjectStore, storage_errors
@@ -38,9 +38,9 @@ class Download:
     pack: PackService
     imports: PointImports
     owner: str
-    status: dict[str, Any]
+    status: BackupProgress
     """Receives the progress."""
-    send: SendLine
+    send: SendLine[BackupTransferLine]
 
     async def run(self, access: Access, name: BackupName, request: FetchBackup) -> None:
         """Fetch everything. A repeated request skips the volumes and images that are complete."""
@@ -68,7 +68,7 @@ class Download:
         def progress(done_bytes: int, total_bytes: int) -> None:
             # Compression hides how much space the file needs.
             copies.stores.check_spare(0)
-            self.status.update(done_bytes=done_bytes, total_bytes=total_bytes)
+            self.status.update({"done_bytes": done_bytes, "total_bytes": total_bytes})
 
         async def write(path: Path) -> None:
             copies.stores.check_spare(volume.size_bytes)
@@ -86,7 +86,7 @@ class Download:
                     raise incomplete()
                 for data in found.values():
                     store.put(data)
-                self.status.update(done_bytes=store.size_bytes(), total_bytes=volume.size_bytes)
+                self.status.update({"done_bytes": store.size_bytes(), "total_bytes": volume.size_bytes})
             store.sync()
 
         async with copies.holder.importing(set_id, self.owner, volume.size_bytes):
@@ -94,7 +94,7 @@ class Download:
             await self.imports.await_record(set_id, volume.root, self.send)
 
     def _report(self, activity: str) -> None:
-        self.status.update(activity=activity, done_bytes=0, total_bytes=0)
+        self.status.update({"activity": activity, "done_bytes": 0, "total_bytes": 0})
 
 
 def _write_layout(packs: Packs, keyring: bytes, files: ImageFiles, folder: Path) -> None:

@@ -16,6 +16,7 @@ import structlog
 import trio
 from msgspec.structs import asdict, replace
 
+from formation.api.backups import BackupProgress, CheckedBackups
 from formation.backup.store import storage_errors
 from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_key
 from formation.backup.target.messages import AddTarget, CheckTarget
@@ -55,7 +56,7 @@ class _Entry:
     lock: trio.Lock = field(default_factory=trio.Lock)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancels the work that has the lock."""
-    status: dict[str, Any] = field(default_factory=dict)
+    status: BackupProgress = field(default_factory=BackupProgress)
     is_scheduled: bool = False
 
 
@@ -99,7 +100,7 @@ class BackupTargets:
         """Return a target of this node, or raise `NotFoundError`."""
         return self._entry(account, name).target
 
-    def status(self, account: str, name: str) -> dict[str, Any]:
+    def status(self, account: str, name: str) -> BackupProgress:
         """Return the progress of the work on a target of this node; empty if there is none."""
         entry = self._entries.get(target_id(account, name))
         return {} if entry is None else entry.status
@@ -149,7 +150,7 @@ class BackupTargets:
             await trio.to_thread.run_sync(delete)
             self._unreadable.pop(identity, None)
 
-    async def check(self, account: str, name: str, options: CheckTarget) -> list[dict[str, Any]]:
+    async def check(self, account: str, name: str, options: CheckTarget) -> list[CheckedBackups]:
         """See `check_target`. A finding makes a backup due."""
         async with self._using(entry := self._entry(account, name)):
             rows = await check_target(entry.target, self._folder / entry.target.id, options, entry.status)
@@ -264,7 +265,7 @@ class BackupTargets:
                 with trio.CancelScope() as entry.scope:
                     yield
             finally:
-                entry.status.clear()
+                entry.status = {}
             if entry.scope.cancelled_caught:
                 raise ConflictError(f"target {entry.target.name} was changed meanwhile", hint="try again")
 

@@ -6,8 +6,8 @@ from collections import Counter
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+from formation.api.backups import BackupProgress, CheckedBackups
 from formation.backup.target.history import BackupName
 from formation.backup.target.messages import CheckTarget
 from formation.backup.target.packs import Packs
@@ -42,7 +42,7 @@ class Upload:
     target: Target
     cache: Path
     app: AppRecord
-    status: dict[str, Any]
+    status: BackupProgress
     """Receives the progress."""
     done: BackupName | None = None
     """Set as soon as the target has the backup, even if pruning then fails."""
@@ -122,30 +122,39 @@ class Upload:
                 raise ConflictError(f"the point of volume {volume.name} is larger than its node stated", hint="formation ps")
 
     def _report(self, activity: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        self.status.update(activity=f"{activity} {self.target.name}", done_bytes=done_bytes, total_bytes=total_bytes)
+        self.status.update({"activity": f"{activity} {self.target.name}", "done_bytes": done_bytes, "total_bytes": total_bytes})
 
 
-async def check_target(target: Target, cache: Path, options: CheckTarget, status: dict[str, Any]) -> list[dict[str, Any]]:
+async def check_target(target: Target, cache: Path, options: CheckTarget, status: BackupProgress) -> list[CheckedBackups]:
     """Check this node's backups at a target, and return a row for each app. The next backup replaces damaged objects."""
-    rows: list[dict[str, Any]] = []
+    rows: list[CheckedBackups] = []
     with closing(Connection(target.access)) as connection:
         names = await connection.run(list_backups, connection.storage)
         await connection.run(check_writable, connection.storage)
         own = [name for name in names if name.writer == target.key.writer]
+        others = Counter(name.app for name in names if name.writer != target.key.writer)
         for app in sorted({name.app for name in own} | {app for app, result in target.apps.items() if result.done_ms}):
-            status.update(activity=f"checking {app} at {target.name}")
+            status.update({"activity": f"checking {app} at {target.name}"})
             async with connection.packs(app, target.key.writer, cache, reads_data=options.reads_data) as packs:
                 repository, backups = Repository(connection.storage, packs, app, target.key), [n for n in own if n.app == app]
                 damaged = await connection.run(repository.damaged, backups, rereads_records=True)
                 for name in damaged if options.removes_damaged else ():
                     await connection.run(repository.remove, name)
                 size_bytes = sum((await connection.run(packs.index.packs)).values())
-            row = {"target": target.name, "app": app, "whole_count": len(backups) - len(damaged), "size_bytes": size_bytes}
-            rows.append(row | {"damaged_ms": [name.taken_ms for name in damaged]})
-    others = Counter(name.app for name in names if name.writer != target.key.writer)
-    empty: dict[str, Any] = {"target": target.name, "whole_count": None, "size_bytes": 0, "damaged_ms": []}
-    rows += [empty | {"app": app} for app in sorted(others.keys() - {row["app"] for row in rows})]
-    return [row | {"unchecked_count": others[row["app"]]} for row in rows]
+            rows.append(
+                {
+                    "target": target.name,
+                    "app": app,
+                    "whole_count": len(backups) - len(damaged),
+                    "size_bytes": size_bytes,
+                    "damaged_ms": [name.taken_ms for name in damaged],
+                    "unchecked_count": others[app],
+                }
+            )
+    return rows + [
+        CheckedBackups(target=target.name, whole_count=None, size_bytes=0, damaged_ms=[], app=app, unchecked_count=others[app])
+        for app in sorted(others.keys() - {row["app"] for row in rows})
+    ]
 
 
 def damage_error(target: Target, count: int) -> ConflictError:

@@ -2,10 +2,9 @@
 
 import time
 
-import msgspec
 import pytest
 
-from formation.node.backups.volumes import ShownCopy, ShownVolume
+from formation.api.volumes import ShownCopy, ShownVolume
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_node import FakeNode
 
@@ -22,7 +21,9 @@ def give(run: Run, node: FakeNode):
         copy = ShownCopy(set_id="vm-old", number=3, taken_ms=now_ms - lag_ms, holders=holders, is_current=not lag_ms)
         fields = {"volume_id": "vol-" + "a" * 16, "name": "data", "owner": vm["owner"], "is_named": True, "size_gib": 7}
         fields |= {"state": "detached", "created_ms": 1, "node": "n1", "is_node_up": True, "written_ms": now_ms, "copy": copy}
-        node.answers["volumes"] = [msgspec.to_builtins(ShownVolume(**fields | changes))]
+        fields |= dict.fromkeys(("vm_id", "vm", "path", "node_id", "disk_id"), "")
+        fields |= {"is_read_only": False, "used_mib": 0, "only_on": []}
+        node.answers["volumes"] = [ShownVolume(**fields | changes)]
 
     return give
 

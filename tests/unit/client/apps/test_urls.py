@@ -30,7 +30,8 @@ def shown(on, address, *, node=ATTIC, port=PORT, remote_host="", ssh=None):
     spec = {"name": "shop-web", "app": {"app": "shop", "service": "web"}, "publish": [[80, "tcp", 8080]]}
     status = {"address": address, "ports": spec["publish"]}
     vm = {"owner": "me", "spec": spec, "phase": "running", "node": on, "placement": {"node_id": on}, "status": status}
-    (endpoint,) = app_urls(SimpleNamespace(get=get, remote_host=remote_host, ssh=ssh), "me", [vm])
+    api = SimpleNamespace(get=get, fetch=lambda operation: get(operation.path), remote_host=remote_host, ssh=ssh)
+    (endpoint,) = app_urls(api, "me", [vm])
     return endpoint.url.removeprefix("http://").removesuffix(":8080/"), endpoint.remark
 
 

@@ -20,13 +20,14 @@ def test_a_fetch_that_outlasts_its_permit_resumes_with_a_new_one(monkeypatch, du
     error = {"error": {"code": DeniedError.code, "message": "this node neither holds nor uses the set"}}
     responses = [json.dumps(error).encode() + b"\n", b'{"result": {}}\nfile']
     monkeypatch.setattr(api, "time", SimpleNamespace(monotonic=lambda: next(times)))
-    monkeypatch.setattr(api.Backups, "_read", lambda *_: iter([responses.pop(0)]))
-    backups = api.Backups(None, None)
+    monkeypatch.setattr(api.Backups, "_permit", lambda *_: b"")
+    backups = api.Backups(SimpleNamespace(stream=lambda *_, **__: iter([responses.pop(0)])), None)
+    point = ({"set_id": "vm-db"}, {"number": 1})
     if duration_s > api.RENEW_AFTER_S:
-        assert b"".join(backups._begin_export({}, {}, {}, None)) == b"file"
+        assert b"".join(backups._begin_export(*point, {}, None)) == b"file"
     else:
         with pytest.raises(DeniedError):
-            backups._begin_export({}, {}, {}, None)
+            backups._begin_export(*point, {}, None)
 
 
 def test_more_keys_than_fit_into_a_box_are_imported(tmp_path):

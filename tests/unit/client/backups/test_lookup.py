@@ -14,7 +14,8 @@ def backups(set_id, *, owner="me", state="deleted", points=()):
 
 
 def point(number, hours_ago, *, name="", holders=("n1",)):
-    return {"number": number, "name": name, "taken_ms": NOW_MS - hours_ago * HOUR_MS + 500, "holders": holders}
+    taken_ms = NOW_MS - hours_ago * HOUR_MS + 500
+    return {"number": number, "name": name, "taken_ms": taken_ms, "recorded_ms": taken_ms, "holders": holders}
 
 
 def test_a_reused_name_never_means_the_deleted_vm():

@@ -1,0 +1,101 @@
+"""Apps, their ports and host folders, and whether traffic reaches their VMs."""
+
+from typing import TypedDict
+
+from formation.api import Operation
+from formation.api.records import AppRecordJson
+
+
+class ShownApp(AppRecordJson):
+    """An app and its releases."""
+
+    app_id: str
+    """`OWNER/NAME`."""
+
+
+class NodePort(TypedDict):
+    """A fixed port of a running app that belongs to one of the node's owners."""
+
+    owner: str
+    app: str
+    service: str
+    port: int
+    transport: str
+    is_here: bool
+    """Whether the service runs on this node."""
+    problem: str
+    """Why this node does not answer on it; empty if it does."""
+    local_name: str
+    """The app's name on this node's LAN; empty if the node does not answer for it."""
+    is_local_name_taken: bool
+    """Whether another device on the LAN has that name."""
+
+
+class NodePorts(TypedDict):
+    """Where a node answers on the ports of its owners' apps."""
+
+    node_id: str
+    name: str
+    address: str
+    is_detected: bool
+    """Whether the address is the machine's current one. Ports then listen on all of its addresses, or only on 127.0.0.1."""
+    is_hidden: bool
+    """Whether ports stay on 127.0.0.1 because the machine has a public address."""
+    is_routing: bool
+    """Whether the node answers on the ports of services that run elsewhere."""
+    ports: list[NodePort]
+    foreign_ports: list[str]
+    """The ports that other programs of the host have, such as `80/tcp`. Only the node's admins see them."""
+
+
+class Routing(TypedDict):
+    """The names of the members, by whether their DNS answers and their ingress use a VM."""
+
+    routed: list[str]
+    pending: list[str]
+    """Those that do not use it yet, or did not respond in time."""
+    unreachable: list[str]
+    """Those that are not connected to this node."""
+
+
+class OfferResult(TypedDict):
+    """An offer that was made, or can be made."""
+
+    share: str
+    """The name by which a VM requests the folder."""
+    owners: str
+    """How the owners of files differ from Docker's; empty if they do not."""
+
+
+class ShownFolder(TypedDict):
+    """An offered folder."""
+
+    path: str
+    account: str
+    is_read_only: bool
+    share: str
+    user: int
+    """The uid whose rights it is served with."""
+    missing: str
+    """Why it cannot be mounted now; empty if it can."""
+    vms: list[str]
+    """The names of the VMs on this node that use it."""
+
+
+class ShownFolders(TypedDict):
+    """A node's offers. A remote caller gets only those to its own account."""
+
+    node_id: str
+    may_offer: bool
+    """The caller is the operator, on the node's own machine."""
+    folders: list[ShownFolder]
+
+
+LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
+GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
+GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
+# The node gives each member 6 s.
+GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)
+LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
+OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)
+WITHDRAW_FOLDER = Operation("POST", "/v1/folders/withdrawals", list[ShownFolder])

@@ -1,0 +1,180 @@
+"""Backup sets and their points, backup targets, and the jobs that take, check and fetch backups."""
+
+from typing import Literal, NotRequired, TypedDict
+
+from formation.api import Operation
+from formation.api.records import BackupSetJson, PointJson
+
+
+class ShownPoint(PointJson):
+    """A point's record, as seen from this node."""
+
+    holder_names: list[str]
+    """In the order of `holders`."""
+    unreachable: list[str]
+    """The names of the holders that this node cannot reach."""
+    kept_by: list[str]
+    """The rules that keep it; see docs/reference/backups.md. Without one, it is removed when the next point is recorded."""
+
+
+class ShownBackups(BackupSetJson):
+    """The backups of one VM, or of one imported file."""
+
+    points: list[ShownPoint]  # type: ignore[misc]
+    state: Literal["active", "deleted", "imported"]
+    """Whether the VM still exists."""
+    expiry_ms: int
+    """When the points that are neither named nor in use are removed; 0: the VM exists, or there are no such points."""
+    owner_handle: str
+    """Empty if the account has none."""
+
+
+class PointRoot(TypedDict):
+    """A point's encrypted root object, in base64."""
+
+    root: str
+
+
+class BackupProgress(TypedDict, total=False):
+    """What a job is doing. Its last line has the `result` instead."""
+
+    activity: str
+    done_bytes: int
+    total_bytes: int
+
+
+class TakenPoint(TypedDict):
+    """A point's set and number."""
+
+    set_id: str
+    number: int
+
+
+class TakenPointLine(BackupProgress, total=False):
+    """A line of the job that takes or exports a point."""
+
+    result: TakenPoint
+
+
+class FetchedDisk(TypedDict):
+    """The file to which a volume was written."""
+
+    disk_id: str
+    used_mib: int
+
+
+class BackupTransferLine(BackupProgress, total=False):
+    """A line of a job that imports, reads or fetches a backup, or removes a target. Bytes are in base64."""
+
+    piece: str
+    receipt: str
+    disk: FetchedDisk
+    result: None
+
+
+class TargetSchedule(TypedDict):
+    """How often a target gets a backup, and of how many periods it keeps the first one."""
+
+    every_s: int
+    hourly: int
+    daily: int
+    monthly: int
+
+
+class LastAppBackup(TypedDict):
+    """The last backup of an app to a target, and the last attempt."""
+
+    done_ms: int
+    removed_release_ms: int
+    tried_ms: int
+    keys: list[str]
+    error: str
+    hint: str
+
+
+class ShownTarget(BackupProgress):
+    """A backup target. Only its own node knows its location, its schedule and its apps."""
+
+    name: str
+    node_id: str
+    node: str
+    is_node_up: bool
+    location: str
+    schedule: TargetSchedule | None
+    apps: dict[str, LastAppBackup]
+
+
+class ShownTargets(TypedDict):
+    """An account's backup targets."""
+
+    targets: list[ShownTarget]
+
+
+class AddedTarget(TypedDict):
+    """Whether a new target would be lost with the node's data."""
+
+    is_on_data_disk: bool
+
+
+class AddedTargetLine(BackupProgress, total=False):
+    """A line of the job that adds a target."""
+
+    result: AddedTarget
+
+
+class CheckedBackups(TypedDict):
+    """The state of an app's backups at a target."""
+
+    target: str
+    app: str
+    whole_count: int | None
+    """Null if this node has made none."""
+    size_bytes: int
+    damaged_ms: list[int]
+    unchecked_count: int
+    """Those that another node or another key has made."""
+
+
+class CheckedBackupsLine(BackupProgress, total=False):
+    """A line of the job that checks a target."""
+
+    result: list[CheckedBackups]
+
+
+class BackupFailure(TypedDict):
+    """Why a target did not get a backup."""
+
+    code: str
+    message: str
+    hint: str
+
+
+class SentBackup(TypedDict):
+    """An app's backup to one target: its time and size, or else its failure."""
+
+    target: str
+    node: str
+    taken_ms: NotRequired[int]
+    sent_bytes: NotRequired[int]
+    failure: NotRequired[BackupFailure]
+
+
+class SentBackupsLine(BackupProgress, total=False):
+    """A line of the job that backs up an app."""
+
+    result: list[SentBackup]
+
+
+LIST_BACKUPS = Operation("GET", "/v1/backups", list[ShownBackups])
+GET_BACKUPS = Operation("GET", "/v1/backups/{id}", ShownBackups)
+TAKE_POINT = Operation("POST", "/v1/backups/{id}/points", TakenPointLine)
+# The node may first fetch the point's index from a holder.
+GET_POINT_ROOT = Operation("GET", "/v1/backups/{id}/points/{number}/root", PointRoot, timeout_s=600.0)
+IMPORT_POINT = Operation("POST", "/v1/backups/{id}/import", BackupTransferLine)
+LIST_TARGETS = Operation("GET", "/v1/backup-targets", ShownTargets, timeout_s=30.0)
+ADD_TARGET = Operation("POST", "/v1/backup-targets/{name}", AddedTargetLine)
+REMOVE_TARGET = Operation("POST", "/v1/backup-targets/{name}/remove", BackupTransferLine)
+CHECK_TARGET = Operation("POST", "/v1/backup-targets/{name}/check", CheckedBackupsLine)
+BACK_UP_APP = Operation("POST", "/v1/apps/{name}/backups", SentBackupsLine)
+READ_APP_BACKUP = Operation("POST", "/v1/app-backups/read", BackupTransferLine)
+FETCH_APP_BACKUP = Operation("POST", "/v1/app-backups/fetch", BackupTransferLine)

@@ -1,0 +1,28 @@
+"""The routes that offer, list and withdraw host folders."""
+
+import json
+import os
+from dataclasses import replace
+
+from formation.node.http.caller import LOCAL, with_caller
+from formation.vmm.devices.folders.offers import FolderOffers
+from tests.unit.node.asgi import Client
+from tests.unit.node.nodes import USER, running
+
+
+async def test_only_the_operator_offers_and_withdraws_a_folder(tmp_path, autojump_clock):
+    for name in ("nodes", "offers", "photos"):
+        (tmp_path / name).mkdir()
+    photos = str(tmp_path / "photos")
+    body = json.dumps({"path": photos, "account": USER.account_id}).encode()
+    async with running(tmp_path / "nodes", voters=1, hosts=frozenset({0})) as nodes:
+        nodes[0].vmm.folders = FolderOffers(tmp_path / "offers")
+        api, caller = nodes.api(0), replace(LOCAL, uid=os.geteuid())
+        operator = Client(lambda scope, receive, send: api(with_caller(scope, caller), receive, send))
+        assert (await nodes.client().post("/v1/folders", body)).error() == (403, "denied")
+        share = (await operator.post("/v1/folders", body)).json()["share"]
+        shown = (await operator.get("/v1/folders")).json()
+        assert [(row["path"], row["share"], row["is_read_only"]) for row in shown["folders"]] == [(photos, share, True)]
+        assert (await nodes.client().post("/v1/folders/withdrawals", body)).error() == (403, "denied")
+        assert (await operator.post("/v1/folders/withdrawals", body)).json() == shown["folders"]
+        assert (await operator.get("/v1/folders")).json() == shown | {"folders": []}
