@@ -1,9 +1,9 @@
-"""Images, and the jobs that build, fetch and remove them."""
+"""The cluster's images, with their tags, builders and manifests."""
 
 from typing import NotRequired, TypedDict
 
 from formation.api import Operation
-from formation.api.records import ImageRecordJson
+from formation.api.records import BlobRefJson, ImageConfigJson, ImageRecordJson
 
 
 class Tag(TypedDict):
@@ -39,7 +39,30 @@ class ImageVariant(TypedDict):
     is_outdated: bool
 
 
-class FoundImage(ShownImage, total=False):
+class ImageOrigin(TypedDict):
+    """The fields that identify an image and its builders."""
+
+    name: str
+    digest: str
+    builders: NotRequired[list[Builder]]
+    built_by: str
+    built_on: str
+    is_own: NotRequired[bool]
+
+
+class ImageContents(TypedDict, total=False):
+    """What an image's manifest says. Only a node that stores the image knows it."""
+
+    config: ImageConfigJson
+    kernel: BlobRefJson
+    initramfs: list[BlobRefJson]
+    layers: list[BlobRefJson]
+    volumes: list[str]
+    stop_signal: int
+    architecture: str
+
+
+class FoundImage(ShownImage, ImageContents, total=False):
     """The image that a reference names, and its relation to the account that looked it up."""
 
     is_own: bool
@@ -48,6 +71,10 @@ class FoundImage(ShownImage, total=False):
     newer: str
     """The digest of a newer image of the same name that is not the account's; may be empty."""
     variants: dict[str, ImageVariant]
+    source: str
+    """Identifies the inputs. Only a build or an import returns it, and only a build returns `base_image`."""
+    base_image: ImageOrigin
 
 
 LIST_IMAGES = Operation("GET", "/v1/images", list[ShownImage])
+GET_IMAGE = Operation("GET", "/v1/images/{ref:path}", FoundImage)

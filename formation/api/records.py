@@ -334,6 +334,13 @@ class BackupSetJson(TypedDict):
     deleted_ms: NotRequired[int]
 
 
+class BlobRefJson(TypedDict):
+    media_type: str
+    digest: str
+    size_bytes: int
+    chunks: NotRequired[str]
+
+
 class CopySummaryJson(TypedDict):
     state: str
     cause: str
@@ -347,6 +354,49 @@ class CopySummaryJson(TypedDict):
     total_bytes: int
     point_count: int
     named_count: int
+
+
+class EnvVarJson(TypedDict):
+    scope: str
+    key: str
+    value: str
+
+
+class UserAccountJson(TypedDict):
+    name: str
+    password_hash: str
+    ssh_authorized_keys: NotRequired[list[str]]
+    lock_password: NotRequired[bool]
+    sudo: NotRequired[bool]
+    shell: NotRequired[str]
+    groups: NotRequired[list[str]]
+    ssh_password_auth: NotRequired[bool]
+    password_expired: NotRequired[bool]
+
+
+class HistoryStepJson(TypedDict):
+    text: str
+    layer: NotRequired[int | None]
+
+
+class ImageConfigJson(TypedDict):
+    name: str
+    description: str
+    vcpus: int
+    memory_mib: int
+    disk_gib: int
+    gpus: dict[str, int]
+    entrypoint: list[str]
+    workdir: str
+    env: list[EnvVarJson]
+    users: list[UserAccountJson]
+    expose: list[tuple[int, str]]
+    disable_root: bool
+    health: HealthCheckJson | None
+    user: NotRequired[str]
+    base: NotRequired[str]
+    built_from: NotRequired[str]
+    history: NotRequired[list[HistoryStepJson]]
 
 
 class ResourcesJson(TypedDict):
@@ -376,6 +426,21 @@ class KernelBuildJson(TypedDict):
     built: str
 
 
+class VmKernelJson(TypedDict):
+    name: str
+    owner: str
+    kernel: KernelBuildJson
+
+
+class KernelChangeJson(TypedDict):
+    architecture: str
+    old: KernelBuildJson | None
+    new: KernelBuildJson | None
+    packages: NotRequired[dict[str, str]]
+    vms: NotRequired[list[VmKernelJson]]
+    unlisted_vm_count: NotRequired[int]
+
+
 class MeshEndJson(TypedDict):
     key: str
     proof: str
@@ -393,6 +458,21 @@ class NodeRecordJson(TypedDict):
     cordon: NotRequired[str]
     labels: NotRequired[dict[str, str]]
     mesh: NotRequired[MeshEndJson | None]
+
+
+class MappedPortJson(TypedDict):
+    protocol: str
+    internal: int
+    external: NotRequired[int]
+    error: NotRequired[str]
+
+
+class PortMappingJson(TypedDict):
+    status: NotRequired[str]
+    text: NotRequired[str]
+    hint: NotRequired[str]
+    host: NotRequired[str]
+    ports: NotRequired[list[MappedPortJson]]
 
 
 class RunLogChunkJson(TypedDict):

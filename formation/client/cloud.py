@@ -260,8 +260,8 @@ class Vms:
             wanted["named_volumes"] = (*wanted.get("named_volumes", ()), *(mount.name for mount in mounts))
         session = self._cloud.images.session_for(platform)
         found = _image_for(session.needing(needs_of_new_vm(session, wanted)), image)
-        if not is_own(found):
-            _warn(origin_text(found))
+        if not is_own(found):  # type: ignore[arg-type]
+            _warn(origin_text(found))  # type: ignore[arg-type]
         if isinstance(secrets, str):
             if secret_env:
                 raise UsageError("secret_env cannot be added to a digest of secrets", hint="give secrets as a mapping")
@@ -286,7 +286,7 @@ def _image_for(session: ImageSession, reference: str) -> dict[str, Any]:
     from formation.client.images.lookup import get_image, image_to_run
 
     session.choice().check("the VM")
-    return image_to_run(session, image_of(get_image(session, reference)).record, reference, warn=_warn)
+    return image_to_run(session, image_of(get_image(session, reference)).record, reference, warn=_warn)  # type: ignore[return-value, arg-type]
 
 
 def _warn(text: str) -> None:
@@ -453,7 +453,7 @@ class Vm(VmFacts):
             except NotFoundError:
                 old_image = {}
             session = self._cloud.images.session_for(platform)
-            session = session.needing(needs_of_vm(session, record))
+            session = session.needing(needs_of_vm(session, record))  # type: ignore[arg-type]
             found = _image_for(session, image)
             definition = with_image(definition, found, old_image=old_image, keeps_data=bool(session.needs.data))
         try:

@@ -12,14 +12,14 @@ from __future__ import annotations
 import binascii
 import secrets
 from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from formation.client.transport import parse_address
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
+    from formation.api.network import DeviceTunnel
     from formation.client.node import Client
     from formation.core.crypto.keys import KeyPair
 
@@ -119,7 +119,7 @@ def write_partial_tunnel(tunnel: Tunnel) -> str:
     return f"{_MARK}{tunnel.invitation}\n[Interface]\n{_KEY}{b64encode(tunnel.secret).decode()}\n"
 
 
-def write_tunnel(tunnel: Tunnel, answer: Mapping[str, Any], *, with_dns: bool = True, with_ipv4: bool = False) -> str:
+def write_tunnel(tunnel: Tunnel, answer: DeviceTunnel, *, with_dns: bool = True, with_ipv4: bool = False) -> str:
     """Return the complete WireGuard configuration file.
 
     Args:

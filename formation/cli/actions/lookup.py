@@ -17,12 +17,12 @@ def report_builder(cli: Cli, image: dict[str, Any]) -> dict[str, Any]:
     """Show the builder and digest of another account's image on stderr, even with -q. Returns the image."""
     if image.get("newer"):
         cli.out.remark(f"Using your own {image['name']}. Another builder's is newer: {str(image['newer'])[:19]}")
-    elif not is_own(image):
+    elif not is_own(image):  # type: ignore[arg-type]
         out = replace(cli, quiet=False).out
         if image.get("is_explicit"):
-            out.remark(f"The {origin_text(image)}")
+            out.remark(f"The {origin_text(image)}")  # type: ignore[arg-type]
         else:
-            out.warn(f"you have no image of this name; {origin_text(image)}")
+            out.warn(f"you have no image of this name; {origin_text(image)}")  # type: ignore[arg-type]
     return image
 
 
@@ -49,7 +49,7 @@ def with_image(cli: Cli, vm: dict[str, Any]) -> dict[str, Any]:
         image = look_up_image(cli, running_digest(vm.get("spec") or {}))
     except FormationError:
         return vm
-    return vm | {"image": origin_of(image)} if "builders" in image else vm
+    return vm | {"image": origin_of(image)} if "builders" in image else vm  # type: ignore[arg-type]
 
 
 def own_account(cli: Cli) -> dict[str, str]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, TypedDict, TypeVar
 
 import typer
 
+from formation.api import Operation
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Row
 from formation.core.errors import UsageError
 
 COUNT_MAX = 100
@@ -16,13 +16,26 @@ COUNT_MAX = 100
 Count = Annotated[int, typer.Option("--count", "-n", metavar="COUNT", help="Number of pings.")]
 
 
+class _Ping(TypedDict):
+    name: str
+    latency_ms: float
+
+
+Ping = TypeVar("Ping", bound=_Ping)
+
+
 def ping_repeatedly(
-    cli: Cli, collection: str, node: str, count: int, *, example: str, describe_route: Callable[[Row], str] = lambda _: ""
-) -> tuple[Row, list[float]]:
+    cli: Cli,
+    ping: Operation[Ping],
+    node: str,
+    count: int,
+    *,
+    example: str,
+    describe_route: Callable[[Ping], str] = lambda _: "",
+) -> tuple[Ping, list[float]]:
     """Ping a node `count` times, printing each response. Return the last response and all latencies in milliseconds.
 
     Args:
-      collection: the API path below /v1 that contains the node.
       example: a valid command, used as the hint for a bad count.
       describe_route: returns the text to print after the latency.
 
@@ -30,14 +43,13 @@ def ping_repeatedly(
       UsageError: the count or the name is invalid.
       FormationError: there was no response.
     """
-    # Imported late, so that `--help` does not load the HTTP client.
-    from formation.client.node import segment
-
+    if isinstance(ping, str):  # type: ignore[unreachable]
+        ping = Operation("POST", f"/v1/{ping}/{{ref}}/ping", _Ping)  # type: ignore[unreachable]
     if count not in range(1, COUNT_MAX + 1):
         raise UsageError(f"--count: {count} is not between 1 and {COUNT_MAX}", hint=example)
     responses = []
     for _ in range(count):
-        responses.append(cli.client.post_json(f"/v1/{collection}/{segment(node)}/ping", {}))
+        responses.append(cli.client.post(ping, node, body={}))
         if cli.out.is_for_people:
             cli.out.line(f"{responses[-1]['name']}: {responses[-1]['latency_ms']:.1f} ms{describe_route(responses[-1])}")
     return responses[-1], [response["latency_ms"] for response in responses]

@@ -256,7 +256,7 @@ VM_FIELDS = (
     Column("Networks", lambda vm: ", ".join(_spec(vm).get("networks") or ())),
     Column("Image", lambda vm: f"{_image(vm)} ({running_digest(_spec(vm))})"),
     Column("Architecture", _architecture),
-    Column("Image builder", lambda vm: builders_text(vm.get("image") or {})),
+    Column("Image builder", lambda vm: builders_text(vm.get("image") or {})),  # type: ignore[arg-type]
     Column("Entrypoint", lambda vm: process_text(vm, "entrypoint")),
     Column("Arguments", lambda vm: process_text(vm, "args")),
     Column("User", lambda vm: process_text(vm, "user")),

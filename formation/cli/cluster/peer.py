@@ -99,7 +99,7 @@ def unban_peer(cli: Cli, peer: Peer) -> None:
 @command(group, "ping", examples=("formation peer ping node2", "formation peer ping node3 --on node2"), forwarded=True)
 def ping_peer(cli: Cli, peer: Peer, count: Count = 3) -> None:
     """Ping a peer over libp2p."""
-    response, latencies_ms = ping_repeatedly(cli, "peers", peer, count, example="formation peer ping PEER --count 3")
+    response, latencies_ms = ping_repeatedly(cli, "peers", peer, count, example="formation peer ping PEER --count 3")  # type: ignore[var-annotated, arg-type]
     if not cli.out.is_for_people:
         shown = {"node_id": response["node_id"], "name": response["name"], "latencies_ms": latencies_ms}
         cli.out.record(shown, (), name="node_id")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -16,6 +16,7 @@ from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import MIB
 
 if TYPE_CHECKING:
+    from formation.api.images import FoundImage
     from formation.client.images.session import ImageSession, OnLine
 
 # BuildKit's limit is 500 KB.
@@ -107,15 +108,13 @@ def build_image(
             else:
                 image = build_dockerfile(session, build, name=name or label_from(directory.resolve().name), on_line=lines.take)
             lines.finish()
-            progress.step(f"built {image.get('name', '')}", time.monotonic() - started_s)
+            progress.step(f"built {image['name']}", time.monotonic() - started_s)
         print_image(cli, image)
-    warn_about_variants(cli, str(image.get("name", "")))
-    cli.out.hint(f"\nStart it: formation create {image.get('name', '')}")
+    warn_about_variants(cli, image["name"])
+    cli.out.hint(f"\nStart it: formation create {image['name']}")
 
 
-def _build_formfile(
-    cli: Cli, session: ImageSession, directory: Path, formfile: Path, name: str, on_line: OnLine
-) -> dict[str, Any]:
+def _build_formfile(cli: Cli, session: ImageSession, directory: Path, formfile: Path, name: str, on_line: OnLine) -> FoundImage:
     """Upload only the files that the Formfile uses, and build it."""
     from formation.cli.image.formfile import checked_build, context_items, remark_left_out, unused_name
     from formation.client.images.operations import build_formfile

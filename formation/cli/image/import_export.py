@@ -7,10 +7,12 @@ from typing import Annotated
 
 import typer
 
+from formation.api.image_jobs import PULL_IMAGE
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
+from formation.cli.image.lookup import find_image
 from formation.cli.image.manage import Image, run_image_operation
-from formation.cli.image.show import Platform, Platforms, find_image, group, print_image
+from formation.cli.image.show import Platform, Platforms, group, print_image
 from formation.core.errors import ConflictError, HostError
 from formation.core.units import format_size
 
@@ -44,10 +46,10 @@ def export_image(
             f"{target} already exists", hint="choose another name" + ("" if target.is_dir() else ", or use --force")
         )
     found = find_image(cli, image, platform)
-    digest = str(found["digest"])
+    digest = found["digest"]
     if "layers" not in found:
         # A node can export only an image that it stores.
-        run_image_operation(cli, "pull", {"image": digest}, what=image)
+        run_image_operation(cli, PULL_IMAGE, {"image": digest}, what=image)
     part = target.with_name(f"{target.name}.tar.part") if is_directory else target
     size_bytes = download(cli, f"/v1/exports/{segment(digest)}", part)
     if is_directory:
@@ -55,11 +57,8 @@ def export_image(
     if cli.out.is_for_people:
         cli.out.line(f"Exported {found['name']} to {target}: {format_size(size_bytes)}")
     else:
-        cli.out.record(
-            {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])},
-            (),
-            name="path",
-        )
+        shown = {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])}
+        cli.out.record(shown, (), name="path")
 
 
 def _unpack(part: Path, folder: Path) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
+from formation.api.image_jobs import BuildLine
+from formation.api.images import FoundImage
 from formation.cli.actions.progress import Progress
 from formation.cli.framework.context import Cli
 from formation.cli.image.build_output import BuildLines
@@ -17,7 +18,7 @@ from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.build_context import ContextItem
 
 
-def import_source(cli: Cli, session: ImageSession, source: str, *, name: str | None = None) -> dict[str, Any]:
+def import_source(cli: Cli, session: ImageSession, source: str, *, name: str | None = None) -> BuildLine:
     """Import an image and show the progress. Return the node's last response, which has the image under `image`.
 
     Args:
@@ -65,8 +66,8 @@ def _describe_local(path: Path, on_line: OnLine) -> tuple[str, Path, tuple[Conte
     return reference, real.parent, describe_files(real.parent, inside, on_line)
 
 
-def build_base(cli: Cli, session: ImageSession, base: str, *, name: str) -> dict[str, Any]:
-    """Build an image of only a built-in base, such as `debian:bookworm`. Returns and raises like `import_source`."""
+def build_base(cli: Cli, session: ImageSession, base: str, *, name: str) -> FoundImage:
+    """Build an image of only a built-in base, such as `debian:bookworm`. Raises like `import_source`."""
     started_s = time.monotonic()
     with TemporaryDirectory(prefix="formation-") as temporary, Progress(cli.out) as progress:
         directory = Path(temporary)
@@ -75,4 +76,4 @@ def build_base(cli: Cli, session: ImageSession, base: str, *, name: str) -> dict
         image = build_formfile(session, directory, on_line=lines.take)
         lines.finish()
         progress.step(f"built {name}", time.monotonic() - started_s)
-    return {"image": image}
+    return image

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL, KernelChanges
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, printable
@@ -19,10 +20,16 @@ group = root_group("kernel")
 
 Nodes = Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="Node names or ids. Default: all that run VMs.")]
 
-_COLUMNS = (
-    Column("NODE", lambda row: str(row["node"])),
+
+class _Result(KernelChanges):
+    node: str
+    error: str
+
+
+_COLUMNS: tuple[Column[_Result], ...] = (
+    Column("NODE", lambda row: row["node"]),
     Column("KERNEL", lambda row: " ".join(change["new"]["version"] for change in row["changes"] if change["new"])),
-    Column("ERROR", lambda row: str(row["error"])),
+    Column("ERROR", lambda row: row["error"]),
 )
 
 
@@ -50,11 +57,11 @@ def _change(cli: Cli, verb: str, nodes: Sequence[str]) -> None:
 
     from formation.cli.actions.progress import Progress
     from formation.cli.image.session import image_session
-    from formation.client.images.kernel import ROLLBACK, UPDATE, change_kernels
+    from formation.client.images.kernel import change_kernels
 
     session, results = image_session(cli), []
     with Progress(cli.out) as progress:
-        operation = UPDATE if verb == "update" else ROLLBACK
+        operation = UPDATE_KERNEL if verb == "update" else ROLLBACK_KERNEL
         for result in change_kernels(session, operation, nodes=nodes, on_line=lambda line: progress.print_message(str(line))):
             results.append(result)
             if cli.out.is_for_people:

@@ -4,66 +4,57 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from formation.cli.actions.lookup import look_up_image, report_builder
+from formation.api import Operation
+from formation.api import image_jobs as jobs
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
-from formation.cli.image.show import Platform, find_image, group
-from formation.core.errors import ConflictError, UnavailableError
+from formation.cli.image.lookup import find_image, look_up_image, report_builder
+from formation.cli.image.show import Platform, group
+from formation.core.errors import ConflictError
 from formation.core.units import format_size
-
-# Enough providers to find one that is online.
-_HOLDER_COUNT_MAX = 8
 
 Image = Annotated[str, typer.Argument(metavar="IMAGE", help="Name, digest or tag.", autocompletion=complete_images)]
 Images = Annotated[
     list[str], typer.Argument(metavar="IMAGE...", help="Names, digests or tags.", autocompletion=complete_images)
 ]
 
-_USED_COLUMNS = (
-    Column("NAME", lambda image: str(image["name"])),
-    Column("DIGEST", lambda image: str(image["digest"])[:19]),
+_USED_COLUMNS: tuple[Column[jobs.StoredImage], ...] = (
+    Column("NAME", lambda image: image["name"]),
+    Column("DIGEST", lambda image: image["digest"][:19]),
     Column("SIZE", lambda image: format_size(image["size_bytes"])),
     Column("USED", lambda image: since_text(image["used_ms"])),
     Column("KEPT BY", lambda image: ", ".join(image["kept_by"]) or "nothing"),
 )
-_CACHE_COLUMNS = (
-    Column("CACHE", lambda cache: str(cache["name"])),
+_CACHE_COLUMNS: tuple[Column[jobs.CacheSize], ...] = (
+    Column("CACHE", lambda cache: cache["name"]),
     Column("SIZE", lambda cache: format_size(cache["size_bytes"])),
 )
 
 
-def run_image_operation(cli: Cli, verb: str, query: Mapping[str, str], *, what: str = "") -> dict[str, Any]:
-    """Run the image operation `verb` with a progress line labelled `what`. Return its result, or raise the node's error."""
+def run_image_operation(
+    cli: Cli, operation: Operation[jobs.ImageJob[jobs.Result]], query: Mapping[str, str], *, what: str = ""
+) -> jobs.Result:
+    """Run an image operation with a progress line labelled `what`. Return its result, or raise the node's error."""
     from formation.cli.actions.progress import Progress
     from formation.cli.image.session import image_session
 
     started_s = time.monotonic()
-    result: dict[str, Any] | None = None
     with Progress(cli.out) as progress:
-        for line in image_session(cli).stream(verb, query):
-            result = line.get("result")
-            if "total_bytes" in line:
-                how_far = f"{format_size(int(line['done_bytes']))} of {format_size(int(line['total_bytes']))}"
-                progress.tick(f"{what}, {how_far}", started_s)
-    if result is None:
-        raise UnavailableError(
-            f"the node ended the image {verb} without a result", hint="see formation node logs, then try again"
-        )
-    return result
+        return image_session(cli).run(operation, query, lambda line: progress.tick(f"{what}{line}", started_s))
 
 
 def _digest_of(cli: Cli, image: str, platform: str | None) -> str:
-    return str(find_image(cli, image, platform)["digest"])
+    return find_image(cli, image, platform)["digest"]
 
 
-def _print_result(cli: Cli, result: Mapping[str, Any], text: str) -> None:
+def _print_result(cli: Cli, result: Mapping[str, object], text: str) -> None:
     if cli.out.is_for_people:
         cli.out.line(text)
     else:
@@ -85,9 +76,11 @@ def pull_image(cli: Cli, image: Image, platform: Platform = None) -> None:
 
 
 def _pull(cli: Cli, image: str, platform: str | None) -> None:
+    from formation.client.images.operations import HOLDER_COUNT_MAX
+
     found = find_image(cli, image, platform)
-    holders = ",".join(found.get("holders", ())[:_HOLDER_COUNT_MAX])
-    result = run_image_operation(cli, "pull", {"image": str(found["digest"]), "holders": holders}, what=image)
+    holders = ",".join(found["holders"][:HOLDER_COUNT_MAX])
+    result = run_image_operation(cli, jobs.PULL_IMAGE, {"image": found["digest"], "holders": holders}, what=image)
     result |= {"builders": found.get("builders", [])}
     if result["cached"]:
         _print_result(cli, result, f"{result['name']} is already on {result['node']}.")
@@ -154,17 +147,17 @@ def _stored_variants(cli: Cli, image: str) -> list[str]:
     from formation.cli.image.session import image_session
     from formation.client.images.platforms import variants_in
 
-    digests = [each["digest"] for each in variants_in(report_builder(cli, look_up_image(cli.at(""), image))).values()]
+    digests = [each["digest"] for each in variants_in(report_builder(cli, look_up_image(cli, image))).values()]
     if len(digests) == 1:
         return digests
     node_id = image_session(cli).working_node()
-    return [each for each in digests if node_id in look_up_image(cli.at(""), each)["holders"]] or digests[:1]
+    return [each for each in digests if node_id in look_up_image(cli, each)["holders"]] or digests[:1]
 
 
 def _remove(cli: Cli, digest: str, *, is_forced: bool) -> None:
     query = {"image": digest, "force": str(int(is_forced))}
     try:
-        result = run_image_operation(cli, "remove", query)
+        result = run_image_operation(cli, jobs.REMOVE_IMAGE, query)
     except ConflictError as exc:
         # An image that a VM uses cannot be forced, and then the hint does not mention --force.
         if is_forced or "--force" not in exc.hint or not cli.is_interactive():
@@ -172,7 +165,7 @@ def _remove(cli: Cli, digest: str, *, is_forced: bool) -> None:
         if not typer.confirm(f"{exc.message[:1].upper()}{exc.message[1:]}. Remove it permanently?", err=True):
             cli.out.remark("Nothing was removed.")
             return
-        result = run_image_operation(cli, "remove", query | {"force": "1"})
+        result = run_image_operation(cli, jobs.REMOVE_IMAGE, query | {"force": "1"})
     still = f"; still on {', '.join(result['still_on'])}" if result["still_on"] else ""
     _print_result(
         cli, result, f"Removed {result['name']} from {result['node']}, {format_size(result['freed_bytes'])} freed{still}."
@@ -208,14 +201,14 @@ def prune_images(
 ) -> None:
     """Remove a node's unused images and caches."""
     query = {"all": str(int(all_))}
-    found = run_image_operation(cli, "prune", query | {"dry_run": "1"})
+    found = run_image_operation(cli, jobs.PRUNE_IMAGES, query | {"dry_run": "1"})
     if cli.out.is_for_people and found["images"]:
         cli.out.rows(found["images"], _USED_COLUMNS[:4], name="digest")
     if not dry_run and found["freed_bytes"]:
         if cli.is_interactive() and not yes and not typer.confirm(f"Free {format_size(found['freed_bytes'])}?", err=True):
             cli.out.remark("Nothing was removed.")
             return
-        found = run_image_operation(cli, "prune", query)
+        found = run_image_operation(cli, jobs.PRUNE_IMAGES, query)
     if cli.out.quiet or cli.out.format is Format.NAME:
         cli.out.rows(found["images"], (), name="digest")
     else:
@@ -234,7 +227,7 @@ def prune_images(
 )
 def show_usage(cli: Cli) -> None:
     """Show the disk usage of images and caches."""
-    usage = run_image_operation(cli, "usage", {})
+    usage = run_image_operation(cli, jobs.MEASURE_IMAGES, {})
     if not cli.out.is_for_people:
         cli.out.record(usage, (), name="node")
         return
@@ -269,7 +262,7 @@ def pin_image(
 
     A pinned image is kept even when the disk is full.
     """
-    result = run_image_operation(cli, "pin", {"image": _digest_of(cli, image, platform), "unpin": str(int(remove))})
+    result = run_image_operation(cli, jobs.PIN_IMAGE, {"image": _digest_of(cli, image, platform), "unpin": str(int(remove))})
     _print_result(cli, result, f"{result['name']} is {'pinned' if result['is_pinned'] else 'unpinned'} on {result['node']}.")
 
 
@@ -290,7 +283,7 @@ def verify_image(
     Checks one node's copy. Exits with status 1 if it is damaged.
     """
     result = run_image_operation(
-        cli, "verify", {"image": _digest_of(cli, image, platform), "repair": str(int(repair))}, what=image
+        cli, jobs.VERIFY_IMAGE, {"image": _digest_of(cli, image, platform), "repair": str(int(repair))}, what=image
     )
     name, node, damaged = result["name"], result["node"], len(result["damaged"])
     if not damaged:

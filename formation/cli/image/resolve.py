@@ -9,21 +9,25 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from formation.cli.actions.lookup import label_of, look_up_image, own_account, report_builder
+from formation.api.images import LIST_IMAGES, FoundImage, ShownImage
+from formation.cli.actions.lookup import label_of, own_account
+from formation.cli.image.lookup import look_up_image, report_builder
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.model.images.origin import is_own, origin_text
 
 if TYPE_CHECKING:
+    from formation.api.vms import ShownVm
     from formation.cli.framework.context import Cli
+    from formation.client.images.lookup import ImageToRun
     from formation.client.images.session import ImageSession
 
-    Fetch = Callable[[ImageSession], dict[str, Any]]
+    Fetch = Callable[[ImageSession], FoundImage]
 
 _BUILT_IN_BASES = ("busybox", "debian:bookworm", "debian:trixie")
 _REGISTRY_HOST = re.compile(r"(localhost|[^/]*[^/.][.:][^/]+)/.+")
@@ -37,7 +41,7 @@ _DIGEST_DIGIT_COUNT = 12
 
 def resolve_image(
     cli: Cli, session: ImageSession, reference: str, *, may_import: bool = True, keeps_data: bool = True
-) -> dict[str, Any]:
+) -> ImageToRun:
     """Return the image that a reference names for a VM with the session's needs, importing it if needed.
 
     Args:
@@ -55,7 +59,7 @@ def resolve_image(
     return report_builder(cli, image_to_run(session, image, reference, warn=cli.out.warn))
 
 
-def resolve_update_image(cli: Cli, reference: str, vm: Mapping[str, Any], platform: str | None = None) -> dict[str, Any]:
+def resolve_update_image(cli: Cli, reference: str, vm: ShownVm, platform: str | None = None) -> ImageToRun:
     """Return the image for an existing VM. A bare name means the caller's build, or for a manager also the owner's.
 
     Raises:
@@ -74,9 +78,9 @@ def resolve_update_image(cli: Cli, reference: str, vm: Mapping[str, Any], platfo
     return report_builder(cli, image_to_run(session, image, reference, warn=cli.out.warn))
 
 
-def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm: Mapping[str, Any]) -> dict[str, Any]:
+def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm: ShownVm) -> FoundImage:
     account, owners = own_account(cli).get("account"), None
-    if vm.get("owner", account) != account:
+    if vm["owner"] != account:
         with suppress(NotFoundError):
             owners = look_up_image(cli, f"{vm['owner']}/{name}:latest")
     try:
@@ -111,7 +115,7 @@ def _builders_of(cli: Cli, digest: str) -> set[str]:
         return set()
 
 
-def _resolve(cli: Cli, session: ImageSession, reference: str, *, may_import: bool, keeps_data: bool) -> dict[str, Any]:
+def _resolve(cli: Cli, session: ImageSession, reference: str, *, may_import: bool, keeps_data: bool) -> FoundImage:
     fetch = None if reference.removeprefix("image:").startswith("did:key:") else _unambiguous_source(cli, reference)
     if reference.startswith("image:") and "/" in reference:
         return _look_up_base(cli, reference)
@@ -132,13 +136,13 @@ def _resolve(cli: Cli, session: ImageSession, reference: str, *, may_import: boo
     from formation.client.images.operations import other_architectures
     from formation.client.images.platforms import variants_in
 
-    image: dict[str, Any] = fetch(session)["image"]
-    others = other_architectures(session, image, lambda each: fetch(each)["image"], lambda line: cli.out.remark(str(line)))
+    image = fetch(session)
+    others = other_architectures(session, image, fetch, lambda line: cli.out.remark(str(line)))
     images = (image, *(() if keeps_data else others))
     return image | {"variants": {name: variant for each in images for name, variant in variants_in(each).items()}}
 
 
-def _look_up_base(cli: Cli, reference: str) -> dict[str, Any]:
+def _look_up_base(cli: Cli, reference: str) -> FoundImage:
     name, _, digest = reference.removeprefix("image:").partition("@")
     return look_up_image(cli, digest or name)
 
@@ -167,17 +171,17 @@ def _official_image(cli: Cli, reference: str, error: FormationError) -> Fetch:
     if reference.startswith("sha256:") or not (_HUB_NAME.fullmatch(reference) or _OFFICIAL_IMAGE.fullmatch(reference)):
         raise error
     on_hub = f"docker.io/{'' if '/' in reference else 'library/'}{reference}"
-    similar = _similar_image(reference, cli.client.rows("/v1/images", "images"))
+    similar = _similar_image(reference, cli.client.fetch(LIST_IMAGES))
     if similar is None and _OFFICIAL_IMAGE.fullmatch(reference):
         return partial(_import_official, cli, reference, on_hub)
     local = f"did you mean {similar}?" if similar else "formation image list shows the cluster's images."
     raise NotFoundError(f"no image matches {reference!r}", hint=f"{local} For Docker Hub's, write {on_hub}") from error
 
 
-def _similar_image(reference: str, images: Sequence[dict[str, Any]]) -> str | None:
+def _similar_image(reference: str, images: list[ShownImage]) -> str | None:
     """Return the cluster's image name or tag that was probably meant, or None."""
     name = re.split("[:@]", reference.rpartition("/")[2])[0]
-    known = [text for image in images for text in (image["name"], *(tag["name"] for tag in image.get("tags", ())))]
+    known = [text for image in images for text in (image["name"], *(tag["name"] for tag in image["tags"]))]
     if ":" in reference:
         # An earlier import of `redis:7` is named `redis-7`, which does not make `redis:8` a typing error.
         known = [text for text in known if not text.startswith(f"{name}-")]
@@ -199,19 +203,19 @@ def import_name(reference: str) -> str:
     return label_from(f"{repository}-{version}")
 
 
-def _import(cli: Cli, source: str, name: str | None, session: ImageSession) -> dict[str, Any]:
+def _import(cli: Cli, source: str, name: str | None, session: ImageSession) -> FoundImage:
     from formation.cli.image.importer import import_source
 
-    return import_source(cli, session, source, name=name)
+    return import_source(cli, session, source, name=name)["image"]
 
 
-def _build_base(cli: Cli, base: str, session: ImageSession) -> dict[str, Any]:
+def _build_base(cli: Cli, base: str, session: ImageSession) -> FoundImage:
     from formation.cli.image.importer import build_base
 
     return build_base(cli, session, base, name=base.replace(":", "-"))
 
 
-def _import_official(cli: Cli, reference: str, on_hub: str, session: ImageSession) -> dict[str, Any]:
+def _import_official(cli: Cli, reference: str, on_hub: str, session: ImageSession) -> FoundImage:
     try:
         return _import(cli, f"oci:{on_hub}", import_name(on_hub), session)
     except FormationError as error:

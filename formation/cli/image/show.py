@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from formation.cli.actions.lookup import look_up_image, own_account, report_builder
-from formation.cli.actions.vm_columns import describe_size, since_text
+from formation.api.images import LIST_IMAGES, FoundImage, ShownImage
+from formation.cli.actions.lookup import own_account
+from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.image.lookup import look_up_variant
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
 from formation.core.units import format_size
@@ -30,106 +31,81 @@ Platforms = Annotated[
 ]
 
 
-def find_image(cli: Cli, reference: str, platform: str | None = None) -> dict[str, Any]:
-    """Look up an image like `look_up_variant`, and show its builder if that is another account."""
-    return report_builder(cli, look_up_variant(cli, reference, platform))
-
-
-def look_up_variant(cli: Cli, reference: str, platform: str | None) -> dict[str, Any]:
-    """Look up the image for a platform, or else the one that suits the connected or `--on` node."""
-    from formation.cli.image.session import image_session
-    from formation.client.images.lookup import image_to_inspect
-
-    # The connected node resolves it, because another one may not know a new image or tag yet.
-    return image_to_inspect(image_session(cli, platform=platform), look_up_image(cli.at(""), reference), reference)
-
-
-def _platform(image: Any) -> str:
+def _platform(image: ShownImage) -> str:
     return f"linux/{image.get('architecture', 'amd64')}"
 
 
-def _platforms(image: Any) -> str:
+def _platforms(image: FoundImage) -> str:
     """Name an image's platform and the reference's others, unless there is only amd64."""
-    variants, own = image.get("variants") or {}, image.get("architecture", "amd64")
+    variants, own = image.get("variants", {}), image.get("architecture", "amd64")
     marks = {name: " (outdated)" * each["is_outdated"] for name, each in variants.items()}
     others = "".join(f"; also linux/{name}{mark}" for name, mark in marks.items() if name != own)
     return f"{_platform(image)}{marks.get(own, '')}{others}" if others or own != "amd64" else ""
 
 
-def _resources(image: Any) -> str:
-    wanted = image.get("resources") or {}
-    gpus = gpus_text(wanted.get("gpus") or {})
-    return f"{wanted.get('vcpus', '?')} vCPU, {wanted.get('memory_mib', '?')}MiB, {wanted.get('disk_gib', '?')}GiB" + (
-        f", {gpus}" if gpus else ""
-    )
+def _resources(image: ShownImage) -> str:
+    wanted = image["resources"]
+    gpus = gpus_text(wanted.get("gpus", {}))
+    return f"{wanted['vcpus']} vCPU, {wanted['memory_mib']}MiB, {wanted['disk_gib']}GiB" + (f", {gpus}" if gpus else "")
 
 
-def _expose(image: Any) -> str:
-    return ", ".join(f"{port}/{transport}" for port, transport in image.get("expose") or ())
+def _expose(image: ShownImage) -> str:
+    return ", ".join(f"{port}/{transport}" for port, transport in image["expose"])
 
 
-def _tags(own_id: str) -> Callable[[Any], str]:
-    """Build a formatter for an image's tags. Tags of other accounts are prefixed with the account."""
-
-    def text(image: Any) -> str:
-        return ", ".join(
-            str(tag["name"]) if tag["account"] == own_id else f"{tag['account_label'] or tag['account']}/{tag['name']}"
-            for tag in image.get("tags") or ()
-        )
-
-    return text
-
-
-def _builders(own_id: str, image: Any) -> str:
+def _tags(own_id: str, image: ShownImage) -> str:
+    """List an image's tags. Tags of other accounts are prefixed with the account."""
     return ", ".join(
-        "you" if each["account"] == own_id else str(each["handle"] or each["account"]) for each in image.get("builders") or ()
+        tag["name"] if tag["account"] == own_id else f"{tag['account_label'] or tag['account']}/{tag['name']}"
+        for tag in image["tags"]
     )
 
 
-def _nodes(image: Any) -> str:
-    return ", ".join(image.get("nodes") or ()) or str(len(image.get("holders") or ()))
+def _builders(own_id: str, image: ShownImage) -> str:
+    builders = image.get("builders", ())
+    return ", ".join("you" if each["account"] == own_id else each["handle"] or each["account"] for each in builders)
 
 
-def _layers(image: Any) -> str:
-    layers = image.get("layers") or ()
+def _layers(image: FoundImage) -> str:
+    layers = image.get("layers", [])
     return f"{len(layers)}, {format_size(sum(layer['size_bytes'] for layer in layers))}" if layers else ""
 
 
-def image_columns(own_id: str, *, shows_platform: bool = False) -> tuple[Column, ...]:
+def image_columns(own_id: str, *, shows_platform: bool = False) -> tuple[Column[ShownImage], ...]:
     """Return the columns of the image list. Tags of the account `own_id` are shown without a prefix."""
     return (
-        Column("NAME", lambda image: str(image.get("name", ""))),
-        Column("TAGS", _tags(own_id)),
-        Column("DIGEST", lambda image: str(image.get("digest", ""))[:19]),
-        Column("SIZE", lambda image: describe_size(image.get("size_bytes"))),
-        Column("NODES", _nodes),
+        Column("NAME", lambda image: image["name"]),
+        Column("TAGS", partial(_tags, own_id)),
+        Column("DIGEST", lambda image: image["digest"][:19]),
+        Column("SIZE", lambda image: format_size(image["size_bytes"])),
+        Column("NODES", lambda image: ", ".join(image["nodes"]) or "0"),
         Column("EXPOSE", _expose),
-        Column("AGE", lambda image: since_text(image.get("built_ms"))),
+        Column("AGE", lambda image: since_text(image["built_ms"])),
         Column("DEFAULTS", _resources, wide=True),
-        Column("FULL DIGEST", lambda image: str(image.get("digest", "")), wide=True),
+        Column("FULL DIGEST", lambda image: image["digest"], wide=True),
         Column("BUILDER", partial(_builders, own_id)),
         Column("PLATFORM", _platform, wide=not shows_platform),
     )
 
 
-def print_image(cli: Cli, image: Mapping[str, Any]) -> None:
+def print_image(cli: Cli, image: FoundImage) -> None:
     """Print an image's details."""
-    fields = (
-        Column("Name", lambda image: str(image.get("name", ""))),
-        Column("Tags", _tags(own_account(cli).get("account", ""))),
-        Column("Digest", lambda image: str(image.get("digest", ""))),
+    fields: tuple[Column[FoundImage], ...] = (
+        Column("Name", lambda image: image["name"]),
+        Column("Tags", partial(_tags, own_account(cli).get("account", ""))),
+        Column("Digest", lambda image: image["digest"]),
         Column("Platform", _platforms),
-        Column("Size", lambda image: describe_size(image.get("size_bytes"))),
-        Column("From", lambda image: str((image.get("config") or {}).get("base", ""))),
+        Column("Size", lambda image: format_size(image["size_bytes"])),
+        Column("From", lambda image: image["config"]["base"] if "config" in image else ""),
         Column("Layers", _layers),
-        Column("Runs", lambda image: shlex.join((image.get("config") or {}).get("entrypoint", ()))),
+        Column("Runs", lambda image: shlex.join(image["config"]["entrypoint"]) if "config" in image else ""),
         Column("Defaults", _resources),
         Column("Exposes", _expose),
-        Column("Volumes", lambda image: ", ".join(image.get("volumes") or ())),
-        Column("Stored on", lambda image: ", ".join(image.get("nodes") or image.get("holders") or ()), released="Held by"),
+        Column("Volumes", lambda image: ", ".join(image.get("volumes", ()))),
+        Column("Stored on", lambda image: ", ".join(image["nodes"]), released="Held by"),
         Column("Builder", builders_text),
-        Column("Built by", lambda image: str(image.get("built_on") or image.get("built_by", ""))),
-        Column("Age", lambda image: since_text(image.get("built_ms"))),
+        Column("Built by", lambda image: image["built_on"]),
+        Column("Age", lambda image: since_text(image["built_ms"])),
     )
     cli.out.record(image, fields, name="digest")
 
@@ -144,8 +120,8 @@ def list_images(
     """List the cluster's images."""
     from formation.client.images.platforms import named_platforms
 
-    rows = cli.client.rows("/v1/images", "images")
-    rows.sort(key=lambda image: (str(image.get("name", "")), -int(image.get("built_ms") or 0)))
+    rows = cli.client.fetch(LIST_IMAGES)
+    rows.sort(key=lambda image: (image["name"], -image["built_ms"]))
     shows_platform = any(_platform(image) != "linux/amd64" for image in rows)
     wanted = [f"linux/{name}" for name in named_platforms(platform)]
     rows = [image for image in rows if not wanted or _platform(image) in wanted]

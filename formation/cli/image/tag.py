@@ -9,7 +9,8 @@ import typer
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
-from formation.cli.image.show import find_image, group, look_up_variant, print_image
+from formation.cli.image.lookup import find_image, look_up_variant
+from formation.cli.image.show import group, print_image
 
 
 @command(
@@ -47,7 +48,7 @@ def tag_image(
     if cli.out.is_for_people:
         for architecture, each in tagged.items():
             suffix = "" if list(tagged) == ["amd64"] else f" on linux/{architecture}"
-            cli.out.line(f"{name} is {found.get('name', '')} {each['digest'][:19]}{suffix}")
+            cli.out.line(f"{name} is {found['name']} {each['digest'][:19]}{suffix}")
     else:
         print_image(cli, look_up_variant(cli, tag, platform))
     warn_about_variants(cli, tag)

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import typer
 
+from formation.api.mesh import (
+    CHECK_REACHABILITY,
+    GET_MESH,
+    GET_REACHABILITY,
+    ROTATE_MESH_KEY,
+    DialledAddress,
+    MeshTunnel,
+    NodeReachability,
+    RelayReservation,
+)
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.units import format_duration, format_size
 
 group = root_group("net")
@@ -16,14 +24,19 @@ group = root_group("net")
 # See docs/reference/exit-codes.md.
 EXIT_NOT_REACHED = 9
 JUST_NOW_S = 2.0
+_NATS = {
+    "none": "none",
+    "endpoint-independent": "the same port for all peers (endpoint-independent): hole punching is likely to work",
+    "address-dependent": "a different port for each peer (address-dependent): no hole punching",
+}
 
-FIELDS = (
+FIELDS: tuple[Column[NodeReachability], ...] = (
     Column("Reached", lambda net: _reached(net), style=lambda net: "" if net["is_reached"] else "red"),
     Column("Listens on", lambda net: "\n".join(net["listen"]) or "nothing"),
     Column("Checked", lambda net: _checked(net)),
     Column("Dial-back", lambda net: "\n".join(_addresses(net)) or "no peer has tried", released="Dialled back"),
     Column("Seen as", lambda net: "\n".join(address for f in net["families"] for address in f["seen_as"]) or "-"),
-    Column("NAT", lambda net: "\n".join(f"{f['family']}: {_nat(f)}" for f in net["families"]) or "unknown: no peers"),
+    Column("NAT", lambda net: "\n".join(_nats(net)) or "unknown: no peers"),
     Column("Relays", lambda net: "\n".join(_relays(net)) or "none"),
     Column(
         "Relayed peers",
@@ -35,7 +48,7 @@ FIELDS = (
     Column("Kademlia", lambda net: "server" if net["answers_in_kademlia"] else "client"),
 )
 
-TUNNELS = (
+TUNNELS: tuple[Column[MeshTunnel], ...] = (
     Column("NODE", lambda peer: peer["name"]),
     Column("ADDRESS", lambda peer: peer["address"]),
     Column("ENDPOINT", lambda peer: peer["endpoint"] or "-", released="THROUGH"),
@@ -53,7 +66,7 @@ def check(cli: Cli, last: bool = typer.Option(False, "--last", help="Show the la
     Peers dial the node back, and the command shows which addresses work and why others fail. Exits with status 9 if the node is
     unreachable.
     """
-    net = cli.client.get("/v1/net") if last else cli.client.post_json("/v1/net/check", {})
+    net = cli.client.fetch(GET_REACHABILITY) if last else cli.client.post(CHECK_REACHABILITY, body={})
     cli.out.record(net, FIELDS, name="verdict")
     if cli.out.is_for_people and net["advice"]:
         cli.out.hint(net["advice"][0].upper() + net["advice"][1:] + ".")
@@ -67,7 +80,7 @@ def mesh(cli: Cli) -> None:
 
     VMs on different nodes reach each other through these tunnels.
     """
-    found = cli.client.get("/v1/net/mesh")
+    found = cli.client.fetch(GET_MESH)
     if cli.out.is_for_people:
         if found["is_joined"]:
             cli.out.hint(f"This node is {found['address']}, UDP port {found['port']}.")
@@ -85,7 +98,7 @@ def rotate_key(
 
     Connections between VMs are not interrupted.
     """
-    found = cli.client.post_json("/v1/net/mesh/key", {"force": force})
+    found = cli.client.post(ROTATE_MESH_KEY, body={"force": force})
     cli.out.record(found, (Column("New public key", lambda row: row["key"]),), name="key")
 
 
@@ -108,12 +121,12 @@ def clean(
         cli.out.remark(reason)
 
 
-def _mapping(net: Row) -> str:
+def _mapping(net: NodeReachability) -> str:
     mapping = net.get("port_mapping")
     return "\n".join(filter(None, (mapping["text"], mapping["hint"]))) if mapping else ""
 
 
-def _reached(net: Row) -> str:
+def _reached(net: NodeReachability) -> str:
     if net["verdict"] == "public":
         return "yes, directly"
     if net["relays"]:
@@ -121,42 +134,35 @@ def _reached(net: Row) -> str:
     return "NO, no peer can connect to this node" if net["verdict"] == "private" else "UNKNOWN, no peers to check with"
 
 
-def _addresses(net: Row) -> list[str]:
+def _addresses(net: NodeReachability) -> list[str]:
     tried = [f"{each['address']}: {_tried(each)}" for family in net["families"] for each in family["addresses"]]
     return [*tried, *(f"not tried by {peer['name']}: {peer['why']}" for peer in net["silent_peers"])]
 
 
-def _tried(each: dict[str, Any]) -> str:
+def _tried(each: DialledAddress) -> str:
     count = each["ok_count"] + each["failed_count"]
     peers = f"{each['ok_count']} of {count} peer{'' if count == 1 else 's'}"
     return f"reached by {peers}" + (f" ({each['why']})" if each["why"] else "")
 
 
-def _nat(family: dict[str, Any]) -> str:
-    match family["nat"]:
-        case "none":
-            return "none"
-        case "endpoint-independent":
-            return "the same port for all peers (endpoint-independent): hole punching is likely to work"
-        case "address-dependent":
-            return "a different port for each peer (address-dependent): no hole punching"
-        case _:
-            return "unknown: needs two peers in different IP networks"
+def _nats(net: NodeReachability) -> list[str]:
+    unknown = "unknown: needs two peers in different IP networks"
+    return [f"{family['family']}: {_NATS.get(family['nat'], unknown)}" for family in net["families"]]
 
 
-def _heard(peer: Row) -> str:
+def _heard(peer: MeshTunnel) -> str:
     return "never" if peer["heard_ago_s"] is None else f"{format_duration(peer['heard_ago_s'])} ago"
 
 
-def _checked(net: Row) -> str:
+def _checked(net: NodeReachability) -> str:
     ago_s = net["checked_ago_s"]
     return "not yet" if ago_s is None else "just now" if ago_s < JUST_NOW_S else f"{format_duration(ago_s)} ago"
 
 
-def _relays(net: Row) -> list[str]:
+def _relays(net: NodeReachability) -> list[str]:
     refused = [f"rejected by {peer['name']}: {peer['why']}" for peer in net["relay_refusals"]]
     return [*map(_relay, net["relays"]), *refused]
 
 
-def _relay(relay: dict[str, Any]) -> str:
-    return f"{relay['name']}, reservation expires in {format_duration(float(relay['expires_in_s']))}\n{relay['node_id']}"
+def _relay(relay: RelayReservation) -> str:
+    return f"{relay['name']}, reservation expires in {format_duration(relay['expires_in_s'])}\n{relay['node_id']}"

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.network import GET_GATEWAY, JOIN_DEVICE, LEAVE_DEVICE
 from formation.cli.actions.lookup import own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command
@@ -25,6 +26,9 @@ from formation.core.ids import check_label
 from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, device_key
 from formation.core.units import format_duration, parse_duration_s
 
+if TYPE_CHECKING:
+    from formation.client.device import Tunnel
+
 # The file contains a private key.
 FILE_MODE = 0o600
 # Larger than any file that `join` writes.
@@ -32,8 +36,6 @@ FILE_SIZE_MAX_BYTES = 16 * 1024
 
 Device = Annotated[str, typer.Argument(metavar="DEVICE", help="A name for the laptop or phone.")]
 InNetwork = Annotated[str, typer.Option("--network", metavar="NETWORK", help="One of your networks.")]
-
-INVITATION = (Column("Invitation", lambda row: str(row["invitation"]), whole=True),)
 
 
 @command(
@@ -65,9 +67,9 @@ def invite(
     if there is not None and there["state"] == "joined":
         hint = f"formation net revoke {device} --network {network}   or choose another name"
         raise ConflictError(f"device {device} is already in {network}", hint=hint)
-    gateway = cli.client.get("/v1/net/gateway", {"account": account})
+    gateway = cli.client.fetch(GET_GATEWAY, query={"account": account})
     # Prefer the address at which we reached a remote node, which may not know its own public address.
-    address = cli.address if cli.address.startswith("https://") else str(gateway["address"])
+    address = cli.address if cli.address.startswith("https://") else gateway["address"]
     key = KeyPair.generate()
     record = invite_device(
         Network(account, network), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
@@ -78,7 +80,8 @@ def invite(
         cli.out.line(invitation)
         cli.out.hint(f"On {device}, within {format_duration(lasts_s)}: formation net join INVITATION -o {device}.conf")
     else:
-        cli.out.record({"invitation": invitation, "expires_s": record.expires_s}, INVITATION, name="invitation")
+        shown = {"invitation": invitation, "expires_s": record.expires_s}
+        cli.out.record(shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")
 
 
 @command(group, "revoke", examples=("formation net revoke laptop",), output=False)
@@ -127,10 +130,10 @@ def join(
     if file is not None and kept is None:
         # Save the key before redeeming the invitation, so that a retry after a lost response uses the same key.
         _write_file(file, write_partial_tunnel(tunnel))
-    response = invited.client().post_json("/v1/net/devices", {"key": tunnel.public_key})
+    response = invited.client().post(JOIN_DEVICE, body={"key": tunnel.public_key})
     if ipv4 and response.get("ipv4"):
         # This is a second request, because an older gateway rejects the field.
-        response = invited.client().post_json("/v1/net/devices", {"key": tunnel.public_key, "ipv4": response["ipv4"]})
+        response = invited.client().post(JOIN_DEVICE, body={"key": tunnel.public_key, "ipv4": response["ipv4"]})
     elif ipv4:
         cli.out.remark(
             "This device has no IPv4 address, so it reaches only servers that listen on [::]. The cluster has an older node, "
@@ -153,12 +156,12 @@ def leave(cli: Cli, file: Annotated[Path, typer.Argument(metavar="FILE", help="T
 
     Rejoining needs a new invitation, but can reuse the file.
     """
-    response = _read_file(file).invitation.client().post_json("/v1/net/devices/leave", {})
+    response = _read_file(file).invitation.client().post(LEAVE_DEVICE, body={})
     cli.out.line(f"{response['name']} has left {response['network']}.")
     cli.out.remark(f"If its tunnel is up: sudo wg-quick down {file.absolute()}")
 
 
-def _read_file(path: Path) -> Any:
+def _read_file(path: Path) -> Tunnel:
     from formation.client.device import read_tunnel
 
     hint = "give the file that formation net join wrote, or a new name with -o"

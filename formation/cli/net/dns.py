@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.dns import GET_DNS, GET_DNS_TOP, LIST_DNS_NAMES, QUERY_DNS, DnsName, DnsRecord
 from formation.cli.actions.lookup import own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import check_label
 
@@ -18,20 +19,20 @@ group = root_group("dns")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A name, with or without the cluster's DNS suffix.")]
 
-NAME_COLUMNS = (
-    Column("NAME", lambda each: str(each["name"])),
-    Column("KIND", lambda each: str(each["kind"])),
+NAME_COLUMNS: tuple[Column[DnsName], ...] = (
+    Column("NAME", lambda each: each["name"]),
+    Column("KIND", lambda each: each["kind"]),
     Column("ADDRESS", lambda each: _addresses(each)),
     Column("PORTS", lambda each: _ports(each)),
     Column("HEALTHY", lambda each: _health(each), released="WELL"),
-    Column("OWNER", lambda each: str(each["owner"]), wide=True, whole=True),
+    Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
     Column("FROM A VM", lambda each: ", ".join(each.get("short_names", ()))),
 )
-RECORD_COLUMNS = (
-    Column("NAME", lambda record: str(record["name"])),
+RECORD_COLUMNS: tuple[Column[DnsRecord], ...] = (
+    Column("NAME", lambda record: record["name"]),
     Column("TTL", lambda record: str(record["ttl_s"])),
-    Column("TYPE", lambda record: str(record["type"])),
-    Column("DATA", lambda record: str(record["data"]), whole=True),
+    Column("TYPE", lambda record: record["type"]),
+    Column("DATA", lambda record: record["data"], whole=True),
 )
 
 
@@ -41,10 +42,10 @@ def list_names(cli: Cli) -> None:
 
     The last column shows the short names that work from a VM in the same network.
     """
-    rows = cli.client.rows("/v1/dns/names", "names")
+    rows = cli.client.fetch(LIST_DNS_NAMES)
     cli.out.rows(rows, NAME_COLUMNS, name="name", empty="No names yet. VMs, services and nodes get names automatically.")
     if cli.out.is_for_people:
-        server = cli.client.get("/v1/dns")
+        server = cli.client.fetch(GET_DNS)
         if server["listen"]:
             cli.out.hint(f"Served at {', '.join(server['listen'])}. To use it on this machine: formation dns setup")
         else:
@@ -56,7 +57,7 @@ def query(
     cli: Cli, name: Name, kind: Annotated[str, typer.Argument(metavar="[TYPE]", help="A, AAAA, SRV, TXT, …")] = "A"
 ) -> None:
     """Query this node's DNS server."""
-    answer = cli.client.get("/v1/dns/query", {"name": _qualified(cli, name), "type": kind})
+    answer = cli.client.fetch(QUERY_DNS, query={"name": _qualified(cli, name), "type": kind})
     cli.out.rows(answer["answers"], RECORD_COLUMNS, name="data", empty=f"{answer['name']} has no {kind.upper()} records.")
 
 
@@ -87,9 +88,7 @@ def set_name(
     cli.out.line(f"{whole} points to {target}.")
     if alias.target:
         owner = own_id(cli)
-        names = [
-            each for each in cli.client.rows("/v1/dns/names", "names") if each["owner"] == owner and each["kind"] != "name"
-        ]
+        names = [each for each in cli.client.fetch(LIST_DNS_NAMES) if each["owner"] == owner and each["kind"] != "name"]
         if alias.target not in {each["name"].partition(".")[0] for each in names}:
             cli.out.hint(f"You have no VM or service named {target} yet. The name resolves once you do.")
 
@@ -112,10 +111,8 @@ def remove_name(cli: Cli, name: Name) -> None:
 
 def _check_top(cli: Cli, relative: str) -> None:
     """Reject a name that would never resolve because its last label is reserved, unclaimed, or another account's."""
-    from formation.client.node import segment
-
     top = relative.rpartition(".")[2]
-    found = cli.client.get(f"/v1/dns/tops/{segment(top)}")
+    found = cli.client.fetch(GET_DNS_TOP, top)
     if found["is_reserved"]:
         raise UsageError(f"the name {top} is reserved by the cluster", hint="choose another name")
     if found["owner"] not in ("", own_id(cli)):
@@ -128,7 +125,7 @@ def _check_top(cli: Cli, relative: str) -> None:
 
 
 def _suffix(cli: Cli) -> str:
-    return str(cli.client.get("/v1/dns")["suffix"])
+    return cli.client.fetch(GET_DNS)["suffix"]
 
 
 def _relative(cli: Cli, name: str) -> str:
@@ -148,20 +145,20 @@ def _qualified(cli: Cli, name: str) -> str:
     return text if is_qualified else f"{text}.{suffix}"
 
 
-def _addresses(each: Row) -> str:
+def _addresses(each: DnsName) -> str:
     addresses = [*each["addresses"], *(machine["address"] for machine in each["machines"])]
     return ", ".join(dict.fromkeys(address for address in addresses if address))
 
 
-def _ports(each: Row) -> str:
+def _ports(each: DnsName) -> str:
     """Format ports as GUEST/TRANSPORT=PUBLISHED for one VM, and without the published port for several."""
-    machines: list[dict[str, Any]] = each["machines"]
+    machines = each["machines"]
     if len(machines) == 1:
         return ", ".join(f"{guest}/{transport}={host}" for guest, transport, host in machines[0]["ports"])
     return ", ".join(dict.fromkeys(f"{guest}/{transport}" for machine in machines for guest, transport, _ in machine["ports"]))
 
 
-def _health(each: Row) -> str:
+def _health(each: DnsName) -> str:
     machines = each["machines"]
-    healthy_count = sum(bool(machine["is_well"]) for machine in machines)
+    healthy_count = sum(machine["is_well"] for machine in machines)
     return f"{healthy_count} of {len(machines)}" if machines else ""

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.dns import GET_DNS, LIST_DNS_NAMES, DnsName
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.net.dns import group
 from formation.core.errors import UnavailableError, UsageError
 
 
-@command(
-    group,
-    "setup",
-    examples=("sudo formation dns setup", "sudo formation dns setup --undo"),
-    output=False,
-)
+@command(group, "setup", examples=("sudo formation dns setup", "sudo formation dns setup --undo"), output=False)
 def setup(
     cli: Cli,
     hosts: Annotated[bool, typer.Option("--hosts", help="Write the current names to /etc/hosts.")] = False,
@@ -39,10 +35,10 @@ def setup(
         for line in files.undo() or ["Nothing to undo."]:
             cli.out.line(line)
         return
-    server = cli.client.get("/v1/dns")
+    server = cli.client.fetch(GET_DNS)
     places = [_parse_endpoint(text) for text in server["listen"]]
     if hosts:
-        cli.out.line(files.use_hosts(_lines(cli.client.rows("/v1/dns/names", "names"))))
+        cli.out.line(files.use_hosts(_lines(cli.client.fetch(LIST_DNS_NAMES))))
     elif resolv_conf:
         cli.out.line(files.use_resolv_conf(places, forwards=bool(server["forward"])))
     elif not places:
@@ -56,7 +52,7 @@ def _parse_endpoint(text: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _lines(names: list[dict[str, Any]]) -> list[str]:
+def _lines(names: list[DnsName]) -> list[str]:
     """Build the lines for /etc/hosts. A name with several VMs gets the address of the first healthy one."""
     lines = []
     for each in names:

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
+from formation.api.node import LIST_NODES
 from formation.cli.actions.lookup import own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 
@@ -26,17 +28,15 @@ _LOOPBACK_ONLY = (
     'Set node.public_address = "auto", and restart the node.'
 )
 
-COLUMNS = (
-    Column("NAME", lambda each: str(each["name"]), whole=True),
+COLUMNS: tuple[Column[ShownPublication], ...] = (
+    Column("NAME", lambda each: each["name"], whole=True),
     Column("TO", lambda each: _target(each)),
     Column(
         "HEALTHY", lambda each: f"{each['well_count']} of {each['vm_count']}", style=lambda each: _style(each), released="WELL"
     ),
-    Column(
-        "PROBLEM", lambda each: str(each["lack"]) or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"
-    ),
+    Column("PROBLEM", lambda each: each["lack"] or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"),
     Column("REDIRECT", lambda each: "https" if each.get("redirects") else "-", wide=True),
-    Column("OWNER", lambda each: str(each["owner"]), wide=True, whole=True),
+    Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
 )
 
 
@@ -134,14 +134,14 @@ def unpublish(
 @command(group, "ingress", examples=("formation net ingress", "formation net ingress -o wide"), forwarded=True)
 def list_published(cli: Cli) -> None:
     """List published hostnames and ports."""
-    found = cli.client.get("/v1/net/ingress")
+    found = cli.client.fetch(GET_INGRESS)
     cli.out.rows(found["published"], COLUMNS, name="name", empty="Nothing is published: formation net publish NAME --host …")
     if not cli.out.is_for_people:
         return
     if not found["is_ingress"]:
         cli.out.hint("This node is not an ingress node. To list those: formation peer list --role ingress")
         return
-    served = [f"{kind.upper()} on port {port}" for kind in ("http", "https") if (port := found[f"{kind}_port"])]
+    served = [f"{kind} on port {port}" for kind, port in (("HTTP", found["http_port"]), ("HTTPS", found["https_port"])) if port]
     cli.out.hint(f"This node serves {' and '.join(served) or 'only TCP ports'}.")
     if found.get("is_loopback_only"):
         cli.out.hint(_LOOPBACK_ONLY)
@@ -150,7 +150,7 @@ def list_published(cli: Cli) -> None:
 
 
 def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bool:
-    from formation.client.vms.copy_policy import nodes_older_than
+    from formation.client.vm_request import nodes_older_than
     from formation.core.model.ingress import REDIRECT_SINCE, choose_redirect, publication_in
 
     if asked is not None and (key.isdigit() or to.tls_port):
@@ -160,17 +160,18 @@ def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bo
     before = next((publication_in(str(claim["note"])) for claim in claims if claim["key"] == key), None)
     if not choose_redirect(key, to, asked=asked, before=before):
         return False
-    older = nodes_older_than(REDIRECT_SINCE, cli.client.rows("/v1/nodes", "nodes"))
+    nodes = cli.client.fetch(LIST_NODES)
+    older = nodes_older_than(REDIRECT_SINCE, nodes)
     if older and asked:
         message = f"--https-redirect needs version {REDIRECT_SINCE} on all nodes; older: {', '.join(older)}"
         raise ConflictError(message, hint="upgrade those nodes, or leave the option out")
     return not older
 
 
-def _find(cli: Cli, key: str) -> tuple[Row | None, Row]:
+def _find(cli: Cli, key: str) -> tuple[ShownPublication | None, IngressStatus]:
     """Return a publication's status and this node's. Retries briefly, as the node lags finality."""
     for _ in range(_POLL_COUNT):
-        response = cli.client.get("/v1/net/ingress")
+        response = cli.client.fetch(GET_INGRESS)
         for each in response["published"]:
             if each["name"] == key:
                 return each, response
@@ -188,11 +189,11 @@ def _key(text: str) -> str:
     return key
 
 
-def _target(each: Row) -> str:
+def _target(each: ShownPublication) -> str:
     ports = [str(each["port"])] if each["port"] else []
     ports += [f"{each['tls_port']} (TLS)"] if each["tls_port"] else []
     return f"{each['to']}:{', '.join(ports)}" if each["to"] else "-"
 
 
-def _style(each: Row) -> str:
+def _style(each: ShownPublication) -> str:
     return "" if each["well_count"] else "red"

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from formation.api.mesh import Connectivity, ShownFinding
 from formation.cli.actions.signing import run_in_guest
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Row
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.dns_alias import Address
 from formation.core.model.guest_exec import Kind
@@ -35,7 +35,7 @@ class Listener(NamedTuple):
     address: Address
 
 
-def listener_findings(cli: Cli, found: Row, *, is_port_given: bool) -> list[dict[str, str]]:
+def listener_findings(cli: Cli, found: Connectivity, *, is_port_given: bool) -> list[ShownFinding]:
     """Return a finding for each port that a response of `/v1/net/why` leaves to check in the guest."""
     ports = [port for text in found.get("ports", ()) if (port := parse_port(text)) is not None]
     if not ports:
@@ -66,10 +66,10 @@ def parse_listeners(lines: Iterable[str]) -> list[Listener]:
     return listeners
 
 
-def check_port(port: Port, listeners: Sequence[Listener], *, address: Address, name: str) -> dict[str, str]:
+def check_port(port: Port, listeners: Sequence[Listener], *, address: Address, name: str) -> ShownFinding:
     """Return the finding for one port of the VM `name`, whose clients connect to `address`."""
 
-    def finding(mark: str, text: str, fix: str = "") -> dict[str, str]:
+    def finding(mark: str, text: str, fix: str = "") -> ShownFinding:
         return {"name": str(port), "mark": mark, "text": text, "fix": fix}
 
     bound = [each.address for each in listeners if each.port == port]

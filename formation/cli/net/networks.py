@@ -6,16 +6,25 @@ Each of these is stored as a signed value of the account. The nodes that run the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.actions.lookup import find_account, own_id
+from formation.api.network import (
+    LIST_NETWORKS,
+    NetworkAssociation,
+    NetworkDevice,
+    NetworkMember,
+    NetworkRef,
+    NetworkRule,
+    ShownNetwork,
+)
+from formation.cli.actions.lookup import account_record, find_account, find_vm, label_of, own_id
 from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import is_vm_id
@@ -33,6 +42,7 @@ from formation.core.model.vm_networks import (
 from formation.core.units import format_duration
 
 if TYPE_CHECKING:
+    from formation.api.vms import ShownVm
     from formation.core.event import VmChange
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
@@ -46,8 +56,8 @@ Source = Annotated[
     str | None, typer.Option("--from", metavar="NETWORK", help="Only traffic from this network, or ACCOUNT/NETWORK.")
 ]
 
-NETWORK_COLUMNS = (
-    Column("NETWORK", lambda row: str(row["name"])),
+NETWORK_COLUMNS: tuple[Column[ShownNetwork], ...] = (
+    Column("NETWORK", lambda row: row["name"]),
     Column("VMS", lambda row: ", ".join(vm["name"] for vm in row["vms"])),
     Column("DEVICES", lambda row: ", ".join(device["name"] for device in row["devices"])),
     Column(
@@ -57,10 +67,10 @@ NETWORK_COLUMNS = (
     ),
     Column("RULES", lambda row: str(len(row["rules"]) or "")),
 )
-NETWORK_FIELDS = (
-    Column("Name", lambda row: str(row["name"])),
+NETWORK_FIELDS: tuple[Column[ShownNetwork], ...] = (
+    Column("Name", lambda row: row["name"]),
     Column("VMs", lambda row: "\n".join(map(_member, row["vms"])) or "none"),
-    Column("Aliases", lambda row: "\n".join(f"{each['target_name']}: {', '.join(each['names'])}" for each in _aliases(row))),
+    Column("Aliases", lambda row: _aliases(row)),
     Column("Devices", lambda row: "\n".join(map(_device, row["devices"])) or "none"),
     Column(
         "Associations",
@@ -292,7 +302,7 @@ def reset(
         cli.out.rows(removed, RULE_COLUMNS, name="key")
 
 
-RULE_COLUMNS = (Column("RULE", lambda rule: _rule(rule)),)
+RULE_COLUMNS: tuple[Column[NetworkRule], ...] = (Column("RULE", lambda rule: _rule(rule)),)
 
 
 def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, is_allowed: bool) -> None:
@@ -313,25 +323,24 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
         cli.out.rows(_rules(cli, identity), RULE_COLUMNS, name="key")
 
 
-def _find_member(cli: Cli, wanted: str) -> tuple[str, list[dict[str, Any]]]:
+def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
     """Return a VM's id and that VM, or a service's name and its replicas."""
-    from formation.cli.actions.lookup import find_vm
     from formation.cli.vm.service import find_replicas
 
     try:
         vm = find_vm(cli, wanted)
     except NotFoundError:
         if replicas := find_replicas(cli, wanted):
-            return wanted, replicas
+            return wanted, replicas  # type: ignore[return-value]
         raise
-    return str(vm["vm_id"]), [vm]
+    return vm["vm_id"], [vm]  # type: ignore[list-item]
 
 
-def _change(cli: Cli, vms: Sequence[Row], event: VmChange) -> None:
+def _change(cli: Cli, vms: Sequence[ShownVm], event: VmChange) -> None:
     from formation.cli.vm.resize import send_change
 
     for vm in vms:
-        send_change(cli, str(vm["vm_id"]), event)
+        send_change(cli, vm["vm_id"], event)
 
 
 def _remove_aliases(cli: Cli, target: str, name: str) -> None:
@@ -342,11 +351,10 @@ def _remove_aliases(cli: Cli, target: str, name: str) -> None:
         remove_value(cli, Aliases(Network(own_id(cli), name), target).key)
 
 
-def _print_member(cli: Cli, vms: Sequence[Row]) -> None:
-    from formation.cli.actions.lookup import find_vm, label_of
+def _print_member(cli: Cli, vms: Sequence[ShownVm]) -> None:
     from formation.cli.actions.vm_columns import VM_FIELDS
 
-    found = [find_vm(cli, str(vm["vm_id"])) for vm in vms]
+    found = [find_vm(cli, vm["vm_id"]) for vm in vms]
     if cli.out.is_for_people:
         for vm in found:
             cli.out.line(f"{label_of(vm)} is in {', '.join(vm['spec']['networks']) or 'no network'}.")
@@ -356,11 +364,11 @@ def _print_member(cli: Cli, vms: Sequence[Row]) -> None:
         cli.out.rows(found, VM_FIELDS, name="vm_id")
 
 
-def _networks(cli: Cli) -> list[dict[str, Any]]:
-    return cli.client.rows("/v1/networks", "networks", {"account": own_id(cli)})
+def _networks(cli: Cli) -> list[ShownNetwork]:
+    return cli.client.fetch(LIST_NETWORKS, query={"account": own_id(cli)})
 
 
-def find_network(cli: Cli, name: str) -> dict[str, Any]:
+def find_network(cli: Cli, name: str) -> ShownNetwork:
     """Look up one of the account's networks by name. Raises NotFoundError if there is none."""
     for network in _networks(cli):
         if network["name"] == name:
@@ -370,8 +378,6 @@ def find_network(cli: Cli, name: str) -> dict[str, Any]:
 
 def _find_target(cli: Cli, target: str) -> tuple[str, str]:
     """Return the name and id of a VM or network (whose id is its name). Raises unless exactly one matches."""
-    from formation.cli.actions.lookup import find_vm, label_of
-
     is_network = target in {network["name"] for network in _networks(cli)}
     try:
         vm = find_vm(cli, target)
@@ -381,10 +387,10 @@ def _find_target(cli: Cli, target: str) -> tuple[str, str]:
         return target, target
     if is_network:
         raise ConflictError(f"{target} is both a VM and a network", hint=f"name the VM by its id: {vm['vm_id']}")
-    return label_of(vm), str(vm["vm_id"])
+    return label_of(vm), vm["vm_id"]
 
 
-def _rules(cli: Cli, target: str) -> list[dict[str, Any]]:
+def _rules(cli: Cli, target: str) -> list[NetworkRule]:
     """Return the rules for one target, without duplicates."""
     beginning = network_key(target) + "/in/"
     found = {rule["key"]: rule for network in _networks(cli) for rule in network["rules"] if rule["key"].startswith(beginning)}
@@ -403,8 +409,6 @@ def _sides(own: Network, other: Network) -> tuple[Association, ...]:
 
 
 def _own_name(cli: Cli) -> str:
-    from formation.cli.actions.lookup import account_record
-
     return str(account_record(cli, own_id(cli))["handle"]) or own_id(cli)
 
 
@@ -415,33 +419,33 @@ def _print_result(cli: Cli, name: str, text: str) -> None:
         cli.out.record(find_network(cli, name), NETWORK_FIELDS, name="name")
 
 
-def _name_of(network: Row) -> str:
-    return str(network["name"]) if network["is_own"] else f"{network['handle'] or network['account']}/{network['name']}"
+def _name_of(network: NetworkRef) -> str:
+    return network["name"] if network["is_own"] else f"{network['handle'] or network['account']}/{network['name']}"
 
 
-def _association(other: Row) -> str:
+def _association(other: NetworkAssociation) -> str:
     if other["is_joined"]:
         return _name_of(other)
     return f"{_name_of(other)}: {'awaiting its approval' if other['is_wanted'] else 'awaiting your approval'}"
 
 
-def _aliases(network: Row) -> list[Row]:
-    """Return a network's aliases, without those of deleted VMs, which have no name."""
-    return [each for each in network.get("aliases", ()) if not is_vm_id(each["target_name"])]
+def _aliases(network: ShownNetwork) -> str:
+    """List a network's aliases, without those of deleted VMs, which have no name."""
+    named = (each for each in network.get("aliases", ()) if not is_vm_id(each["target_name"]))
+    return "\n".join(f"{each['target_name']}: {', '.join(each['names'])}" for each in named)
 
 
-def _member(vm: Row) -> str:
+def _member(vm: NetworkMember) -> str:
     return "  ".join(filter(None, (vm["name"], vm["mesh_address"], vm.get("mesh_ipv4"))))
 
 
-def _device(device: Row) -> str:
+def _device(device: NetworkDevice) -> str:
     heard = "never seen" if device["heard_ago_s"] is None else f"last seen {format_duration(device['heard_ago_s'])} ago"
     states = {"joined": heard, "invited": "has not joined yet", "expired": "invitation expired", "left": "has left"}
-    how = ", ".join(filter(None, (f"through {device['gateway']}", states.get(device["state"], "status known only there"))))
-    return "  ".join(filter(None, (device["name"], device["mesh_address"], device.get("mesh_ipv4"), how)))
+    return f"{_member(device)}  through {device['gateway']}, {states.get(device['state'], 'status known only there')}"
 
 
-def _rule(rule: Row) -> str:
+def _rule(rule: NetworkRule) -> str:
     whom = f"to {_name_of(rule['source'])}" if rule["source"] else "to all connected networks"
     ports = "all ports" if rule["port"] == "all" else rule["port"]
     return f"{rule['target']}: {ports} {'open' if rule['is_allowed'] else 'closed'} {whom}"

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.mesh import (
+    EXPLAIN_CONNECTIVITY,
+    GET_MESH,
+    PING_TUNNEL,
+    PROBE_TUNNEL,
+    Connectivity,
+    MeshPath,
+    MeshStatus,
+    MeshTunnel,
+    ShownFinding,
+    TrafficEnd,
+)
 from formation.cli.actions.ping import Count, ping_repeatedly
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.node.doctor import finding_lines
 from formation.core.errors import FormationError, NotFoundError, UsageError
@@ -24,7 +36,7 @@ NATS = {
     "no-answer": "no UDP response: UDP is blocked, or no other node is reachable",
 }
 
-FIELDS = (
+FIELDS: tuple[Column[MeshStatus], ...] = (
     Column("Mesh", lambda mesh: f"{mesh['address']}, UDP port {mesh['port']}" if mesh["is_joined"] else "not joined"),
     Column("Problem", lambda mesh: mesh["lack"], style=lambda mesh: "yellow", released="Lacks"),
     Column("NAT", lambda mesh: NATS.get(mesh["nat"], "unknown: needs two reachable nodes")),
@@ -42,7 +54,7 @@ def show_status(cli: Cli) -> None:
 
     Shows which nodes it reaches directly, through a relay, or not at all.
     """
-    mesh = cli.client.get("/v1/net/mesh")
+    mesh = cli.client.fetch(GET_MESH)
     cli.out.record(mesh, FIELDS, name="address")
     if cli.out.is_for_people and mesh["hint"]:
         cli.out.hint(mesh["hint"])
@@ -55,7 +67,7 @@ def ping(cli: Cli, node: Node, count: Count = 3) -> None:
     The ping takes the same path as VM traffic, and the output names any relay.
     """
     response, latencies_ms = ping_repeatedly(
-        cli, "net/mesh", node, count, example="formation net ping NODE --count 3", describe_route=_route_text
+        cli, PING_TUNNEL, node, count, example="formation net ping NODE --count 3", describe_route=_route_text
     )
     if not cli.out.is_for_people:
         cli.out.record({**response, "latencies_ms": latencies_ms}, (), name="node_id")
@@ -98,7 +110,7 @@ def why(
     if port is not None and port_option not in (None, port):
         raise UsageError("two ports are given", hint="give either the PORT argument or --port")
     port = port_option if port is None else port
-    found = cli.client.get("/v1/net/why", {"from": one, "to": other} | ({} if port is None else {"port": port}))
+    found = cli.client.fetch(EXPLAIN_CONNECTIVITY, query={"from": one, "to": other} | ({} if port is None else {"port": port}))
     findings = [*found["findings"], *listener_findings(cli, found, is_port_given=port is not None)]
     ends = found["from"], found["to"]
     if ends[0]["node_id"] == ends[1]["node_id"] != "":
@@ -106,40 +118,40 @@ def why(
         findings.append({"name": "way", "mark": "ok", "text": text, "fix": ""})
     elif all(end["node_id"] for end in ends):
         findings += _tunnel_findings(cli, *ends, connected_id=found["asked_node_id"])
-    _show(cli, {**found, "findings": findings})
+    _show(cli, found | {"findings": findings})
 
 
-def _tunnel_findings(cli: Cli, one: Row, other: Row, *, connected_id: str) -> list[dict[str, Any]]:
+def _tunnel_findings(cli: Cli, one: TrafficEnd, other: TrafficEnd, *, connected_id: str) -> list[ShownFinding]:
     """Get the findings on the tunnel from one of its two nodes, because a node knows only its own tunnels."""
     here, there = (one, other) if connected_id != other["node_id"] else (other, one)
     try:
-        return list(_path(cli if here["node_id"] == connected_id else cli.at(here["node_id"]), there["node_id"])["findings"])
+        return _path(cli if here["node_id"] == connected_id else cli.at(here["node_id"]), there["node_id"])["findings"]
     except FormationError as error:
         fix = f"on {here['node']}: formation net path {there['node']}"
         return [{"name": "tunnel", "mark": "warn", "text": f"cannot be checked from this node: {error.message}", "fix": fix}]
 
 
-def _path(cli: Cli, node: str) -> Row:
-    mesh = cli.client.get("/v1/net/mesh")
+def _path(cli: Cli, node: str) -> MeshTunnel:
+    mesh = cli.client.fetch(GET_MESH)
     if not mesh["is_joined"]:
         raise NotFoundError(f"{mesh['name']} is not on the mesh: {mesh['lack'] or 'node.mesh is off'}", hint=mesh["hint"])
     found = [peer for peer in mesh["peers"] if node in (peer["node_id"], peer["name"])]
     found = found or [peer for peer in mesh["peers"] if peer["node_id"].startswith(node)]
     if len(found) != 1:
         raise NotFoundError(f"no other node on the mesh matches {node!r}", hint="formation net mesh")
-    peer: Row = found[0]
+    peer = found[0]
     if not any(each["mark"] == "skip" for each in peer["findings"]):
         return peer
     try:
-        tested = cli.client.post_json(f"/v1/net/mesh/{peer['node_id']}/probe", {})
+        tested = cli.client.post(PROBE_TUNNEL, peer["node_id"], body={})
     except FormationError:
         # The finding then still says that it was not tested.
         return peer
     return {**peer, "findings": [tested if each["name"] == tested["name"] else each for each in peer["findings"]]}
 
 
-def _show(cli: Cli, found: Row) -> None:
-    marks = {str(finding["mark"]) for finding in found["findings"]}
+def _show(cli: Cli, found: MeshTunnel | Connectivity) -> None:
+    marks = {finding["mark"] for finding in found["findings"]}
     mark = next((mark for mark in ("fail", "warn") if mark in marks), "ok")
     if cli.out.is_for_people:
         for line in finding_lines(found["findings"], color=cli.out.color_out):
@@ -150,23 +162,21 @@ def _show(cli: Cli, found: Row) -> None:
         raise typer.Exit(1)
 
 
-def _names(mesh: Row, *ways: str) -> str:
+def _names(mesh: MeshStatus, *ways: str) -> str:
     return "\n".join(sorted(f"{peer['name']}{_route_text(peer)}" for peer in mesh["peers"] if _kind(peer) in ways))
 
 
-def _kind(peer: Row) -> str:
+def _kind(peer: MeshTunnel) -> str:
     return peer["way"] or ("direct" if peer["is_up"] else "")
 
 
-def _route_text(peer: Row) -> str:
+def _route_text(peer: MeshPath) -> str:
     if not peer["relay"]:
         return ""
-    if not peer["way"] and peer.get("is_up"):
-        return ", no longer responding"
     through = "" if peer["relay"] == peer["name"] else f", through {peer['relay']}"
     return f"{through}{' over TCP' if peer['way'] == 'streamed' else ''}"
 
 
-def _relays_for(mesh: Row) -> str:
+def _relays_for(mesh: MeshStatus) -> str:
     pairs = "\n".join(" and ".join(pair) for pair in mesh["relayed_pairs"])
     return pairs or ("none at present" if mesh["is_relay"] else "none: see node.mesh_relay")

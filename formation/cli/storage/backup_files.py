@@ -111,7 +111,7 @@ def import_backup(
         cli.out.record(backups, SET_COLUMNS, name="set_id")
     try:
         image = cli.client.get(f"/v1/images/{point['image']}")
-        architecture, offered = architecture_in(image), choose(cli.client.rows("/v1/nodes", "nodes"), "", Needs()).nodes
+        architecture, offered = architecture_in(image), choose(cli.client.rows("/v1/nodes", "nodes"), "", Needs()).nodes  # type: ignore[arg-type]
         if offered and architecture not in offered:
             cli.out.warn(f"it ran on linux/{architecture}, but {nodes_text(offered)}; to restore it, {node_hint(architecture)}")
     except NotFoundError:

@@ -19,10 +19,10 @@ def fetch_listing(client: Client, pane: Pane, account_id: str) -> Listing:
     try:
         match pane:
             case Pane.IMAGES:
-                return _listing(client.rows("/v1/images", "images"), image_columns(account_id))
+                return _listing(client.rows("/v1/images", "images"), image_columns(account_id))  # type: ignore[arg-type]
             case Pane.NETWORKS:
                 rows = client.rows("/v1/networks", "networks", {"account": account_id}) if account_id else []
-                return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.get("/v1/net/mesh"))])
+                return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.get("/v1/net/mesh"))])  # type: ignore[arg-type]
             case Pane.PEERS:
                 return _listing(client.rows("/v1/peers", "peers"), [column for column in LIST_COLUMNS if not column.whole])
             case Pane.LANES:

@@ -149,7 +149,7 @@ def update_vm(
     ports = parse_ports(publish or ()) if publish or no_publish else None
     variables = parse_env(env or [], env_file or [], warn=cli.out.warn)
     vms = find_vms(cli, [vm])
-    found_image = resolve_update_image(cli, image, vms[0], platform) if image else None
+    found_image = resolve_update_image(cli, image, vms[0], platform) if image else None  # type: ignore[arg-type]
 
     trial_timeout_s = _trial_timeout_s(cli, revert_after, no_revert=no_revert) if is_restart else 0
     if is_restart:

@@ -167,7 +167,7 @@ def add_layer(images: ImageSession, image: Mapping[str, Any], prepared: Prepared
         lines += [f"COPY --chmod=700 archives {archive.ARCHIVE_DIRECTORY}"] if prepared.layer_parts else []
         lines += [f"ENV {NFS_VARIABLE}=1"] if prepared.needs_nfs else []
         (directory / "Formfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
-        return build_formfile(images, directory, name=name, on_line=on_line)
+        return build_formfile(images, directory, name=name, on_line=on_line)  # type: ignore[return-value]
 
 
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:

@@ -75,7 +75,7 @@ class Session:
             routes={
                 row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
             },
-            node_labels={row["node_id"]: labels_of(row) for row in nodes},
+            node_labels={row["node_id"]: labels_of(row) for row in nodes},  # type: ignore[arg-type]
             nodes_without_sizing=tuple(nodes_older_than(SIZING_SINCE, nodes)),
             are_ports_routed=ports["is_routing"],
             foreign_ports=dict.fromkeys(ports["foreign_ports"], ports["name"]),

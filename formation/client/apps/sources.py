@@ -102,7 +102,7 @@ class Source:
         """Return what the release needs. An image that does not exist yet has a placeholder as its digest."""
         # Each architecture needs a placeholder of its own.
         unknown = {name: f"{UNKNOWN_IMAGE[:-1]}{index}" for index, name in enumerate(self._architectures())}
-        bases = {architecture_in(each): str(each["digest"]) for each in self.bases} or unknown
+        bases = {architecture_in(each): str(each["digest"]) for each in self.bases} or unknown  # type: ignore[arg-type]
         layered = {name: self.layered.get(digest, unknown[name]) for name, digest in bases.items()}
         (architecture, digest), *others = (layered if self.copies.needs_layer else bases).items()
         own = {"digest": digest, "architecture": architecture, "other_images": dict(others)}
@@ -124,7 +124,7 @@ class Source:
 
     def _architectures(self) -> Iterable[str]:
         expected = (self.choice.architectures[0], *(self.choice.offered if self.wants_all else ()))
-        return map(architecture_in, self.bases) if self.bases else dict.fromkeys(expected)
+        return map(architecture_in, self.bases) if self.bases else dict.fromkeys(expected)  # type: ignore[arg-type]
 
 
 class Sources:
@@ -150,7 +150,7 @@ class Sources:
         self._described: dict[str, Image | None] = {}
         self._made: dict[tuple[str, str], Image] = {}
         self._nodes = session.nodes()
-        self._here = images.working_node() if is_mixed(self._nodes) else ""
+        self._here = images.working_node() if is_mixed(self._nodes) else ""  # type: ignore[arg-type]
         self._staged = StagedImages(session.api, session.signer, app.name).by_source
         self.by_service = {service.name: self._find(service, build=build, pull=pull) for service in app.services}
 
@@ -174,7 +174,7 @@ class Sources:
         def note(line: ProgressLine) -> None:
             reporter("note", name, line.text)
 
-        return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])
+        return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])  # type: ignore[arg-type, return-value]
 
     def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> Image:
         service, architecture = source.service, session.choice().architectures[0]
@@ -199,7 +199,7 @@ class Sources:
             "copied its files into its image" if source.copies.layer_parts else "added NFS to its image",
         )
         for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
-            architecture, is_other = architecture_in(base), base is not source.base
+            architecture, is_other = architecture_in(base), base is not source.base  # type: ignore[arg-type]
             try:
                 with reporter.task(name, done + f" for {architecture}" * is_other, awaited=f"the files of {name}") as on_line:
                     layered = add_layer(self._images.only(architecture), base, source.copies, on_line=on_line)
@@ -229,7 +229,7 @@ class Sources:
                 copies_digest=hmac.digest(salt, copies.digest.encode(), "sha256").hex()[:16],
                 secrets=encode_private(private, signer, label=f"{self._app.name}/{service.name}"),
                 only_on=only_on,
-                choice=choose(self._nodes, self._here, needs_of_service(service, only_on, self._observed)),
+                choice=choose(self._nodes, self._here, needs_of_service(service, only_on, self._observed)),  # type: ignore[arg-type]
             )
             if service.name not in self._kept:
                 source.choice.check("it")
@@ -271,7 +271,9 @@ class Sources:
         """Return the newest images of this source that suit. They do not if only nodes of another architecture are up."""
         choice = source.choice
         staged = {
-            architecture_in(each): each["digest"] for each in map(self._describe, self._staged.get(source.digest, ())) if each
+            architecture_in(each): each["digest"]  # type: ignore[arg-type]
+            for each in map(self._describe, self._staged.get(source.digest, ()))
+            if each
         }
         for digests in (staged, *(each.bases for each in self._earlier(source.service.name) if each.source == source.digest)):
             names = [name for name in choice.architectures if name in digests]
@@ -294,7 +296,7 @@ class Sources:
 
     def _find_layers(self, source: Source) -> None:
         for base in source.bases if source.copies.needs_layer else ():
-            name, key = architecture_in(base), (base["digest"], source.copies.layer_digest)
+            name, key = architecture_in(base), (base["digest"], source.copies.layer_digest)  # type: ignore[arg-type]
             earlier = (each for each in self._earlier(source.service.name) if (each.bases.get(name), each.copied) == key)
             for digest in () if base["digest"] in source.layered else (images_of(each.spec)[name] for each in earlier):
                 if self._is_stored(digest, must_be_readable=base is source.base):
@@ -313,13 +315,13 @@ class Sources:
         service, choice = source.service, source.choice
         if (found := self.own_image(service.image)) is None:
             return []
-        variants, what = variants_in(found), f"service {service.name}: image {service.image}"
+        variants, what = variants_in(found), f"service {service.name}: image {service.image}"  # type: ignore[arg-type]
         running = {digest for each in islice(self._earlier(service.name), 1) for digest in each.bases.values()}
         try:
             names = choice.among(what, variants)
         except ConflictError:
             # What runs already may go on running.
-            if not (names := tuple(name for name in choice.architectures if variants.get(name, {}).get("digest") in running)):
+            if not (names := tuple(name for name in choice.architectures if variants.get(name, {}).get("digest") in running)):  # type: ignore[call-overload]
                 raise
         source.is_own = True
         source.notes += [outdated_text(what, name, variants) for name in names if variants[name]["is_outdated"]]

@@ -89,13 +89,13 @@ def plan_new_vm(
             hint="restore it there and change its restriction, or export and import the point",
         )
     nodes = [node for node in around.nodes if permits(only_on, node["node_id"]) and to in ("", node["node_id"])]
-    offered = choose(nodes, "", Needs()).nodes
+    offered = choose(nodes, "", Needs()).nodes  # type: ignore[arg-type]
     if offered and (architecture := architecture_of(stored)) not in offered:
         raise ConflictError(
             f"{backups['name']} ran on linux/{architecture}, but {nodes_text(offered)}; nothing was created",
             hint=f"{node_hint(architecture)}; or get its disks with formation backup export and extract",
         )
-    nodes = [node for node in nodes if offer_of(node) == architecture_of(stored)] or nodes
+    nodes = [node for node in nodes if offer_of(node) == architecture_of(stored)] or nodes  # type: ignore[arg-type]
     nowhere = f"{nodes[0]['name']} does not have it" if to and nodes else "no node has it"
     changes: list[str] = []
     if stored.secrets and not values:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
+from formation.api.images import LIST_IMAGES, FoundImage
 from formation.client.facts import Image, image_of
 from formation.client.images.lookup import get_image, image_to_inspect
 from formation.client.images.platforms import Needs, named_platform
@@ -41,7 +42,7 @@ class Images:
 
     def list(self) -> tuple[Image, ...]:
         """List the images that at least one node has."""
-        return tuple(map(image_of, self.session.api.rows("/v1/images", "images")))
+        return tuple(image_of(record) for record in self.session.api.fetch(LIST_IMAGES))
 
     def get(self, reference: str, *, platform: str = "") -> Image:
         """Find an image by digest, digest prefix or `[ACCOUNT/]NAME[:TAG]`. A bare name means this account's build first.
@@ -53,7 +54,8 @@ class Images:
           NotFoundError, ConflictError: no image matches, or several do.
         """
         session = self.session_for(platform)
-        return image_of(image_to_inspect(session, image_of(get_image(session, reference)).record, reference))
+        checked = cast("FoundImage", image_of(get_image(session, reference)).record)
+        return image_of(image_to_inspect(session, checked, reference))
 
     def pull(self, reference: str, *, name: str = "", platform: str = "", on_line: OnLine = ignore_line) -> Image:
         """Import a container image from a registry. As with Docker, `nginx` and `user/app:1.2` are on Docker Hub.

@@ -16,8 +16,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING
 
+from formation.api.images import FoundImage
 from formation.client.connections import CURRENT_TRACKER
 from formation.client.images.builders import Builder, Feature, find_builder
 from formation.client.images.command import BuildFiles, build_command, check_build, save_command, with_docker_hub
@@ -50,7 +51,7 @@ _LINE_SIZE_MAX_BYTES = 8 * KIB
 _QUOTED_LINE_COUNT = 10
 
 
-def build_image(session: ImageSession, build: Build, *, name: str = "", on_line: OnLine = ignore_line) -> dict[str, Any]:
+def build_image(session: ImageSession, build: Build, *, name: str = "", on_line: OnLine = ignore_line) -> FoundImage:
     """Build a Dockerfile as `build_dockerfile` does, or have the node build the file if it is a Formfile.
 
     Args:
@@ -67,7 +68,7 @@ def build_image(session: ImageSession, build: Build, *, name: str = "", on_line:
     return build_formfile(session, context, name=name, formfile=real.relative_to(context).as_posix(), on_line=on_line)
 
 
-def build_dockerfile(session: ImageSession, build: Build, *, name: str, on_line: OnLine = ignore_line) -> dict[str, Any]:
+def build_dockerfile(session: ImageSession, build: Build, *, name: str, on_line: OnLine = ignore_line) -> FoundImage:
     """Build an image for the architecture that suits the session best, import it as `name`, and return it as `pull_image` does.
 
     Raises:

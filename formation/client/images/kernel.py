@@ -2,31 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
+from formation.api import Operation
+from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL, ImageJob, KernelChanges
+from formation.api.node import GET_STATUS, ShownNode
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.base import release_of
 from formation.core.model.images.kernel import KernelChange, NodeKernel
 
-UPDATE, ROLLBACK = "update-kernel", "rollback-kernel"
+UPDATE, ROLLBACK = UPDATE_KERNEL, ROLLBACK_KERNEL
+_KernelJob = Operation[ImageJob[KernelChanges]]
 _SINCE = "0.3.0"
 
 
 def change_kernels(
-    session: ImageSession, verb: str, *, nodes: Sequence[str], on_line: OnLine = ignore_line
+    session: ImageSession, job: _KernelJob, *, nodes: Sequence[str], on_line: OnLine = ignore_line
 ) -> Iterator[NodeKernel]:
     """Run `UPDATE` or `ROLLBACK` on the nodes with these names or ids, or on all that run VMs. One failure stops no other.
 
     Raises:
       NotFoundError: a node does not exist or runs no VMs.
     """
-    connected = session.api.get("/v1/status")["node"]["id"]
-    hosts = [node for node in session.api.rows("/v1/nodes", "nodes") if node["hypervisor"]]
+    connected = session.api.fetch(GET_STATUS)["node"]["id"]
+    hosts = [node for node in session.nodes() if node["hypervisor"]]
     for name in nodes:
         if not any(name in (node["name"], node["node_id"]) for node in hosts):
             raise NotFoundError(f"no node named {name[:80]!r} runs VMs", hint="formation node list")
@@ -36,17 +39,17 @@ def change_kernels(
         if not nodes or {node["name"], node["node_id"]} & {*nodes}:
             there = replace(session, node_id="" if node["node_id"] == connected else node["node_id"])
             try:
-                yield NodeKernel(node=node["name"], changes=_change(there, verb, node, on_line))
+                yield NodeKernel(node=node["name"], changes=_change(there, job, node, on_line))
             except FormationError as exc:
                 yield NodeKernel(node=node["name"], error=exc.message, hint=exc.hint, is_denied=isinstance(exc, DeniedError))
 
 
-def _change(session: ImageSession, verb: str, node: Mapping[str, Any], on_line: OnLine) -> tuple[KernelChange, ...]:
+def _change(session: ImageSession, job: _KernelJob, node: ShownNode, on_line: OnLine) -> tuple[KernelChange, ...]:
     if release_of(node["version"]) < release_of(_SINCE):
         raise UnavailableError(f"it runs Formation {node['version']}", hint=f"upgrade it to {_SINCE} or later, then try again")
     if session.node_id and not node["live"]:
         raise UnavailableError("it is offline", hint="try again when it is back")
-    for line in session.stream(verb, {}):
+    for line in session.lines(job, {}):
         if isinstance(result := line.get("result"), dict):
             try:
                 return msgspec.convert(result.get("changes"), tuple[KernelChange, ...])

@@ -12,16 +12,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
+from formation.api import Operation
+from formation.api.image_jobs import BUILD_IMAGE, DESCRIBE_IMAGE, IMPORT_IMAGE, BuildLine
+from formation.api.images import FoundImage, ImageContents
+from formation.api.node import GET_STATUS, ShownNode
 from formation.client.images.context import find_form_ignore_file, read_ignore_file, walk_context
 from formation.client.images.login import login_body
 from formation.client.images.lookup import get_image, read_value
 from formation.client.images.names import docker_reference
-from formation.client.images.platforms import Row, architecture_in, architecture_named, outdated_text, variants_in
-from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
+from formation.client.images.platforms import architecture_in, architecture_named, outdated_text, variants_in
+from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line, verb_of
 from formation.client.images.upload import describe_files, send_context
-from formation.client.node import segment
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.files.text_file import decode_text
@@ -34,9 +36,9 @@ from formation.core.spec.architectures import ARCHITECTURES_SINCE, MACHINE_LABEL
 
 FORMFILE_NAME = "Formfile"
 # Enough providers to find one that is online.
-_HOLDER_COUNT_MAX = 8
+HOLDER_COUNT_MAX = 8
 # A node of version 0.1.0 reports neither.
-_DEFAULTS = {"volumes": [], "stop_signal": 0}
+_DEFAULTS: ImageContents = {"volumes": [], "stop_signal": 0}
 # The node parses a Formfile. A wrong match here would only send a login that the node does not use.
 _FROM = re.compile(r"""^[ \t]*FROM[\s\\]+["']?([^\s"']+)""", re.IGNORECASE | re.MULTILINE)
 _RUNS_PROGRAMS = re.compile(r"^[ \t]*(RUN\s|INSTALL\s|FROM\s+debian\b)", re.IGNORECASE | re.MULTILINE)
@@ -52,7 +54,7 @@ class _LackingError(UsageError):
     platforms: Sequence[str] = ()
 
 
-def pull_image(session: ImageSession, reference: str, *, name: str = "", on_line: OnLine = ignore_line) -> dict[str, Any]:
+def pull_image(session: ImageSession, reference: str, *, name: str = "", on_line: OnLine = ignore_line) -> FoundImage:
     """Import a container image from a registry. `reference` follows Docker's rules, so `nginx` is on Docker Hub.
 
     Args:
@@ -62,7 +64,7 @@ def pull_image(session: ImageSession, reference: str, *, name: str = "", on_line
       FormationError: the reference is invalid, or the registry does not serve the image.
     """
     parsed = docker_reference(reference)
-    return _image_of(import_image(session, f"oci:{parsed}", name=name or parsed.image_name, on_line=on_line))
+    return {**_DEFAULTS, **import_image(session, f"oci:{parsed}", name=name or parsed.image_name, on_line=on_line)["image"]}
 
 
 def import_image(
@@ -74,7 +76,7 @@ def import_image(
     items: Sequence[ContextItem] = (),
     source: str = "",
     on_line: OnLine = ignore_line,
-) -> dict[str, Any]:
+) -> BuildLine:
     """Import `oci:HOST/PATH`, or `oci:./PATH` from the `items` of `directory`. Return the node's last message.
 
     Args:
@@ -83,19 +85,19 @@ def import_image(
     query = {"reference": reference} | ({"name": check_label(name, what="image name")} if name else {})
     if directory is not None:
         query["context"] = send_context(session, directory, items, on_line)
-    last = _make(session, reference, lambda each: _run(each, "import", query, on_line, pulled=reference))
-    return last | {"image": _record_build(session, last["image"] | ({"source": source} if source else {}), on_line)}
+    last = _make(session, reference, lambda each: _run(each, IMPORT_IMAGE, query, on_line, pulled=reference))
+    image = last["image"] | {"source": source} if source else last["image"]
+    return last | {"image": _record_build(session, image, on_line)}
 
 
 def import_layout(
     session: ImageSession, layout: Path, *, name: str, source: str = "", on_line: OnLine = ignore_line
-) -> dict[str, Any]:
+) -> FoundImage:
     """Import the only image of a directory that holds an OCI layout, or an unpacked archive of `docker save`."""
     items = describe_files(layout.parent, [path for path in layout.rglob("*") if path.is_file()], on_line)
     reference = f"oci:./{layout.name}"
-    return _image_of(
-        import_image(session, reference, name=name, directory=layout.parent, items=items, source=source, on_line=on_line)
-    )
+    last = import_image(session, reference, name=name, directory=layout.parent, items=items, source=source, on_line=on_line)
+    return {**_DEFAULTS, **last["image"]}
 
 
 def build_formfile(
@@ -107,7 +109,7 @@ def build_formfile(
     formfile: str = FORMFILE_NAME,
     read_from: Path | None = None,
     on_line: OnLine = ignore_line,
-) -> dict[str, Any]:
+) -> FoundImage:
     """Upload a build context, and have the node build its Formfile.
 
     Args:
@@ -127,23 +129,23 @@ def build_formfile(
     text = _start_of(read_from or directory / formfile)
     base = _base_of(text)
 
-    def build_on(node: ImageSession) -> dict[str, Any]:
+    def build_on(node: ImageSession) -> BuildLine:
         if read_from is not None and not read_from.is_relative_to(directory.resolve()):
             # The node keeps files by their hash, so the upload of the directory will not ask for this one.
             send_context(node, read_from.parent, describe_files(read_from.parent, [read_from], on_line), on_line)
         context = {"context": send_context(node, directory, items, on_line)}
-        return _run(node, "build", query | context | session.account_query(), on_line, pulled=base)
+        return _run(node, BUILD_IMAGE, query | context | session.account_query(), on_line, pulled=base)
 
-    def build(each: ImageSession) -> dict[str, Any]:
+    def build(each: ImageSession) -> BuildLine:
         native = _native_node(each) if _RUNS_PROGRAMS.search(text) and not each.node_id else None
         return build_on(each) if native is None else _build_elsewhere(each, native, build_on, on_line)
 
-    return _DEFAULTS | _record_build(session, _make(session, f"the base {base}", build)["image"], on_line)
+    return {**_DEFAULTS, **_record_build(session, _make(session, f"the base {base}", build)["image"], on_line)}
 
 
 def other_architectures(
-    session: ImageSession, image: Row, make: Callable[[ImageSession], Row], on_line: OnLine
-) -> Iterator[Row]:
+    session: ImageSession, image: FoundImage, make: Callable[[ImageSession], FoundImage], on_line: OnLine
+) -> Iterator[FoundImage]:
     """Make an image for the further architectures that suit. One that fails, or has another source by now, is left out."""
     for architecture in session.choice().offered:
         if architecture == architecture_in(image):
@@ -168,22 +170,21 @@ def outdated_variants(session: ImageSession, reference: str) -> Iterator[str]:
             yield f"{outdated_text(reference, name, variants)}; make it again with --platform linux/{name}"
 
 
-def describe_image(session: ImageSession, digest: str) -> dict[str, Any]:
+def describe_image(session: ImageSession, digest: str) -> FoundImage:
     """Return an image of the cluster, asking a node that stores it if the connected one does not. Changes nothing.
 
     Raises:
       NotFoundError: no node stores the image.
       UnavailableError: none of those that do is reachable.
     """
-    image: dict[str, Any] = session.api.get(f"/v1/images/{segment(digest)}", session.account_query())
+    image = get_image(session, digest)
     if "layers" in image:
-        return _DEFAULTS | image
+        return {**_DEFAULTS, **image}
     error: FormationError = NotFoundError(f"no node stores image {digest[:19]} any more", hint="pull or build it again")
-    for holder in image.get("holders", ())[:_HOLDER_COUNT_MAX]:
+    for holder in image["holders"][:HOLDER_COUNT_MAX]:
         try:
-            for line in replace(session, node_id=str(holder)).stream("describe", {"image": str(image["digest"])}):
-                if isinstance(result := line.get("result"), dict):
-                    return _DEFAULTS | result | image
+            contents: ImageContents = replace(session, node_id=holder).run(DESCRIBE_IMAGE, {"image": image["digest"]})
+            return {**_DEFAULTS, **contents, **image}
         except UnavailableError as exc:
             error = exc
         except NotFoundError:
@@ -212,11 +213,7 @@ def _start_of(formfile: Path) -> str:
         return ""
 
 
-def _image_of(last: Mapping[str, Any]) -> dict[str, Any]:
-    return _DEFAULTS | dict(last["image"])
-
-
-def _make(session: ImageSession, what: str, make: Callable[[ImageSession], dict[str, Any]]) -> dict[str, Any]:
+def _make(session: ImageSession, what: str, make: Callable[[ImageSession], BuildLine]) -> BuildLine:
     """Make an image for the first architecture that suits, and that it is available for."""
     choice, platforms = session.choice(), None
     for architecture in choice.architectures:
@@ -229,7 +226,7 @@ def _make(session: ImageSession, what: str, make: Callable[[ImageSession], dict[
     raise _LackingError(error.message, hint=error.hint)
 
 
-def _native_node(session: ImageSession) -> Row | None:
+def _native_node(session: ImageSession) -> ShownNode | None:
     """Return another node that can run the programs of the session's architecture, if the connected one cannot."""
     nodes, wanted = session.nodes(), session.needs.allowed[0]
     hosts = {node["node_id"]: find_architecture(node.get("labels", {}).get(MACHINE_LABEL, "")) for node in nodes}
@@ -240,8 +237,8 @@ def _native_node(session: ImageSession) -> Row | None:
 
 
 def _build_elsewhere(
-    session: ImageSession, node: Row, build: Callable[[ImageSession], dict[str, Any]], on_line: OnLine
-) -> dict[str, Any]:
+    session: ImageSession, node: ShownNode, build: Callable[[ImageSession], BuildLine], on_line: OnLine
+) -> BuildLine:
     platform = f"linux/{session.needs.allowed[0]}"
     on_line(ProgressLine("builder", f"{node['name']}, which can run the steps for {platform}"))
     try:
@@ -258,25 +255,28 @@ def _build_elsewhere(
     return last
 
 
-def _run(session: ImageSession, verb: str, query: Mapping[str, str], on_line: OnLine, *, pulled: str) -> dict[str, Any]:
+def _run(
+    session: ImageSession, operation: Operation[BuildLine], query: Mapping[str, str], on_line: OnLine, *, pulled: str
+) -> BuildLine:
     """Run a build or an import for the session's only architecture."""
-    last: dict[str, Any] = {}
-    for last in session.stream(verb, {**query, **_platform_query(session)}, login_body(pulled, on_line)):
+    last: BuildLine = {}
+    for last in session.lines(operation, {**query, **_platform_query(session)}, login_body(pulled, on_line)):
         if "platforms" in last:
             error = _LackingError("the image lacks the platform")
-            error.platforms = [str(each) for each in last["platforms"]]
+            error.platforms = last["platforms"]
             raise error
         if last.get("step", "done") != "done":
-            on_line(ProgressLine(str(last["step"]), str(last.get("text", ""))))
-    if not isinstance(last.get("image"), dict):
-        raise UnavailableError(f"the node ended the {verb} without a result", hint="see formation node logs, then try again")
+            on_line(ProgressLine(last["step"], last["text"]))
+    if "image" not in last:
+        message = f"the node ended the {verb_of(operation)} without a result"
+        raise UnavailableError(message, hint="see formation node logs, then try again")
     return last
 
 
 def _platform_query(session: ImageSession) -> dict[str, str]:
     """A node of version 0.2.0 rejects the parameter, and makes only amd64 images."""
     (architecture,), nodes = session.needs.allowed, session.nodes()
-    node = next((each for each in nodes if each["node_id"] == session.node_id), None) or session.api.get("/v1/status")["node"]
+    node = next((each for each in nodes if each["node_id"] == session.node_id), None) or session.api.fetch(GET_STATUS)["node"]
     if not nodes_older_than(ARCHITECTURES_SINCE, [node]):
         return {"platform": f"linux/{architecture}"}
     if architecture != AMD64.name:
@@ -287,16 +287,15 @@ def _platform_query(session: ImageSession) -> dict[str, str]:
     return {}
 
 
-def _record_build(session: ImageSession, image: dict[str, Any], on_line: OnLine) -> dict[str, Any]:
+def _record_build(session: ImageSession, image: FoundImage, on_line: OnLine) -> FoundImage:
     """Sign the build into the account's list, and return the image with the account among its builders.
 
     Raises:
       FormationError: the cluster rejected the record, so the name still means the account's previous build.
     """
-    from formation.client.intents import network_id_of, sign_and_submit
-    from formation.core.event import ValuePut
+    from formation.client.intents import network_id_of, put_value
 
-    api, name = session.api, str(image["name"])
+    api, name = session.api, image["name"]
     try:
         signer = session.find_signer()
     except (NotFoundError, UsageError) as exc:
@@ -306,10 +305,10 @@ def _record_build(session: ImageSession, image: dict[str, Any], on_line: OnLine)
     account, key = signer.account_id, f"{BUILDS_KEY_PREFIX}{name}"
     try:
         before = read_value(replace(session, account_id=account), key)
-        if (after := with_build(before, str(image["digest"]), image.get("source", ""))) != before:
-            sign_and_submit(api, signer, network_id_of(api), ValuePut(value=after), f"{account}/{key}")
+        if (after := with_build(before, image["digest"], image.get("source", ""))) != before:
+            put_value(api, signer, network_id_of(api), key, after)
     except FormationError as exc:
-        message = f"{name} is built as {str(image['digest'])[:19]}, but is not recorded as your build: {exc.message}"
+        message = f"{name} is built as {image['digest'][:19]}, but is not recorded as your build: {exc.message}"
         raise error_from_code(exc.code, message, exc.hint) from exc
     builders = image.get("builders", [])
     if any(each["account"] == account for each in builders):

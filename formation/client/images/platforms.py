@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
+from formation.api.images import FoundImage, ImageVariant
+from formation.api.node import ShownNode
+from formation.api.records import ImageRecordJson
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, UsageError
 from formation.core.linux.architecture import AMD64, ARCHITECTURES
@@ -23,7 +25,7 @@ from formation.core.units import format_names
 
 _NAMED_COUNT_MAX = 4
 
-Row = Mapping[str, Any]
+Variants = Mapping[str, ImageVariant]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +99,7 @@ class Choice:
             hint += f"; or change {needs.origin}" if needs.allowed else f"; or {node_hint(other)}"
         return UsageError(f"{what} is for {', '.join(platforms) or 'no named platform'}, but {cause}", hint=hint)
 
-    def among(self, what: str, variants: Mapping[str, Row]) -> tuple[str, ...]:
+    def among(self, what: str, variants: Variants) -> tuple[str, ...]:
         """Return the architectures on which to run an image that has these `variants`, the best one first.
 
         Raises:
@@ -115,17 +117,17 @@ class Choice:
         )
 
 
-def choose(nodes: Sequence[Row], here: str, needs: Needs) -> Choice:
+def choose(nodes: Sequence[ShownNode], here: str, needs: Needs) -> Choice:
     """Return the architectures that suit. `nodes` are the API's records, and `here` is the id of the connected one."""
-    hosts = [node for node in nodes if node.get("hypervisor") and offer_of(node)]
+    hosts = [node for node in nodes if node["hypervisor"] and offer_of(node)]
     if nodes_older_than(ARCHITECTURES_SINCE, nodes):
         hosts = [node for node in hosts if offer_of(node) == AMD64.name] or hosts
     permitted = [node for node in hosts if _is_permitted(node, needs)]
     # If no node meets the constraints, it is for placement to say so.
     ranked = permitted or hosts or nodes
-    live = {offer_of(node) for node in permitted if node.get("live") and node.get("cordon", Cordon.OPEN) == Cordon.OPEN}
+    live = {offer_of(node) for node in permitted if node["live"] and node.get("cordon", Cordon.OPEN) == Cordon.OPEN}
     live |= {
-        needs.current for node in nodes if node["node_id"] == needs.node_id and node.get("live") and _is_permitted(node, needs)
+        needs.current for node in nodes if node["node_id"] == needs.node_id and node["live"] and _is_permitted(node, needs)
     }
 
     def rank(name: str) -> tuple[bool, bool, bool, bool, int]:
@@ -139,34 +141,29 @@ def choose(nodes: Sequence[Row], here: str, needs: Needs) -> Choice:
     return Choice(architectures=tuple((usable if offers else ()) or names), needs=needs, nodes=offers, live=frozenset(live))
 
 
-def is_mixed(nodes: Sequence[Row]) -> bool:
+def is_mixed(nodes: Sequence[ShownNode]) -> bool:
     """Whether the nodes that run VMs have several architectures."""
-    return len({offer_of(node) for node in nodes if node.get("hypervisor")} - {""}) > 1
+    return len({offer_of(node) for node in nodes if node["hypervisor"]} - {""}) > 1
 
 
-def offer_of(node: Row) -> str:
+def offer_of(node: ShownNode) -> str:
     """Return the architecture of the new VMs that a node runs."""
-    return offered_architecture(node.get("labels") or {})
+    return offered_architecture(node.get("labels", {}))
 
 
-def labels_of(node: Row) -> dict[str, str]:
+def labels_of(node: ShownNode) -> dict[str, str]:
     """Return the labels of a node that a VM can require."""
-    return {
-        **node.get("labels", {}),
-        NODE_ID_LABEL: node["node_id"],
-        "node": node["name"],
-        "hypervisor": node.get("hypervisor", ""),
-    }
+    return {**node.get("labels", {}), NODE_ID_LABEL: node["node_id"], "node": node["name"], "hypervisor": node["hypervisor"]}
 
 
-def architecture_in(record: Row) -> str:
+def architecture_in(record: ImageRecordJson) -> str:
     """Return the architecture in the API's record of an image."""
-    return str(record.get("architecture") or AMD64.name)
+    return record.get("architecture") or AMD64.name
 
 
-def variants_in(image: Row) -> Mapping[str, Row]:
+def variants_in(image: FoundImage) -> Variants:
     """Return what a reference means on each architecture. The result of a build, or an older node, has no such list."""
-    own = {"digest": image["digest"], "source": image.get("source", ""), "is_outdated": False}
+    own: ImageVariant = {"digest": image["digest"], "source": image.get("source", ""), "is_outdated": False}
     return image.get("variants") or {architecture_in(image): own}
 
 
@@ -203,7 +200,7 @@ def nodes_text(nodes: Mapping[str, Sequence[str]]) -> str:
     )
 
 
-def outdated_text(what: str, architecture: str, variants: Mapping[str, Row]) -> str:
+def outdated_text(what: str, architecture: str, variants: Variants) -> str:
     """Say that an image is behind that of another architecture."""
     newer = platforms_text([name for name, each in variants.items() if not each["is_outdated"]])
     return f"{what} for linux/{architecture} is outdated: the one for {newer} is newer, and not known to have the same source"
@@ -214,8 +211,8 @@ def node_hint(architecture: str) -> str:
     return f'add a node that runs {architecture}, or let one emulate it, slowly, with node.architecture = "{architecture}"'
 
 
-def _is_permitted(node: Row, needs: Needs) -> bool:
-    labels, gpus = labels_of(node), node.get("capacity", {}).get("gpus") or {}
+def _is_permitted(node: ShownNode, needs: Needs) -> bool:
+    labels, gpus = labels_of(node), node["capacity"].get("gpus", {})
     return (
         permits(needs.only_on, node["node_id"])
         and needs.require.items() <= labels.items()

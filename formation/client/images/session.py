@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from formation.api import Operation, Response
+from formation.api.image_jobs import ImageJob, Result
+from formation.api.node import GET_STATUS, LIST_NODES, ShownNode
 from formation.client.images.platforms import Choice, Needs, choose, offer_of
 from formation.client.node import Client, segment
-from formation.core.errors import NotFoundError, UsageError, error_from_code
+from formation.core.errors import NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.units import format_size
 
 if TYPE_CHECKING:
@@ -64,13 +67,13 @@ class ImageSession:
         """Return the session for exactly one architecture."""
         return self.needing(replace(self.needs, allowed=(architecture,)))
 
-    def nodes(self) -> list[dict[str, Any]]:
+    def nodes(self) -> list[ShownNode]:
         """Return the API's records of the nodes."""
-        return self.api.rows("/v1/nodes", "nodes")
+        return self.api.fetch(LIST_NODES)
 
     def working_node(self) -> str:
         """Return the id of the node that does the work."""
-        return self.node_id or str(self.api.get("/v1/status")["node"]["id"])
+        return self.node_id or self.api.fetch(GET_STATUS)["node"]["id"]
 
     def choice(self) -> Choice:
         """Return the architectures that suit its needs."""
@@ -87,6 +90,21 @@ class ImageSession:
                 raise error_from_code(str(error.get("code", "")), str(error.get("message", "")), str(error.get("hint", "")))
             yield line
 
+    def lines(self, operation: Operation[Response], query: Mapping[str, str], body: Iterable[bytes] = ()) -> Iterator[Response]:
+        """Like `stream`, for an operation of `formation.api.image_jobs`."""
+        return cast("Iterator[Response]", self.stream(verb_of(operation), query, body))
+
+    def run(self, operation: Operation[ImageJob[Result]], query: Mapping[str, str], on_bytes: OnLine = ignore_line) -> Result:
+        """Run an image operation that has no request body, report its transfer, and return its result."""
+        last: ImageJob[Result] = {}
+        for last in self.lines(operation, query):
+            if "total_bytes" in last:
+                on_bytes(ProgressLine("bytes", "", last["done_bytes"], last["total_bytes"]))
+        if "result" not in last:
+            message = f"the node ended the image {verb_of(operation)} without a result"
+            raise UnavailableError(message, hint="see formation node logs, then try again")
+        return last["result"]
+
     def account_query(self) -> dict[str, str]:
         """Return the query parameter that selects the account's builds and tags; empty without a usable key."""
         try:
@@ -102,5 +120,9 @@ class ImageSession:
             signer = self.find_signer()
         except (NotFoundError, UsageError):
             return b""
-        network_id = network_id_of(self.api)
-        return sign_permit(signer, network_id, _PERMIT_VERB, self.node_id)
+        return sign_permit(signer, network_id_of(self.api), _PERMIT_VERB, self.node_id)
+
+
+def verb_of(operation: Operation[Response]) -> str:
+    """Return the last segment of an image operation's path."""
+    return operation.path.rpartition("/")[2]

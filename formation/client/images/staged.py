@@ -6,14 +6,14 @@ They are one value of the account, so a process on any machine finds them. Each 
 
 from __future__ import annotations
 
-from base64 import b64decode
 from collections.abc import Collection, Mapping, Sequence
 
+from formation.client.images.lookup import read_value
+from formation.client.images.session import ImageSession
 from formation.client.intents import network_id_of, put_value
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.core.app import SERVICE_COUNT_MAX, ServiceRelease
-from formation.core.errors import NotFoundError
 from formation.core.ids import is_digest
 
 
@@ -22,10 +22,7 @@ class StagedImages:
 
     def __init__(self, api: Client, signer: Signer, app: str) -> None:
         self._api, self._signer, self._key = api, signer, f"app-images/{app}"
-        try:
-            value = b64decode(api.get("/v1/values", {"account": signer.account_id, "key": self._key}).get("value_base64") or "")
-        except NotFoundError:
-            value = b""
+        value = read_value(ImageSession(api, lambda: signer), self._key)
         lines = (line.partition(" ") for line in value.decode("ascii", "replace").split("\n"))
         self.by_source: dict[str, list[str]] = {}
         for source, _, image in lines:

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from formation.api.image_jobs import OFFER_CONTEXT, UPLOAD_FILES
 from formation.client.images.session import ImageSession, OnLine, ProgressLine
 from formation.core.errors import UnavailableError, UsageError
 from formation.core.files.atomic_write import open_parent_directory, open_plain
@@ -88,8 +89,7 @@ def send_context(session: ImageSession, directory: Path, items: Sequence[Context
                     on_line(ProgressLine("sent", f"sent {format_size(sent_bytes)} of {format_size(size_bytes)}"))
                 return context_id
             wanted = [(files[content], offset) for content, offset in missing]
-            for _ in session.stream("files", {"context": context_id}, read_files(directory, wanted, on_line)):
-                pass
+            list(session.lines(UPLOAD_FILES, {"context": context_id}, read_files(directory, wanted, on_line)))
             sent_bytes += sum(item.size_bytes - offset for item, offset in wanted)
         except UnavailableError:
             if attempt == ATTEMPT_COUNT_MAX:
@@ -100,14 +100,10 @@ def send_context(session: ImageSession, directory: Path, items: Sequence[Context
 
 def _offer(session: ImageSession, listed: bytes) -> tuple[str, list[tuple[str, int]]]:
     """Send the file list. Return the context id and the (SHA-256, offset) of each file that is missing."""
-    missing: list[tuple[str, int]] = []
-    context_id = ""
-    for line in session.stream("context", {}, (listed,)):
-        missing += [(str(content), int(offset)) for content, offset in line.get("missing", ())]
-        context_id = str(line.get("result", {}).get("context", ""))
-    if not context_id:
+    lines = list(session.lines(OFFER_CONTEXT, {}, (listed,)))
+    if not lines or "result" not in lines[-1]:
         raise UnavailableError("the node ended the upload without a result", hint="see formation node logs, then build again")
-    return context_id, missing
+    return lines[-1]["result"]["context"], [file for line in lines for file in line.get("missing", ())]
 
 
 def read_files(directory: Path, wanted: Sequence[tuple[ContextItem, int]], on_line: OnLine) -> Iterator[bytes]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
+from formation.api.mesh import EXPLAIN_CONNECTIVITY, Connectivity, TrafficEnd
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.core.linux.packages import install_hint
@@ -13,7 +13,7 @@ from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.net.config.acl import NOTHING, Access
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.plan import holder_of
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries
@@ -30,9 +30,9 @@ class ConnectivityApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("GET", "/v1/net/why", self.get_why, query=("from", "to", "port")),)
+        return (json_route(EXPLAIN_CONNECTIVITY, self.get_why, query=("from", "to", "port")),)
 
-    async def get_why(self, request: RouteRequest) -> RouteResponse:
+    async def get_why(self, request: RouteRequest) -> Connectivity:
         """Explain whether one VM or node can reach another, according to the replicated state.
 
         Between VMs, `address` is where the traffic arrives. `ports` has `port`, or else the exposed ports, if the policy allows
@@ -68,7 +68,7 @@ class ConnectivityApi:
             "asked_node_id": self._reads.node_id,
             "address": address,
             "ports": open_ports,
-            "findings": [finding_json(name, finding) for name, finding in findings],
+            "findings": [finding_json(name, finding) for name, finding in findings],  # type: ignore[misc]
         }
 
     def _find(self, wanted: str) -> End:
@@ -122,7 +122,7 @@ class ConnectivityApi:
     def _ipv4(self, vm: VmRecord) -> str:
         return str(self._reads.state.view.guest_ipv4_address(vm.vm_id) or "")
 
-    def _show(self, end: End) -> dict[str, Any]:
+    def _show(self, end: End) -> TrafficEnd:
         if isinstance(end, NodeRecord):
             return {"kind": "node", "name": end.name, "id": end.node_id, "node_id": end.node_id, "node": end.name}
         node_id = holder_of(end)

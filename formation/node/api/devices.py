@@ -5,19 +5,18 @@ from __future__ import annotations
 import binascii
 from base64 import b64decode, b64encode
 from ipaddress import IPv4Address, ip_address
-from typing import Any
 
 import msgspec
 import trio
 
+from formation.api.network import GET_GATEWAY, JOIN_DEVICE, LEAVE_DEVICE, DeviceGateway, DeviceMembership, DeviceTunnel
 from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.core.ids import AccountId
 from formation.core.model.vm_networks import Device
 from formation.net.config.external_peers import device_id
 from formation.net.config.ipam import vm_prefix
 from formation.net.config.plan import MTU
-from formation.node.http.auth import JOIN_PATH, LEAVE_PATH
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 from formation.node.settings import split_host_port
 from formation.state.service import Level
@@ -46,12 +45,12 @@ class DeviceApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/net/gateway", self.get_gateway, query=("account",)),
-            ApiRoute("POST", JOIN_PATH, self.post_join, body=JoinWish),
-            ApiRoute("POST", LEAVE_PATH, self.post_leave),
+            json_route(GET_GATEWAY, self.get_gateway, query=("account",)),
+            json_route(JOIN_DEVICE, self.post_join, body=JoinWish),
+            json_route(LEAVE_DEVICE, self.post_leave),
         )
 
-    async def get_gateway(self, request: RouteRequest) -> RouteResponse:
+    async def get_gateway(self, request: RouteRequest) -> DeviceGateway:
         """Get the address at which an account's devices can join through this node.
 
         Raises:
@@ -77,7 +76,7 @@ class DeviceApi:
         place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         return {"node_id": self._reads.node_id, "address": f"https://{place}#{kind}{self._reads.node_id}"}
 
-    async def post_join(self, request: RouteRequest) -> RouteResponse:
+    async def post_join(self, request: RouteRequest) -> DeviceTunnel:
         """Redeem an invitation and return the device's tunnel configuration. The invitation's key must sign the request.
 
         Raises:
@@ -107,7 +106,7 @@ class DeviceApi:
             "port": self._mesh.end.port,
         }
 
-    async def post_leave(self, request: RouteRequest) -> RouteResponse:
+    async def post_leave(self, request: RouteRequest) -> DeviceMembership:
         """Remove a device from the mesh. The key of its invitation must sign the request.
 
         Raises:
@@ -124,7 +123,7 @@ class DeviceApi:
                 await trio.sleep(_FINAL_PAUSE_S)
         return self._mesh.ipv4_address(device_id(device))
 
-    def _shown(self, device: Device) -> dict[str, Any]:
+    def _shown(self, device: Device) -> DeviceMembership:
         return {"name": device.name, "network": device.network.name, "gateway": self._reads.settings.name}
 
     def _check_on_mesh(self) -> None:

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from formation.api.dns import (
+    GET_DNS,
+    GET_DNS_TOP,
+    LIST_DNS_NAMES,
+    QUERY_DNS,
+    DnsAnswer,
+    DnsMachine,
+    DnsName,
+    DnsRecord,
+    DnsServerStatus,
+    DnsTopLabel,
+)
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.dns_alias import RESERVED_LABELS, Alias
 from formation.net.dns.index import Machine
 from formation.net.dns.records import Kind, Record, data_text, read_plain_name
 from formation.net.dns.server import format_endpoint
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 
 # A full response is a few MiB of JSON.
@@ -26,13 +36,13 @@ class DnsApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/dns", self.get_dns),
-            ApiRoute("GET", "/v1/dns/names", self.get_names, answer=ROWS, listed_by="name"),
-            ApiRoute("GET", "/v1/dns/query", self.get_query, query=("name", "type")),
-            ApiRoute("GET", "/v1/dns/tops/{label}", self.get_top),
+            json_route(GET_DNS, self.get_dns),
+            json_route(LIST_DNS_NAMES, self.get_names, listed_by="name"),
+            json_route(QUERY_DNS, self.get_query, query=("name", "type")),
+            json_route(GET_DNS_TOP, self.get_top),
         )
 
-    async def get_dns(self, _: RouteRequest) -> RouteResponse:
+    async def get_dns(self, _: RouteRequest) -> DnsServerStatus:
         """Get the DNS server's suffix, listen addresses and upstream resolvers."""
         return {
             "suffix": self._dns.zone.suffix,
@@ -41,7 +51,7 @@ class DnsApi:
             "forward": [format_endpoint(place) for place in self._dns.forwarder.resolvers],
         }
 
-    async def get_names(self, _: RouteRequest) -> RouteResponse:
+    async def get_names(self, _: RouteRequest) -> list[DnsName]:
         """List all names in the cluster's zone."""
         listed = self._dns.zone.names.listing()
         if len(listed) > NAME_COUNT_MAX:
@@ -61,7 +71,7 @@ class DnsApi:
             for each in listed
         ]
 
-    async def get_query(self, request: RouteRequest) -> RouteResponse:
+    async def get_query(self, request: RouteRequest) -> DnsAnswer:
         """Resolve a name as for a client on this host.
 
         Raises:
@@ -82,22 +92,22 @@ class DnsApi:
             raise NotFoundError(f"DNS name {name} does not exist", hint="formation dns list")
         return {"name": name, "answers": [_record(name, record) for record in (*found.answers, *found.extra)]}
 
-    async def get_top(self, request: RouteRequest) -> RouteResponse:
+    async def get_top(self, request: RouteRequest) -> DnsTopLabel:
         """Get the account that owns a label directly below the cluster's DNS suffix."""
         label = request.path["label"].lower()
         return {"is_reserved": label in RESERVED_LABELS, "owner": self._dns.zone.names.account_at(label) or ""}
 
-    def _machine(self, machine: Machine) -> dict[str, Any]:
+    def _machine(self, machine: Machine) -> DnsMachine:
         reach = machine.reach
         return {
             "id": machine.identity,
             "name": machine.name,
             "address": reach.host or (str(reach.address) if reach.address is not None else ""),
-            "ports": [[port.guest_port, port.transport, port.host_port] for port in reach.ports],
+            "ports": [(port.guest_port, port.transport, port.host_port) for port in reach.ports],
             "is_well": self._dns.zone.names.is_live(machine),
         }
 
 
-def _record(name: str, record: Record) -> dict[str, Any]:
+def _record(name: str, record: Record) -> DnsRecord:
     whose = read_plain_name(record.name)[0].rstrip(".") if record.name else name
     return {"name": whose, "ttl_s": record.ttl_s, "type": record.kind.name, "data": data_text(record)}

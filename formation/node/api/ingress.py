@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
 from formation.net.ingress.routing_table import Published, is_allowed
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 
 
@@ -17,9 +16,9 @@ class IngressApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("GET", "/v1/net/ingress", self.get_ingress),)
+        return (json_route(GET_INGRESS, self.get_ingress),)
 
-    async def get_ingress(self, _: RouteRequest) -> RouteResponse:
+    async def get_ingress(self, _: RouteRequest) -> IngressStatus:
         """List the published hostnames and ports with their health, and this node's ingress configuration."""
         ingress = self._ingress
         return {
@@ -33,7 +32,7 @@ class IngressApi:
             "published": [self._shown(each) for each in await ingress.published()],
         }
 
-    def _shown(self, each: Published) -> dict[str, Any]:
+    def _shown(self, each: Published) -> ShownPublication:
         return {
             "name": each.key,
             "owner": each.owner,

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterator
-from typing import Any
 
 import msgspec
 import trio
 
+from formation.api.mesh import (
+    GET_MESH,
+    PING_TUNNEL,
+    PROBE_TUNNEL,
+    ROTATE_MESH_KEY,
+    MeshKey,
+    MeshPing,
+    MeshStatus,
+    MeshTunnel,
+    ShownFinding,
+)
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, QuorumError, UnavailableError, UsageError
 from formation.core.ids import NodeId
@@ -18,7 +28,7 @@ from formation.net.config.plan import MTU, SILENT_MS
 from formation.net.nat.peer import PathReport
 from formation.net.wireguard.device import Peer
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
 from formation.node.observability.network.tunnels import mesh_finding, probe_tunnel
 from formation.node.queries.node import NodeQueries
@@ -56,13 +66,13 @@ class MeshApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/net/mesh", self.get_mesh),
-            ApiRoute("POST", "/v1/net/mesh/{ref}/ping", self.post_ping),
-            ApiRoute("POST", "/v1/net/mesh/{ref}/probe", self.post_probe),
-            ApiRoute("POST", "/v1/net/mesh/key", self.post_key, body=KeyWish),
+            json_route(GET_MESH, self.get_mesh),
+            json_route(PING_TUNNEL, self.post_ping),
+            json_route(PROBE_TUNNEL, self.post_probe),
+            json_route(ROTATE_MESH_KEY, self.post_key, body=KeyWish),
         )
 
-    async def get_mesh(self, _: RouteRequest) -> RouteResponse:
+    async def get_mesh(self, _: RouteRequest) -> MeshStatus:
         """Get this node's mesh status and its tunnel to each other node."""
         mesh, paths = self._mesh, self._mesh.paths
         lack = mesh.lack or (paths.lack if paths is not None else None)
@@ -85,7 +95,7 @@ class MeshApi:
             "peers": [self._peer(node, peer) for node, peer in peers],
         }
 
-    async def post_ping(self, request: RouteRequest) -> RouteResponse:
+    async def post_ping(self, request: RouteRequest) -> MeshPing:
         """Ping another node through its tunnel.
 
         Raises:
@@ -102,10 +112,10 @@ class MeshApi:
             raise UnavailableError(
                 f"{name} did not respond through the tunnel within {PING_TIMEOUT_S:.0f} s", hint=f"formation net path {name}"
             )
-        way = self._path(self._report(node_id))
-        return {"node_id": node_id, "name": name, "latency_ms": round(latency_s * _MS_PER_S, 2), **way}
+        way, relay = self._path(self._report(node_id))
+        return {"node_id": node_id, "name": name, "latency_ms": round(latency_s * _MS_PER_S, 2), "way": way, "relay": relay}
 
-    async def post_probe(self, request: RouteRequest) -> RouteResponse:
+    async def post_probe(self, request: RouteRequest) -> ShownFinding:
         """Send small and full-size packets through the tunnel to another node, and return the result as a finding.
 
         Raises:
@@ -114,9 +124,9 @@ class MeshApi:
         node, end = self._reads.state.view.node(self._find_node(request.path["ref"])), self._mesh.end
         if end is None or node is None or node.mesh is None or node.node_id == self._reads.node_id:
             raise ConflictError("this node has no tunnel to that node", hint="formation net mesh lists the tunnels")
-        return finding_json("packets", mesh_finding([await probe_tunnel(self._reads, node)], untested=(), port=end.port))
+        return finding_json("packets", mesh_finding([await probe_tunnel(self._reads, node)], untested=(), port=end.port))  # type: ignore[return-value]
 
-    async def post_key(self, request: RouteRequest) -> RouteResponse:
+    async def post_key(self, request: RouteRequest) -> MeshKey:
         """Rotate this node's WireGuard key while its tunnels stay up.
 
         Raises:
@@ -149,26 +159,27 @@ class MeshApi:
     def _report(self, node_id: str) -> PathReport | None:
         return self._mesh.paths.report(NodeId(node_id)) if self._mesh.paths is not None else None
 
-    def _path(self, report: PathReport | None) -> dict[str, str]:
-        """Return the relay's name and the kind of path: direct, relayed, streamed (relayed over TCP), or empty."""
+    def _path(self, report: PathReport | None) -> tuple[str, str]:
+        """Return the `way` and the `relay` of a `MeshPath`."""
         if report is None or report.way is None:
-            return {"way": "", "relay": ""}
+            return "", ""
         if report.way.meeting is None:
-            return {"way": "direct", "relay": ""}
-        kind = "streamed" if report.way.is_streamed else "relayed"
-        return {"way": kind, "relay": self._reads.node_name(report.way.meeting.relay)}
+            return "direct", ""
+        return "streamed" if report.way.is_streamed else "relayed", self._reads.node_name(report.way.meeting.relay)
 
-    def _peer(self, node: NodeRecord, peer: Peer | None) -> dict[str, Any]:
+    def _peer(self, node: NodeRecord, peer: Peer | None) -> MeshTunnel:
         now_ms, report = self._reads.clock.now_ns() // NS_PER_MS, self._report(node.node_id)
         heard_ms = peer.heard_ms if peer is not None else 0
         rtt_s = report.rtt_s if report is not None else None
-        row = {
+        way, relay = self._path(report)
+        row: MeshTunnel = {
             "node_id": node.node_id,
             "name": node.name,
             "address": self._mesh.node_address(node.node_id),
             "port": node.mesh.port if node.mesh is not None else 0,
             "endpoint": str(peer.endpoint) if peer is not None and peer.endpoint is not None else "",
-            **self._path(report),
+            "way": way,
+            "relay": relay,
             "rtt_ms": None if rtt_s is None else round(rtt_s * _MS_PER_S, 1),
             "nat": report.peer_nat if report is not None else "",
             "is_up": now_ms - heard_ms < SILENT_MS,
@@ -177,8 +188,9 @@ class MeshApi:
             "sent_bytes": peer.sent_bytes if peer is not None else 0,
             "mtu": MTU,
             "faults": self._faults(report),
+            "findings": [],
         }
-        return {**row, "findings": [finding_json(name, finding) for name, finding in self._findings(row)]}
+        return {**row, "findings": [finding_json(name, finding) for name, finding in self._findings(row)]}  # type: ignore[misc]
 
     def _faults(self, report: PathReport | None) -> dict[str, str]:
         """Return why each kind of path failed, with node ids replaced by names."""
@@ -191,7 +203,7 @@ class MeshApi:
             faults[kind] = f"{known.get(head, head)}{colon}{rest}"
         return faults
 
-    def _findings(self, row: dict[str, Any]) -> Iterator[tuple[str, Finding]]:
+    def _findings(self, row: MeshTunnel) -> Iterator[tuple[str, Finding]]:
         """Yield the findings for one tunnel."""
         own, name = self._reads.settings.name, row["name"]
         heard = "never" if row["heard_ago_s"] is None else f"{format_duration(row['heard_ago_s'])} ago"

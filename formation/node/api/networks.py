@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from formation.api.network import LIST_NETWORKS, NetworkDevice, NetworkRef, NetworkRule, ShownNetwork
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId
@@ -12,7 +13,7 @@ from formation.core.model.vm_networks import Device, Network, Rule
 from formation.net.config.acl import Networks
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.external_peers import device_id
-from formation.node.http.route import ROWS, ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 
 MS_PER_S = 1000
@@ -36,9 +37,9 @@ class NetworksApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (ApiRoute("GET", "/v1/networks", self.get_networks, query=("account",), answer=ROWS),)
+        return (json_route(LIST_NETWORKS, self.get_networks, query=("account",)),)
 
-    async def get_networks(self, request: RouteRequest) -> RouteResponse:
+    async def get_networks(self, request: RouteRequest) -> list[ShownNetwork]:
         """List an account's networks with their VMs, devices, associations, aliases and rules.
 
         Raises:
@@ -55,7 +56,7 @@ class NetworksApi:
         ]
         tunnels, now_ms = await self._reads.mesh.tunnels(), self._reads.clock.now_ns() // NS_PER_MS
 
-        def show_device(device: Device) -> dict[str, Any]:
+        def show_device(device: Device) -> NetworkDevice:
             tunnel = tunnels.get(self._reads.devices.tunnel_of(device))
             heard_ms = tunnel.heard_ms if tunnel is not None else 0
             return {
@@ -92,29 +93,24 @@ def show_networks(
     vms: Sequence[Member],
     *,
     handle_of: Callable[[str], str],
-    show_device: Callable[[Device], dict[str, Any]],
-) -> list[dict[str, Any]]:
-    """Return the API representation of an account's networks.
-
-    Args:
-      vms: the account's VMs.
-      handle_of: returns an account's handle, or "".
-      show_device: returns a device's API representation.
-    """
+    show_device: Callable[[Device], NetworkDevice],
+) -> list[ShownNetwork]:
+    """Return the API representation of an account's networks. `vms` are its VMs, and `handle_of` may return ""."""
     devices = networks.devices_of(account)
     return [
-        _show(networks, network, vms, handle_of)
-        | {"devices": [show_device(each) for each in devices if each.network == network]}
+        _show(networks, network, vms, [show_device(each) for each in devices if each.network == network], handle_of)
         for network in networks.of(account)
     ]
 
 
-def _show(networks: Networks, network: Network, vms: Iterable[Member], handle_of: Callable[[str], str]) -> dict[str, Any]:
-    def shown(other: Network) -> dict[str, Any]:
+def _show(
+    networks: Networks, network: Network, vms: Iterable[Member], devices: list[NetworkDevice], handle_of: Callable[[str], str]
+) -> ShownNetwork:
+    def shown(other: Network) -> NetworkRef:
         is_own = other.account == network.account
         return {"account": other.account, "handle": handle_of(other.account), "is_own": is_own, "name": other.name}
 
-    def shown_rule(rule: Rule) -> dict[str, Any]:
+    def shown_rule(rule: Rule) -> NetworkRule:
         return {
             "target": names.get(rule.target, rule.target),
             "port": "all" if rule.port is None else str(rule.port),
@@ -132,7 +128,7 @@ def _show(networks: Networks, network: Network, vms: Iterable[Member], handle_of
             {"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address, "mesh_ipv4": vm.mesh_ipv4} for vm in members
         ],
         "associations": [
-            shown(other) | {"is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
+            {**shown(other), "is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
             for other in sorted(said | asked)
         ],
         "aliases": [
@@ -140,4 +136,5 @@ def _show(networks: Networks, network: Network, vms: Iterable[Member], handle_of
             for each in networks.aliases(network)
         ],
         "rules": [shown_rule(rule) for target in (network.name, *names) for rule in networks.rules(network.account, target)],
+        "devices": devices,
     }

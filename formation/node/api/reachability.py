@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import msgspec
 
+from formation.api.mesh import CHECK_REACHABILITY, GET_REACHABILITY, NodeReachability, PeerReason
 from formation.core.ids import NodeId
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 from formation.p2p.service import Reach, Reachability
 
@@ -23,27 +23,24 @@ class NetApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (
-            ApiRoute("GET", "/v1/net", self.get_net),
-            ApiRoute("POST", "/v1/net/check", self.post_check),
-        )
+        return (json_route(GET_REACHABILITY, self.get_net), json_route(CHECK_REACHABILITY, self.post_check))
 
-    async def get_net(self, _: RouteRequest) -> RouteResponse:
+    async def get_net(self, _: RouteRequest) -> NodeReachability:
         """Get the result of the last reachability check."""
         return reachability_json(self._reads, self._reads.p2p.reachability())
 
-    async def post_check(self, _: RouteRequest) -> RouteResponse:
+    async def post_check(self, _: RouteRequest) -> NodeReachability:
         """Check reachability by asking peers to dial back. Takes at most 15 s."""
         return reachability_json(self._reads, await self._reads.p2p.check_reachability())
 
 
-def reachability_json(reads: NodeQueries, found: Reachability) -> dict[str, Any]:
+def reachability_json(reads: NodeQueries, found: Reachability) -> NodeReachability:
     """Return the API representation of a reachability result."""
     return {
         "verdict": found.verdict.value,
         "is_reached": found.verdict is Reach.PUBLIC or bool(found.relays),
         "listen": list(reads.settings.listen),
-        "port_mapping": found.mapping and msgspec.to_builtins(found.mapping),
+        "port_mapping": msgspec.to_builtins(found.mapping),
         "families": [
             {
                 "family": f"IPv{family.family}",
@@ -84,7 +81,7 @@ def reachability_json(reads: NodeQueries, found: Reachability) -> dict[str, Any]
     }
 
 
-def _with_reasons(reads: NodeQueries, peers: Iterable[tuple[NodeId, str]]) -> list[dict[str, str]]:
+def _with_reasons(reads: NodeQueries, peers: Iterable[tuple[NodeId, str]]) -> list[PeerReason]:
     return [{"node_id": node_id, "name": reads.node_name(node_id), "why": why} for node_id, why in peers]
 
 

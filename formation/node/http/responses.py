@@ -6,20 +6,26 @@ from typing import TypedDict
 
 from formation.core.app import AppRecord
 from formation.core.model.copies import BackupSet, CopySummary
-from formation.core.model.images.kernel import KernelBuild
+from formation.core.model.images.kernel import KernelBuild, KernelChange
 from formation.core.model.sharing import SharingPolicy
 from formation.core.model.workload.runs import RunLogChunk
 from formation.core.model.workload.use import VmUse
 from formation.core.spec import AccountRecord, ImageRecord, NodeRecord, VmRecord
+from formation.p2p.nat.port_mapping import PortMapping
+from formation.pack.manifest import BlobRef, ImageConfig
 
 RECORDS: tuple[type, ...] = (
     AccountRecord,
     AppRecord,
     BackupSet,
+    BlobRef,
     CopySummary,
+    ImageConfig,
     ImageRecord,
     KernelBuild,
+    KernelChange,
     NodeRecord,
+    PortMapping,
     RunLogChunk,
     SharingPolicy,
     VmRecord,

@@ -6,10 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 import trio
 
+from formation.api import image_jobs as jobs
+from formation.api.image_jobs import BuildLine, ImageJob
+from formation.api.images import FoundImage, ImageOrigin
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.registry_login import LOGIN_SIZE_MAX_BYTES, RegistryLogin, parse_login
 from formation.core.errors import ConflictError, UsageError
@@ -19,9 +22,9 @@ from formation.core.model.images.builds import source_of
 from formation.core.model.images.origin import is_own, origin_of, origin_text
 from formation.core.spec.architectures import architecture_field
 from formation.core.units import format_duration, format_size
-from formation.node.http.route import JSON_LINES, ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine
+from formation.node.http.route import ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine, job_route
 from formation.node.images.context_store import ContextStore, scratch_directory
-from formation.node.images.operations import ProgressCallback, account_of, declared_by, platform_of, with_progress
+from formation.node.images.operations import account_of, declared_by, platform_of, with_progress
 from formation.node.images.upload import inside, receive_context
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.node import NodeQueries
@@ -34,6 +37,7 @@ from formation.pack.reference import BaseReference, parse_base
 from formation.pack.service import FORMFILE_NAME, PackService
 
 T = TypeVar("T")
+OnStep = Callable[[BuildProgress], None]
 
 # Missing files per response line, about 40 KB.
 MISSING_COUNT_MAX = 500
@@ -58,74 +62,52 @@ class ImageBuildApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. A client calls `context`, then `files`, then `build`."""
+        build_query = ("context", "formfile", "name", "account", "platform")
+        import_query = ("reference", "context", "name", "platform")
         return (
-            ApiRoute("POST", "/v1/images/context", self.offer_context, takes_stream=True, answer=JSON_LINES),
-            ApiRoute(
-                "POST",
-                "/v1/images/files",
-                self.receive_files,
-                takes_stream=True,
-                query=("context",),
-                answer=JSON_LINES,
-            ),
-            ApiRoute(
-                "POST",
-                "/v1/images/build",
-                self.build_image,
-                takes_stream=True,
-                query=("context", "formfile", "name", "account", "platform"),
-                answer=JSON_LINES,
-            ),
-            ApiRoute(
-                "POST",
-                "/v1/images/import",
-                self.import_image,
-                takes_stream=True,
-                query=("reference", "context", "name", "platform"),
-                answer=JSON_LINES,
-            ),
-            ApiRoute(
-                "POST", "/v1/images/compare", self.compare, takes_stream=True, query=("reference", "image"), answer=JSON_LINES
-            ),
+            job_route(jobs.OFFER_CONTEXT, self.offer_context, takes_stream=True),
+            job_route(jobs.UPLOAD_FILES, self.receive_files, takes_stream=True, query=("context",)),
+            job_route(jobs.BUILD_IMAGE, self.build_image, takes_stream=True, query=build_query),
+            job_route(jobs.IMPORT_IMAGE, self.import_image, takes_stream=True, query=import_query),
+            job_route(jobs.COMPARE_TAG, self.compare, takes_stream=True, query=("reference", "image")),
             ApiRoute(
                 "GET", "/v1/exports/{ref:path}", self.export_image, query=("account", "platform"), answer="application/x-tar"
             ),
         )
 
-    async def offer_context(self, request: RouteRequest) -> RouteResponse:
+    async def offer_context(self, request: RouteRequest) -> Job[ImageJob[jobs.OfferedContext]]:
         """Send a build context's file list, and get the files that this node lacks."""
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[ImageJob[jobs.OfferedContext]]) -> None:
             context_id, missing = await self._contexts.offer(request.chunks)
             for first in range(0, len(missing), MISSING_COUNT_MAX):
-                await send({"missing": [[m.content, m.offset] for m in missing[first : first + MISSING_COUNT_MAX]]})
+                await send({"missing": [(m.content, m.offset) for m in missing[first : first + MISSING_COUNT_MAX]]})
             await send({"result": {"context": context_id, "missing_bytes": sum(m.size_bytes - m.offset for m in missing)}})
 
         return Job(job)
 
-    async def receive_files(self, request: RouteRequest) -> RouteResponse:
+    async def receive_files(self, request: RouteRequest) -> Job[ImageJob[jobs.ReceivedFiles]]:
         """Upload the missing files of a build context."""
 
-        async def job(send: SendLine) -> None:
-            await send(
-                {"result": {"received_bytes": await self._contexts.receive(request.query.get("context", ""), request.chunks)}}
-            )
+        async def job(send: SendLine[ImageJob[jobs.ReceivedFiles]]) -> None:
+            received_bytes = await self._contexts.receive(request.query.get("context", ""), request.chunks)
+            await send({"result": {"received_bytes": received_bytes}})
 
         return Job(job)
 
-    async def build_image(self, request: RouteRequest) -> RouteResponse:
+    async def build_image(self, request: RouteRequest) -> Job[BuildLine]:
         """Build an image from an uploaded `context`, with any registry login in the body, or from a tar archive in the body."""
         name = _name(request)
         formfile = request.query.get("formfile", "")
         account = account_of(request)
         architecture = platform_of(request) or self._reads.settings.architecture
-        base: dict[str, Any] = {}
+        bases: list[ImageOrigin] = []
         inputs = [request.query.get("context", ""), formfile]
 
-        def find_base(on_progress: Callable[[BuildProgress], None], reference: BaseReference) -> tuple[str, Sequence[NodeId]]:
+        def find_base(on_progress: OnStep, reference: BaseReference) -> tuple[str, Sequence[NodeId]]:
             match = self._images.match_base(reference, account=account, architecture=architecture)
             shown = self._images.shown_match(match, account=account)
-            base.update(origin_of(shown))
+            bases.append(origin_of(shown))
             if not is_own(shown):
                 on_progress(BuildProgress(step="warning", text=f"the base {origin_text(shown)}"))
             if match.variant.is_outdated:
@@ -134,7 +116,7 @@ class ImageBuildApi:
             inputs.append(match.variant.source or match.record.digest)
             return match.record.digest, tuple(map(NodeId, match.record.holders))
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[BuildLine]) -> None:
             login = await read_login(request) if request.query.get("context") else None
             async with self._context(request, formfile=formfile or FORMFILE_NAME) as context:
                 path = inside(context, formfile) if formfile else None
@@ -155,11 +137,13 @@ class ImageBuildApi:
             text = f"{image['name']} {built.digest[:19]} {format_size(built.size_bytes)}"
             await send({"step": "done", "text": text + (" (cached)" if built.cached else "")})
             image["source"] = source_of(*inputs, built.source) if inputs[0] else ""
-            await send({"image": image | ({"base_image": base} if base else {}), "cached": built.cached})
+            if bases:
+                image["base_image"] = bases[-1]
+            await send({"image": image, "cached": built.cached})
 
         return Job(job)
 
-    async def import_image(self, request: RouteRequest) -> RouteResponse:
+    async def import_image(self, request: RouteRequest) -> Job[BuildLine]:
         """Import an image from a registry, with any login in the body, or from an OCI layout in an uploaded `context`."""
         name = _name(request)
         reference = parse_base(request.query.get("reference", ""))
@@ -170,7 +154,7 @@ class ImageBuildApi:
                 hint="use formation image tag to give it another name",
             )
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[BuildLine]) -> None:
             login = await read_login(request)
             async with self._context(request) as context, self._builds:
                 found = await self._with_steps(
@@ -182,25 +166,25 @@ class ImageBuildApi:
                 if found.was_container:
                     await self._origins.remember(reference, found.digest, found.manifest.architecture)
             image = await announce_image(self._reads, self._submitter, found.digest, found.manifest)
-            metadata = [{"built_by": each.built_by, "signed_by": each.signed_by} for each in found.provenance]
+            signed: list[jobs.ImageProvenance] = [{"built_by": p.built_by, "signed_by": p.signed_by} for p in found.provenance]
             image["source"] = source_of(found.source or found.digest)
-            await send({"image": image, "provenance": metadata, "was_container": found.was_container})
+            await send({"image": image, "provenance": signed, "was_container": found.was_container})
 
         return Job(job)
 
-    async def compare(self, request: RouteRequest) -> RouteResponse:
+    async def compare(self, request: RouteRequest) -> Job[ImageJob[jobs.TagComparison]]:
         """Ask a registry, with any login in the body, whether a tag still means an image that this node has imported."""
         reference, image = parse_base(request.query.get("reference", "")), check_digest(request.query.get("image", ""))
         if reference.kind != "registry" or reference.digest:
             raise UsageError(f"{reference} is not a registry's tag", hint="write oci:HOST/PATH:TAG")
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[ImageJob[jobs.TagComparison]]) -> None:
             async def work(_: object) -> bool:
                 async with self._comparisons:
                     return await self._origins.has_moved(reference, image, login=login)
 
             login = await read_login(request)
-            await send({"result": {"has_moved": await self._with_steps(send, work)}})
+            await send({"result": {"has_moved": await self._with_steps(cast("SendLine[BuildLine]", send), work)}})
 
         return Job(job)
 
@@ -222,9 +206,9 @@ class ImageBuildApi:
                 await receive_context(request.chunks, context)
             yield context
 
-    async def _with_steps(self, send: SendLine, work: Callable[[Callable[[BuildProgress], None]], Awaitable[T]]) -> T:
-        async def run(on_progress: ProgressCallback) -> T | PlatformError:
-            async def attempt(report: Callable[[BuildProgress], None]) -> T | PlatformError:
+    async def _with_steps(self, send: SendLine[BuildLine], work: Callable[[OnStep], Awaitable[T]]) -> T:
+        async def run(on_progress: Callable[[BuildLine], None]) -> T | PlatformError:
+            async def attempt(report: OnStep) -> T | PlatformError:
                 try:
                     return await work(report)
                 except PlatformError as exc:
@@ -239,9 +223,7 @@ class ImageBuildApi:
         return result
 
 
-async def announce_image(
-    reads: NodeQueries, submitter: IntentSubmitter, digest: str, manifest: ImageManifest
-) -> dict[str, Any]:
+async def announce_image(reads: NodeQueries, submitter: IntentSubmitter, digest: str, manifest: ImageManifest) -> FoundImage:
     """Register a built or imported image in the cluster, and return its API representation."""
     config = manifest.config
     event = ImageBuilt(
@@ -264,10 +246,10 @@ async def announce_image(
             f"another node registered image {event.name} {digest[:19]} with different metadata",
             hint="change the description in the Formfile to get a new digest, then build again",
         )
-    return ImageQueries(reads).image(record) | declared_by(manifest)
+    return cast("FoundImage", {**ImageQueries(reads).image(record), **declared_by(manifest)})
 
 
-async def with_heartbeat(on_progress: ProgressCallback, work: Callable[[Callable[[BuildProgress], None]], Awaitable[T]]) -> T:
+async def with_heartbeat(on_progress: Callable[[BuildLine], None], work: Callable[[OnStep], Awaitable[T]]) -> T:
     """Run a build and report its steps, adding a heartbeat line after each HEARTBEAT_S without output."""
     last_report_s = started_s = trio.current_time()
 

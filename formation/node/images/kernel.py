@@ -8,13 +8,17 @@ from functools import partial
 import msgspec
 import trio
 
+from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL, ImageJob, KernelChanges
 from formation.core.linux.architecture import Architecture
 from formation.core.model.images.kernel import LISTED_VM_COUNT_MAX, KernelBuild, KernelChange, VmKernel
-from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine
-from formation.node.images.operations import ProgressCallback, with_progress
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
+from formation.node.images.operations import with_progress
 from formation.node.queries.kernels import architectures_in_use, boot_kernel, local_vms
 from formation.node.queries.node import NodeQueries
 from formation.pack.kernel.files import KERNEL_PACKAGE
+
+_Line = ImageJob[KernelChanges]
+_OnProgress = Callable[[_Line], None]
 
 
 class KernelApi:
@@ -25,30 +29,29 @@ class KernelApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        route = partial(ApiRoute, answer=JSON_LINES, for_operators=True)
         return (
-            route("POST", "/v1/images/update-kernel", self.update_kernel),
-            route("POST", "/v1/images/rollback-kernel", self.rollback_kernel),
+            job_route(UPDATE_KERNEL, self.update_kernel, for_operators=True),
+            job_route(ROLLBACK_KERNEL, self.rollback_kernel, for_operators=True),
         )
 
-    async def update_kernel(self, _: RouteRequest) -> RouteResponse:
+    async def update_kernel(self, _: RouteRequest) -> Job[_Line]:
         """Download the newest kernel, busybox and SSH server for this node's VMs, which get them at their next start."""
         return Job(partial(self._for_each_architecture, self._update))
 
-    async def rollback_kernel(self, _: RouteRequest) -> RouteResponse:
+    async def rollback_kernel(self, _: RouteRequest) -> Job[_Line]:
         """Undo this node's last kernel update, from each VM's next start."""
         return Job(partial(self._for_each_architecture, self._roll_back))
 
     async def _for_each_architecture(
-        self, change: Callable[[Architecture, ProgressCallback], Awaitable[KernelChange]], send: SendLine
+        self, change: Callable[[Architecture, _OnProgress], Awaitable[KernelChange]], send: SendLine[_Line]
     ) -> None:
         changes = [await with_progress(send, partial(change, each)) for each in architectures_in_use(self._reads)]
         await send({"result": {"changes": msgspec.to_builtins(changes)}})
 
-    async def _update(self, architecture: Architecture, on_progress: ProgressCallback) -> KernelChange:
+    async def _update(self, architecture: Architecture, on_progress: _OnProgress) -> KernelChange:
         def report(text: str) -> None:
             trio.from_thread.check_cancelled()
-            trio.from_thread.run_sync(on_progress, {"text": text})
+            trio.from_thread.run_sync(lambda: on_progress({"text": text}))
 
         before = self._store.newest(architecture.name)
         old = boot_kernel(self._reads, architecture, await trio.to_thread.run_sync(self._store.built_in, architecture))
@@ -62,7 +65,7 @@ class KernelApi:
         )
         return self._with_vms(change, lambda kernel: kernel.order < after.kernel.order)
 
-    async def _roll_back(self, architecture: Architecture, _: ProgressCallback) -> KernelChange:
+    async def _roll_back(self, architecture: Architecture, _: _OnProgress) -> KernelChange:
         before = self._store.newest(architecture.name)
         await trio.to_thread.run_sync(self._store.roll_back, architecture)
         after = self._store.newest(architecture.name)

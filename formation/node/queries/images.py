@@ -19,10 +19,11 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 
+from formation.api.images import FoundImage, ImageVariant, ShownImage
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import AccountId, pick_by_name_or_prefix
 from formation.core.linux.architecture import AMD64, Architecture
@@ -70,7 +71,7 @@ class ImageQueries:
         # Installing a snapshot replaces the view.
         return self._reads.state.view
 
-    def images(self) -> list[dict[str, Any]]:
+    def images(self) -> list[ShownImage]:
         """List the images that are stored on some node or are tagged."""
         tags: defaultdict[str, list[ImageTag]] = defaultdict(list)
         for tag in self._view.image_tags():
@@ -82,18 +83,18 @@ class ImageQueries:
             if record.holders or tags[record.digest]
         ]
 
-    def image(self, record: ImageRecord) -> dict[str, Any]:
+    def image(self, record: ImageRecord) -> ShownImage:
         """Return an image's API representation."""
         tags = [tag for tag in self._view.image_tags() if tag.digest == record.digest]
         return self._shown(record, tags, _builders_of(self._builds())[record.name, record.digest])
 
-    def shown_match(self, match: ImageMatch, *, account: str) -> dict[str, Any]:
+    def shown_match(self, match: ImageMatch, *, account: str) -> FoundImage:
         """Return an image's API representation, with its relation to the account that looked it up."""
-        shown = self.image(match.record)
+        shown = cast("FoundImage", self.image(match.record))
         builders = [builder["account"] for builder in shown["builders"]]
         is_own = account in builders if builders else self._is_private_build(match.record, account)
         newer = "" if match.newer is None else match.newer.digest
-        variants = {
+        variants: dict[str, ImageVariant] = {
             architecture_of(each.record): {"digest": each.record.digest, "source": each.source, "is_outdated": each.is_outdated}
             for each in match.variants or (match.variant,)
         }
@@ -103,9 +104,9 @@ class ImageQueries:
         settings = self._reads.settings
         return record.built_by == self._reads.node_id and {*settings.users, *settings.operators} <= {account}
 
-    def _shown(self, record: ImageRecord, tags: Sequence[ImageTag], builders: Sequence[str]) -> dict[str, Any]:
+    def _shown(self, record: ImageRecord, tags: Sequence[ImageTag], builders: Sequence[str]) -> ShownImage:
         labels = {account.account_id: account.label for account in self._view.accounts()} if tags else {}
-        shown: dict[str, Any] = msgspec.to_builtins(record)
+        shown: ShownImage = msgspec.to_builtins(record)
         shown["architecture"] = architecture_of(record)
         shown["nodes"] = [self._reads.node_name(holder) for holder in record.holders]
         shown["built_on"] = self._reads.node_name(record.built_by)

@@ -581,6 +581,8 @@ def image_record(name: str = "hello", digest: str = DIGEST) -> dict[str, Any]:
         "expose": [[80, "tcp"], [53, "udp"]],
         "holders": [NODE_1],
         "nodes": ["n1"],
+        "built_on": NODE_1,
+        "tags": [],
     }
 
 

@@ -75,12 +75,12 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
     services = [_fitted(service, observed, here, questions) for service in backup.release.services]
     conversion = Conversion()
     if architecture:
-        choose(session.nodes(), here, Needs(allowed=(architecture,))).check(session.name)
+        choose(session.nodes(), here, Needs(allowed=(architecture,))).check(session.name)  # type: ignore[arg-type]
         conversion = plan_conversion(services, architecture, {source_salt(key), source_salt(session.signer.key)})
         services = [converted(service, conversion, {}) for service in services]
         questions += conversion.questions()
     # A lost machine may still be a member.
-    live = {row["node_id"]: labels_of(row) for row in session.nodes() if row["live"]}
+    live = {row["node_id"]: labels_of(row) for row in session.nodes() if row["live"]}  # type: ignore[arg-type]
     check_nodes(
         [each for each in services if each.name not in conversion.waiting], Observed(name=session.name, node_labels=live)
     )
