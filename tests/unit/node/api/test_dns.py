@@ -43,6 +43,8 @@ async def test_names_follow_state_changes_on_every_node(tmp_path: Path, autojump
         await eventually(lambda: {"site.ada", "shop"} <= names(nodes, 3))
         told = (await nodes.client(3).get("/v1/dns/query", "name=shop.formation.internal")).json()["answers"]
         assert [(record["type"], record["data"]) for record in told] == [("A", "127.0.0.1")]
+        listed = {each["name"]: each for each in (await nodes.client(3).get("/v1/dns/names")).json()}
+        assert [machine["id"] for machine in listed[f"site.ada{SUFFIX}"]["machines"]] == [vm_id]
         await say(nodes, ClaimReleased(), "name/shop")
         await eventually(lambda: "shop" not in names(nodes, 3))
         await say(nodes, OwnershipTransferred(to=OTHER.account_id), vm_id)

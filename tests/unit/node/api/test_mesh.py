@@ -63,3 +63,9 @@ async def test_a_node_without_a_mesh_reports_it_and_cannot_ping(tmp_path: Path, 
         assert (await nodes.client().post("/v1/net/mesh/n0/ping", b"")).status == 400
         refused = await nodes.client().post("/v1/net/mesh/n1/ping", b"")
         assert "not on the mesh" in refused.json()["detail"]
+
+
+async def test_a_node_without_peers_does_not_know_its_reachability(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+    async with running(tmp_path) as nodes:
+        for answer in (await nodes.client().post("/v1/net/check"), await nodes.client().get("/v1/net")):
+            assert (answer.json()["verdict"], answer.json()["is_reached"]) == ("unknown", False)

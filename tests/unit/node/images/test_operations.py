@@ -17,6 +17,7 @@ from formation.core.health import HealthCheck
 from formation.core.model.build_context import ContextItem
 from formation.node.proxy.images import PERMIT_VERB, PROTOCOL, RECEIVE_TIMEOUT_S, SERVED_PER_PEER_MAX
 from formation.p2p.router.framing import send_frame
+from tests.unit.node.api.declared import check_response
 from tests.unit.node.nodes import OTHER, Nodes, context, eventually, running
 
 pytestmark = pytest.mark.slow
@@ -41,6 +42,9 @@ async def there(nodes: Nodes, verb: str, query: str = "", *, header: str | None 
     header = permit(nodes) if header is None else header
     path = f"/v1/nodes/{nodes.keys[OTHER_NODE].node_id}/images/{verb}"
     answer = await nodes.client(ASKED).post(path, body, query, formation_permit=header)
+    for line in answer.lines() if answer.status == 200 else ():
+        if "error" not in line:
+            check_response("POST", f"/v1/images/{verb}", line)
     return answer.lines()[-1] if answer.status == 200 else {"error": answer.json()}
 
 
@@ -53,8 +57,11 @@ async def test_an_image_is_pulled_verified_pinned_and_removed_remotely(tmp_path:
         assert nodes[OTHER_NODE].pack.has_image(digest)
         assert (await there(nodes, "pull", f"image={digest}"))["result"]["cached"]
         await eventually(lambda: all(len(nodes[i].state.view.images()[0].holders) == 2 for i in (0, 1)))
+        assert [sorted(image["nodes"]) for image in (await nodes.client().get("/v1/images")).json()] == [["n0", "n1"]]
         verified = (await there(nodes, "verify", f"image={digest}"))["result"]
         assert (verified["is_whole"], verified["damaged"], verified["checked_bytes"]) == (True, [], pushed["size_bytes"])
+        described = (await there(nodes, "describe", f"image={digest}"))["result"]
+        assert (described["node"], described["config"]["name"], described["architecture"]) == ("n1", "hello", "amd64")
         assert (await there(nodes, "pin", "image=hello"))["result"]["is_pinned"]
         assert (await there(nodes, "remove", "image=hello"))["error"]["code"] == "conflict"
         usage = (await there(nodes, "usage"))["result"]
