@@ -30,7 +30,8 @@ def _top(
 ) -> None:
     """Watch the cluster in a terminal.
 
-    Shows nodes, VMs, events, images, networks, peers and the replicated state.
+    Shows your apps and what needs attention. Further panes show nodes, VMs, events, images, networks, peers and the
+    replicated state.
     """
     from formation.cli.tui.app import run_top
     from formation.core.units import parse_duration_s

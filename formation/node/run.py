@@ -261,6 +261,7 @@ async def _publish(node: Node, event: NodeAdvertised) -> None:
 async def _start_api(services: trio.Nursery, node: Node) -> None:
     dashboard = Dashboard()
     dashboard.listen_with(partial(listen_for_browsers, services))
+    services.start_soon(dashboard.history.run, node.reads)
     app = make_api(
         ApiParts(
             reads=node.reads,

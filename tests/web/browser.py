@@ -84,8 +84,8 @@ class Browser:
 
 
 @contextmanager
-def browser() -> Iterator[Browser]:
-    """Open a browser with a fresh profile."""
+def browser(wait_s: int = 30) -> Iterator[Browser]:
+    """Open a browser with a fresh profile. `wait_s` limits `Browser.wait`."""
     # As root, Chromium starts only without its sandbox. It loads only our own pages here.
     arguments = [*_ARGUMENTS, *(["--no-sandbox"] if os.geteuid() == 0 else [])]
     with TemporaryDirectory(prefix="f-browser-", ignore_cleanup_errors=True) as folder:
@@ -94,7 +94,8 @@ def browser() -> Iterator[Browser]:
             port = _port(process)
             options = {"args": [*arguments, f"--user-data-dir={folder}"], "binary": shutil.which("chromium")}
             wanted = {"browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
-            with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=START_TIMEOUT_S, trust_env=False) as client:
+            wanted["timeouts"] = {"script": wait_s * 1000}
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=START_TIMEOUT_S + wait_s, trust_env=False) as client:
                 made = client.post("/session", json={"capabilities": {"alwaysMatch": wanted}}).json()["value"]
                 assert "sessionId" in made, made
                 try:

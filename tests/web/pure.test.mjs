@@ -5,9 +5,12 @@ import { test } from "node:test";
 
 const web = "../../formation/node/dashboard/web";
 const { clean, cut, duration, number, size, withoutEscapes } = await import(`${web}/text.js`);
-const { appGroups, committee, committeeText, copyOf, emptyModel, listedEvents, passes, phaseOf, rates, withEvents, withLog } = await import(`${web}/model.js`);
+const { committee, committeeText, copyOf, emptyModel, listedEvents, passes, phaseOf, rates, withEvents, withLog } = await import(`${web}/model.js`);
 const { EventReader } = await import(`${web}/wire.js`);
 const { SampleReader, parseSample, useBetween } = await import(`${web}/use.js`);
+const { runsOf } = await import(`${web}/graph.js`);
+const { withCommands } = await import(`${web}/home.js`);
+const { isWebUrl } = await import(`${web}/dom.js`);
 const { arrange } = await import(`${web}/topology.js`);
 
 const bytes = (text) => new TextEncoder().encode(text);
@@ -122,8 +125,18 @@ test("a copy is described by its age, holders and progress", () => {
   assert.deepEqual([copyOf({}, 0), copyOf({ copies: { state: "off", holders: [] } }, 0)], [null, null]);
 });
 
-test("VMs are grouped by app and owner", () => {
-  const vm = (name, app, owner = "a") => ({ owner, spec: { name, app: app && { app } } });
-  const groups = appGroups([vm("1", "shop"), vm("2", null), vm("3", "shop", "b"), vm("4", "blog"), vm("5", "shop")]);
-  assert.deepEqual(groups.map(({ app, vms }) => `${app}:${vms.map((one) => one.spec.name)}`), [":2", "blog:4", "shop:1,5", "shop:3"]);
+test("a graph has a gap where a value is missing, but not where it is zero", () => {
+  assert.deepEqual(runsOf([10, 0, null, null, 5], 10), [[[0, 0], [25, 100]], [[100, 50]]]);
+  assert.deepEqual(runsOf([null, null], 10), []);
+});
+
+test("only http and https URLs become links", () => {
+  const urls = ["http://a:80/", "https://[::1]/", "tcp://a:5432", "javascript:alert(1)//http://a", " http://a", "http://a\u202eb"];
+  assert.deepEqual(urls.map(isWebUrl), [true, true, false, false, false, false]);
+});
+
+test("the commands in a hint are marked", () => {
+  const commands = (hint) => withCommands(hint).flatMap((part) => part.children ?? []);
+  assert.deepEqual(commands("see formation vm show a; formation logs a"), ["formation vm show a", "formation logs a"]);
+  assert.deepEqual(commands("for information run formation doctor on b"), ["formation doctor"]);
 });

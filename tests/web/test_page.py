@@ -70,13 +70,16 @@ async def test_the_page_shows_the_cluster_and_never_executes_untrusted_text(tmp_
 def check_page(url: str, vm_id: str) -> None:
     with browser() as window:
         window.open(url)
+        window.wait("document.querySelector('.headline code')?.textContent === 'formation up'")
+        check_layout(window, "home")
+        window.run("document.querySelector('nav a:last-child').click()")
         window.wait(
             "document.querySelectorAll('.vms tbody tr').length === 1 && document.querySelectorAll('.node').length === 4"
         )
         assert "sign-in" not in window.run("return location.href")
         window.wait("document.querySelector('.nodes').textContent.includes('<img src')")
         assert window.wait("[...document.querySelectorAll('.events b')].some((b) => b.textContent === 'vm.ready')")
-        check_layout(window, "overview")
+        check_layout(window, "cluster")
         navigate_by_keyboard(window)
         window.wait("document.querySelector('.log')?.textContent.includes(arguments[0])", HOSTILE)
         window.wait("[...document.querySelectorAll('td')].some((cell) => cell.textContent.startsWith('<img'))")
@@ -93,6 +96,12 @@ def check_page(url: str, vm_id: str) -> None:
         assert window.run("return document.title") == "Formation"
         assert window.run("return document.querySelectorAll('img, main script, iframe').length") == 0
         assert window.complaints() == []
+        # The node seems to be gone, and then returns.
+        window.run("location.hash = '#/'; window.realFetch = fetch; window.fetch = () => Promise.reject(new TypeError())")
+        window.wait("document.querySelector('.stale h1')?.textContent === 'No connection to the node'")
+        assert window.run("return document.querySelectorAll('.headline').length") == 1
+        window.run("window.fetch = realFetch")
+        window.wait("document.querySelector('.stale') === null")
         # Simulate DNS rebinding: another origin whose name resolves to this address.
         window.open(url.partition("#")[0].replace("127.0.0.1", "localhost"))
         window.wait("document.querySelector('.notice pre')?.textContent === 'formation dashboard'")

@@ -46,7 +46,7 @@ def open_dashboard(
 ) -> None:
     """Print the web dashboard's URL.
 
-    The dashboard shows nodes, VMs and events live. It is read-only, except for --console.
+    It shows your apps, their backups and what they use, and what needs attention. It is read-only, except for --console.
     """
     consoles = {} if console is None else _console_permit(cli, console)
     found = cli.client.post_json("/v1/dashboard", {"permits": _permits(cli), "consoles": consoles})

@@ -19,8 +19,9 @@ from formation.cli.actions.signing import make_permit
 from formation.cli.framework.terminal_text import printable
 from formation.cli.tui.feed import EventReceived, Feed, LogChunk, PollResult, Unreachable, Update
 from formation.cli.tui.keys import cbreak, parse_keys
+from formation.cli.tui.lines import Line
 from formation.cli.tui.model import Action, Model, View, VmCommand, press, with_event, with_listing, with_log, with_poll
-from formation.cli.tui.render import Line, render
+from formation.cli.tui.render import render
 from formation.core.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -135,9 +136,10 @@ class _Top:
 
     def _apply_update(self, update: Update) -> None:
         match update:
-            case PollResult(status=status, nodes=nodes, vms=vms, pane=pane, listing=listing):
+            case PollResult(status=status, nodes=nodes, vms=vms, overview=overview, pane=pane, listing=listing):
                 self._seen_s = time.monotonic()
-                self._model = with_poll(with_listing(self._model, pane, listing), status=status, nodes=nodes, vms=vms)
+                model = with_listing(self._model, pane, listing)
+                self._model = with_poll(model, status=status, nodes=nodes, vms=vms, overview=overview)
             case Unreachable(reason=reason):
                 self._model = replace(self._model, error=reason)
             case EventReceived(event=event):

@@ -8,15 +8,19 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from formation.api.node import GET_STATUS, LIST_NODES, ShownNode, Status
+from formation.api.overview import GET_OVERVIEW, Overview
+from formation.api.vms import LIST_VMS, ShownVm
 from formation.cli.actions.follow import read_events
 from formation.cli.tui.listings import fetch_listing
 from formation.cli.tui.model import Listing, Pane
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.node import Client
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, NotFoundError
 
 # A few seconds of events on a busy cluster. If the screen falls behind, the reader blocks, which bounds memory.
 _QUEUE_SIZE_MAX = 2000
@@ -27,9 +31,11 @@ _LOG_TAIL_LINES = 200
 class PollResult:
     """The result of one poll of the node."""
 
-    status: dict[str, Any]
-    nodes: tuple[dict[str, Any], ...]
-    vms: tuple[dict[str, Any], ...]
+    status: Status
+    nodes: tuple[ShownNode, ...]
+    vms: tuple[ShownVm, ...]
+    overview: Overview | None
+    """None if the node is older than that route."""
     pane: Pane
     listing: Listing
 
@@ -83,7 +89,7 @@ class Feed:
         """
         self._client = client
         self._account_id = account_id
-        self._pane = Pane.VMS
+        self._pane = Pane.APPS
         self._interval_s = interval_s
         self._permit_for = permit_for
         self._wake = wake
@@ -138,9 +144,11 @@ class Feed:
             try:
                 client, pane = self._client, self._pane
                 listing = fetch_listing(client, pane, self._account_id)
-                status = client.get("/v1/status")
-                nodes, vms = client.rows("/v1/nodes", "nodes"), client.rows("/v1/vms", "vms")
-                self._put(PollResult(status if isinstance(status, dict) else {}, tuple(nodes), tuple(vms), pane, listing))
+                status, overview = client.fetch(GET_STATUS), None
+                with suppress(NotFoundError):
+                    overview = client.fetch(GET_OVERVIEW)
+                nodes, vms = client.fetch(LIST_NODES), client.fetch(LIST_VMS)
+                self._put(PollResult(status, tuple(nodes), tuple(vms), overview, pane, listing))
             except FormationError as error:
                 self._put(Unreachable(error.message))
             self._poll_now.wait(self._interval_s)

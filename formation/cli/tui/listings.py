@@ -15,7 +15,7 @@ from formation.core.errors import FormationError
 
 
 def fetch_listing(client: Client, pane: Pane, account_id: str) -> Listing:
-    """Fetch a pane's rows, or the error to show instead. The overview panes get an empty listing."""
+    """Fetch a pane's rows, or the error to show instead. Other panes get an empty listing."""
     try:
         match pane:
             case Pane.IMAGES:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Any
+from typing import Any, cast
 
+from formation.api.node import ShownNode, Status
+from formation.api.overview import Overview
+from formation.api.vms import ShownVm
 from formation.cli.actions.copy_columns import copy_cell
 from formation.cli.actions.tracker import port_texts, reason_of, short_id
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
@@ -32,6 +35,8 @@ TYPED_LENGTH_MAX = 63
 class Pane(Enum):
     """The panes; each value is the key that selects the pane."""
 
+    APPS = 0
+    """Its rows are the VMs, grouped by app."""
     NODES = 1
     VMS = 2
     EVENTS = 3
@@ -41,8 +46,9 @@ class Pane(Enum):
     LANES = 7
 
 
-OVERVIEW = (Pane.NODES, Pane.VMS, Pane.EVENTS)
-"""The panes that share the overview screen."""
+CLUSTER_PANES = (Pane.NODES, Pane.VMS, Pane.EVENTS)
+"""These share one screen."""
+_VM_PANES = (Pane.APPS, Pane.VMS)
 
 
 class View(Enum):
@@ -96,18 +102,19 @@ class Model:
     """Everything that the screen shows."""
 
     host: str = ""
-    status: Record = field(default_factory=dict)
-    nodes: tuple[Record, ...] = ()
-    vms: tuple[Record, ...] = ()
+    status: Status | None = None
+    overview: Overview | None = None
+    nodes: tuple[ShownNode, ...] = ()
+    vms: tuple[ShownVm, ...] = ()
     events: tuple[Record, ...] = ()
     """Oldest first."""
     error: str = ""
     """Why the last poll failed; empty if it succeeded."""
     age_s: float | None = None
     """Time since the last successful poll; None before the first."""
-    pane: Pane = Pane.VMS
+    pane: Pane = Pane.APPS
     listing: Listing = Listing()
-    """The active pane's rows, unless it is an overview pane."""
+    """The active pane's rows, if it is a full-screen list."""
     names: Mapping[str, str] = field(default_factory=dict)
     """Node and VM names by id."""
     sort_key: str = "N"
@@ -163,19 +170,14 @@ def press(model: Model, key: str) -> tuple[Model, Action]:
     return _pressed_in_lists(model, key)
 
 
-def with_poll(model: Model, *, status: Record, nodes: tuple[Record, ...], vms: tuple[Record, ...]) -> Model:
+def with_poll(
+    model: Model, *, status: Status, nodes: tuple[ShownNode, ...], vms: tuple[ShownVm, ...], overview: Overview | None = None
+) -> Model:
     """Apply a successful poll, keeping each cursor within its list."""
-    field_name = _SORTED_BY[model.sort_key]
-
-    def sort_value(vm: Record) -> str:
-        return shown_state(vm) if field_name == "phase" else str(vm.get(field_name, ""))
-
-    ordered = tuple(sorted(vms, key=lambda vm: (sort_value(vm), app_of(vm), _name(vm), str(vm.get("vm_id", "")))))
-    named = tuple(sorted(nodes, key=lambda node: str(node.get("name", ""))))
-    names = {str(node.get("node_id")): str(node.get("name", "")) for node in nodes} | {
-        str(vm.get("vm_id")): _name(vm) for vm in vms
-    }
-    return _clamped(replace(model, status=status, nodes=named, vms=ordered, names=names, error="", age_s=0.0))
+    ordered = tuple(sorted(vms, key=lambda vm: (_SORTED_BY[model.sort_key](vm), app_of(vm), vm["spec"]["name"], vm["vm_id"])))
+    named = tuple(sorted(nodes, key=lambda node: node["name"]))
+    names = {node["node_id"]: node["name"] for node in nodes} | {vm["vm_id"]: vm["spec"]["name"] for vm in vms}
+    return _clamped(replace(model, status=status, overview=overview, nodes=named, vms=ordered, names=names, error="", age_s=0))
 
 
 def with_listing(model: Model, pane: Pane, listing: Listing) -> Model:
@@ -204,24 +206,34 @@ def with_log(model: Model, text: str) -> Model:
     return replace(model, log_lines=lines[-LOG_LINE_COUNT_MAX:])
 
 
+def vms_of(model: Model, pane: Pane) -> tuple[ShownVm, ...]:
+    """Return the VMs that match the filter. In the apps pane, they are in the order of their apps."""
+    apps = model.overview["apps"] if model.overview and pane is Pane.APPS else []
+    ranks = {vm_id: rank for rank, app in enumerate(apps) for vm_id in app["vms"]}
+    found = (vm for vm in model.vms if not model.filter or _passes(vm_cells(vm), model.filter))
+    return tuple(sorted(found, key=lambda vm: ranks.get(vm["vm_id"], len(apps))))
+
+
 def rows_of(model: Model, pane: Pane) -> tuple[Record, ...]:
     """Return a pane's rows that match the filter. Events are ordered newest first."""
-    rows = {Pane.NODES: model.nodes, Pane.VMS: model.vms, Pane.EVENTS: model.events[::-1]}.get(pane, model.listing.rows)
+    if pane in _VM_PANES:
+        return vms_of(model, pane)
+    rows = model.nodes if pane is Pane.NODES else model.events[::-1] if pane is Pane.EVENTS else model.listing.rows
     return tuple(row for row in rows if _passes(cells_of(model, pane, row), model.filter)) if model.filter else rows
 
 
 def cells_of(model: Model, pane: Pane, row: Record) -> tuple[str, ...]:
     """Return the cell texts of a row."""
     if pane is Pane.NODES:
-        return node_cells(row)
-    if pane is Pane.VMS:
-        return vm_cells(row)
+        return node_cells(cast("ShownNode", row))
+    if pane in _VM_PANES:
+        return vm_cells(cast("ShownVm", row))
     return event_cells(model, row) if pane is Pane.EVENTS else tuple(row["cells"])
 
 
 def cursor_of(model: Model, pane: Pane) -> int:
     """Return the index of a pane's selected row."""
-    return model.cursors[pane.value - 1]
+    return model.cursors[pane.value]
 
 
 def selected(model: Model) -> Record | None:
@@ -231,43 +243,38 @@ def selected(model: Model) -> Record | None:
     return rows[at] if at < len(rows) else None
 
 
-def selected_vm(model: Model) -> Record | None:
+def selected_vm(model: Model) -> ShownVm | None:
     """Return the selected VM, or the VM that the selected event is about."""
     row = selected(model)
-    if row is None or model.pane not in (Pane.VMS, Pane.EVENTS):
+    if row is None or model.pane not in (*_VM_PANES, Pane.EVENTS):
         return None
     vm_id = row.get("vm_id") or row.get("object_id")
-    return next((vm for vm in model.vms if vm.get("vm_id") == vm_id), None)
+    return next((vm for vm in model.vms if vm["vm_id"] == vm_id), None)
 
 
-def node_cells(node: Record) -> tuple[str, ...]:
+def node_cells(node: ShownNode) -> tuple[str, ...]:
     """Return the cells for a node: name, liveness, VM count, vCPUs, memory, hypervisor and id."""
-    live = node.get("live")
-    silent_s = node.get("silent_s")
-    word = "live" if live else f"SILENT {silent_s:.0f}s" if isinstance(silent_s, int | float) else "SILENT"
-    promised, capacity = node.get("promised") or {}, node.get("capacity") or {}
-    load = f"{promised.get('cpu_millis', 0) / 1000 or promised.get('vcpus', 0)}/{capacity.get('vcpus', '?')} vCPU"
-    memory = f"{promised.get('memory_mib', 0)}/{capacity.get('memory_mib', '?')}MiB"
+    promised, capacity = node["promised"], node["capacity"]
     return (
-        str(node.get("name", "")),
-        word,
-        f"{node.get('vms', 0)} VMs",
-        load,
-        memory,
-        str(node.get("hypervisor") or "no VMs"),
-        short_id(str(node.get("node_id", ""))),
+        node["name"],
+        "live" if node["live"] else f"SILENT {node['silent_s']:.0f}s",
+        f"{node['vms']} VMs",
+        f"{promised.get('cpu_millis', 0) / 1000 or promised['vcpus']}/{capacity['vcpus']} vCPU",
+        f"{promised['memory_mib']}/{capacity['memory_mib']}MiB",
+        node["hypervisor"] or "no VMs",
+        short_id(node["node_id"]),
     )
 
 
-def vm_cells(vm: Record) -> tuple[str, ...]:
+def vm_cells(vm: ShownVm) -> tuple[str, ...]:
     """Return the cells for a VM: name, phase, app, node, image, size, use, copy, ports and reason."""
-    spec = vm.get("spec") or {}
+    spec = vm["spec"]
     return (
-        str(spec.get("name", "")),
+        spec["name"],
         shown_state(vm),
         app_of(vm),
-        str(vm.get("node") or "-"),
-        str(spec.get("image_name", "")),
+        vm["node"] or "-",
+        spec["image_name"],
         f"{cpu_limit_cell(spec)}x{memory_limit_cell(spec)}".replace("autoxauto", "auto"),
         cpu_cell(vm),
         memory_cell(vm),
@@ -301,7 +308,7 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
     if key in _PANES:
         return _turned(model, _PANES[key])
     if key in _TURNS:
-        return _turned(model, Pane((model.pane.value - 1 + _TURNS[key]) % len(Pane) + 1))
+        return _turned(model, Pane((model.pane.value + _TURNS[key]) % len(Pane)))
     if key in _MOVES:
         return _moved(model, model.pane, _MOVES[key]), Action.NONE
     if key in _SORTED_BY:
@@ -315,8 +322,8 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
     if key in ("enter", "d", "y") and selected(model) is not None:
         return replace(model, view=View.DETAILS, scroll=0), Action.NONE
     vm = selected_vm(model)
-    if key == " " and vm is not None and model.pane is Pane.VMS:
-        return _moved(replace(model, marked=model.marked ^ {str(vm["vm_id"])}), Pane.VMS, 1), Action.NONE
+    if key == " " and vm is not None and model.pane in _VM_PANES:
+        return _moved(replace(model, marked=model.marked ^ {vm["vm_id"]}), model.pane, 1), Action.NONE
     if key in _VERBS and vm is not None and not model.is_read_only:
         command = _vm_command(model, _VERBS[key], vm)
         return (
@@ -325,26 +332,18 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
             else (replace(model, command=command), Action.RUN)
         )
     if key == "l" and vm is not None:
-        opened = replace(
-            model,
-            view=View.LOGS,
-            scroll=0,
-            log_vm=str(vm.get("vm_id", "")),
-            log_name=_name(vm),
-            log_lines=(),
-            log_note="opening",
-        )
-        return opened, Action.OPEN_LOGS
+        opened = replace(model, view=View.LOGS, scroll=0, log_vm=vm["vm_id"], log_lines=(), log_note="opening")
+        return replace(opened, log_name=vm["spec"]["name"]), Action.OPEN_LOGS
     return model, Action.NONE
 
 
-def _vm_command(model: Model, verb: str, selected_vm: Record) -> VmCommand:
+def _vm_command(model: Model, verb: str, selected_vm: ShownVm) -> VmCommand:
     """Target the marked VMs that the filter shows, or else the selected one. exec and console always use the selected one."""
-    vms = [vm for vm in rows_of(model, Pane.VMS) if vm["vm_id"] in model.marked]
+    vms = [vm for vm in vms_of(model, Pane.VMS) if vm["vm_id"] in model.marked]
     if not vms or verb in ("exec", "console"):
         vms = [selected_vm]
-    name = _name(vms[0]) if len(vms) == 1 else f"{len(vms)} VMs"
-    return VmCommand(verb=verb, vm_ids=tuple(str(vm["vm_id"]) for vm in vms), name=name)
+    name = vms[0]["spec"]["name"] if len(vms) == 1 else f"{len(vms)} VMs"
+    return VmCommand(verb=verb, vm_ids=tuple(vm["vm_id"] for vm in vms), name=name)
 
 
 def _pressed_in_view(model: Model, key: str) -> Model:
@@ -364,8 +363,8 @@ def _pressed_in_view(model: Model, key: str) -> Model:
 _PANES = {str(pane.value): pane for pane in Pane}
 _TURNS = {"tab": 1, "]": 1, "[": -1}
 _VERBS = {"s": "exec", "c": "console", "S": "stop", "r": "restart", "ctrl-d": "delete"}
-_SORTED_BY = {"N": "", "P": "phase", "O": "node"}
-"""The VM field that each key sorts by; ties are sorted by app and name."""
+_SORTED_BY: Mapping[str, Callable[[ShownVm], str]] = {"N": lambda _: "", "P": shown_state, "O": lambda vm: vm["node"]}
+"""What each key sorts VMs by; ties are sorted by app and name."""
 _PAGE = 10
 _FAR = 1_000_000
 _MOVES = {
@@ -382,17 +381,13 @@ _MOVES = {
 }
 
 
-def _name(vm: Record) -> str:
-    return str((vm.get("spec") or {}).get("name", ""))
-
-
 def _turned(model: Model, pane: Pane) -> tuple[Model, Action]:
     return replace(model, pane=pane, listing=Listing()), Action.REFRESH
 
 
 def _moved(model: Model, pane: Pane, by: int) -> Model:
     cursors = list(model.cursors)
-    cursors[pane.value - 1] += by
+    cursors[pane.value] += by
     return _clamped(replace(model, cursors=tuple(cursors)))
 
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from rich.cells import cell_len
-
+from formation.api.node import Status
 from formation.cli.framework.output import PHASE_STYLES, printable
+from formation.cli.tui.apps import apps_screen, headline
+from formation.cli.tui.lines import Line, Span, crop, cut_cells, exactly
 from formation.cli.tui.model import (
-    OVERVIEW,
+    CLUSTER_PANES,
     Model,
     Pane,
     Record,
@@ -26,7 +27,7 @@ from formation.cli.tui.model import (
 from formation.client.vms.condition import shown_state
 from formation.core.units import format_duration
 
-# The three overview panes need at least this size; a smaller terminal shows a message instead.
+# The three cluster panes need at least this size; a smaller terminal shows a message instead.
 WIDTH_MIN = 40
 HEIGHT_MIN = 10
 # Data older than this is marked as stale, even without an error.
@@ -34,17 +35,6 @@ STALE_S = 10.0
 # About one screenful. A guest can print a line of unlimited length.
 WRAPPED_LENGTH_MAX = 4096
 _GAP = "  "
-
-
-@dataclass(frozen=True, slots=True)
-class Span:
-    """A piece of a line in one style (`green`, `yellow`, `red`, `dim`, `bold`, `reverse`, or empty)."""
-
-    text: str
-    style: str = ""
-
-
-Line = tuple[Span, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +74,7 @@ _VM_COLS = (
 _EVENT_COLS = (_Col("TIME", 8), _Col("EVENT", 15), _Col("OBJECT", 20), _Col("NODE", 12), _Col("DETAIL", 200))
 
 _HELP = (
+    ("0", "show apps and what needs attention"),
     ("1 2 3", "show nodes, VMs, events"),
     ("4 5 6 7", "show images, networks, peers, state and lanes"),
     ("Tab ] [ :", "next pane, previous pane, pane by name (:images)"),
@@ -107,8 +98,9 @@ def render(model: Model, width: int, height: int) -> list[Line]:
     """Render the whole screen."""
     if width < WIDTH_MIN or height < HEIGHT_MIN:
         lines = [(Span(f"top needs {WIDTH_MIN}x{HEIGHT_MIN}, not {width}x{height}"),)]
-        return _exactly(lines, width, height)
-    head = _header(model)
+        return exactly(lines, width, height)
+    is_stale = bool(model.error) or (model.age_s or 0) > STALE_S
+    head = _header(model, is_stale=is_stale)
     line_count = height - len(head) - 1
     if model.view is View.HELP:
         body: list[Line] = [(Span("Keys", "bold"),), *[(Span(f"  {keys:<14}", "bold"), Span(text)) for keys, text in _HELP]]
@@ -117,57 +109,36 @@ def render(model: Model, width: int, height: int) -> list[Line]:
     elif model.view is View.LOGS:
         body = _logs(model, width, line_count)
     else:
-        body = (_lists if model.pane in OVERVIEW else _listing)(model, width, line_count)
-    return [*_exactly([*head], width, len(head)), *_exactly(body, width, line_count), *_exactly([_footer(model)], width, 1)]
+        screen = apps_screen if model.pane is Pane.APPS else _lists if model.pane in CLUSTER_PANES else _listing
+        body = screen(model, width, line_count)
+        if is_stale:
+            body = [tuple(Span(span.text, "dim") for span in line) for line in body]
+    return [*exactly([*head], width, len(head)), *exactly(body, width, line_count), *exactly([_footer(model)], width, 1)]
 
 
-def _tolerance(network: Record) -> str:
-    tolerance = network.get("tolerance")
-    if not tolerance:
-        return ""
-    return printable(f"  may fail {tolerance.get('failure_count_now')}, lie {tolerance.get('byzantine_count_now')}")
-
-
-def _header(model: Model) -> list[Line]:
-    status = model.status
-    node, network, state = (status.get(part) or {} for part in ("node", "network", "state"))
-    voters, peers = state.get("voters") or [], status.get("peers") or []
-    online = sum(bool(voter.get("online")) for voter in voters)
-    has_quorum = bool(state.get("has_quorum"))
-    connected = sum(bool(peer.get("connected")) for peer in peers)
-    if not status:
-        first: Line = (Span("formation", "bold"), Span(f"  {printable(model.host)}"))
-        return [first, _condition(model, ())]
-    first = (
-        Span("formation", "bold"),
-        Span(f"  node {printable(str(node.get('name', '?')))}  cluster {printable(str(network.get('name', '?')))}  "),
-        Span(f"quorum {online}/{len(voters)} {'ok' if has_quorum else 'LOST'}", "green" if has_quorum else "red"),
-        Span(_tolerance(network)),
-        Span(f"  peers {connected}/{len(peers)}  "),
-        _age(model),
-    )
-    warnings = tuple(str(warning.get("text", "")) for warning in status.get("warnings") or ())
-    return [first, _condition(model, warnings)]
-
-
-def _age(model: Model) -> Span:
-    if model.age_s is None:
-        return Span("no response yet", "yellow")
-    stale = bool(model.error) or model.age_s > STALE_S
+def _header(model: Model, *, is_stale: bool) -> list[Line]:
+    status, title = model.status, Span("formation", "bold")
+    since = f" for {format_duration(float(int(model.age_s)))}" if model.age_s else ""
+    lost = Span(f"node unreachable{since}, retrying: {printable(model.error or 'no response')}", "red")
+    if status is None:
+        return [(title, Span(f"  {printable(model.host)}")), (lost if is_stale else Span("connecting", "yellow"),)]
     # Whole seconds, because tenths would flicker.
-    return Span(f"seen {int(model.age_s)}s ago" + (" (old)" if stale else ""), "yellow" if stale else "dim")
+    age = Span(f"seen {int(model.age_s or 0)}s ago" + " (old)" * is_stale, "yellow" if is_stale else "dim")
+    where = Span(printable(f"  node {status['node']['name']}  cluster {status['network']['name']}  "))
+    return [
+        (title, where, *(() if model.pane is Pane.APPS else _quorum(status)), age),
+        (lost,) if is_stale else headline(model),
+    ]
 
 
-def _condition(model: Model, warnings: Sequence[str]) -> Line:
-    if model.error:
-        since = f" for {format_duration(float(int(model.age_s)))}" if model.age_s else ""
-        return (Span(f"node unreachable{since}, retrying: {printable(model.error)}", "red"),)
-    if not model.status:
-        return (Span("connecting", "yellow"),)
-    if warnings:
-        more = f" (and {len(warnings) - 1} more: formation status)" if len(warnings) > 1 else ""
-        return (Span(f"warning: {printable(warnings[0])}{more}", "yellow"),)
-    return (Span("no warnings", "dim"),)
+def _quorum(status: Status) -> Line:
+    voters, peers, has_quorum = status["state"]["voters"], status["peers"], status["state"]["has_quorum"]
+    online, tolerance = sum(voter["online"] for voter in voters), status["network"].get("tolerance")
+    return (
+        Span(f"quorum {online}/{len(voters)} {'ok' if has_quorum else 'LOST'}", "green" if has_quorum else "red"),
+        Span(f"  may fail {tolerance['failure_count_now']}, lie {tolerance['byzantine_count_now']}" if tolerance else ""),
+        Span(f"  peers {sum(peer['connected'] for peer in peers)}/{len(peers)}  "),
+    )
 
 
 def _lists(model: Model, width: int, line_count: int) -> list[Line]:
@@ -245,7 +216,7 @@ def _pane(
 
 
 def _row(cells: Sequence[str], widths: Sequence[int]) -> str:
-    return _GAP.join(f"{_crop(cell, width):<{width}}" for cell, width in zip(cells, widths, strict=True))
+    return _GAP.join(f"{crop(cell, width):<{width}}" for cell, width in zip(cells, widths, strict=True))
 
 
 def _row_line(cells: Sequence[str], widths: Sequence[int], style: str, *, is_selected: bool, is_marked: bool) -> Line:
@@ -284,7 +255,7 @@ def _text_lines(model: Model, lines: Sequence[str], width: int) -> list[Line]:
     shown: list[Line] = []
     for line in lines:
         rest = printable(line[:WRAPPED_LENGTH_MAX])
-        while model.is_wrapped and len(part := _cut_cells(rest[:width], width)) < len(rest):
+        while model.is_wrapped and len(part := cut_cells(rest[:width], width)) < len(rest):
             shown.append((Span(part),))
             rest = rest[len(part) :]
         shown.append((Span(rest),))
@@ -317,7 +288,13 @@ def _footer(model: Model) -> Line:
             ("q", "quit"),
         ]
     else:
-        keys = [("q", "quit"), ("?", "help"), ("1-7", "panes"), ("j/k", "move"), ("/", "filter")]
+        keys = [
+            ("q", "quit"),
+            ("?", "help"),
+            ("1-7", "more") if model.pane is Pane.APPS else ("0-7", "panes"),
+            ("j/k", "move"),
+            ("/", "filter"),
+        ]
         keys += [("Esc", "clear filter")] if model.filter else []
         keys += [("Enter", "details")] if rows_of(model, model.pane) else []
         keys += [("l", "log")] if selected_vm(model) is not None else []
@@ -335,33 +312,3 @@ def _vm_style(vm: Record) -> str:
 
 def _event_style(event: Record) -> str:
     return {"vm.ready": "green", "vm.failed": "red"}.get(str(event.get("verb", "")), "")
-
-
-def _crop(text: str, width: int) -> str:
-    return text if len(text) <= width else text[: max(0, width - 1)] + "…"
-
-
-def _exactly(lines: Sequence[Line], width: int, height: int) -> list[Line]:
-    fitted = [_fitted(line, width) for line in lines[:height]]
-    return fitted + [()] * (height - len(fitted))
-
-
-def _fitted(line: Line, width: int) -> Line:
-    """Truncate a line to the screen width so that it never wraps. Wide characters count as two cells."""
-    spans, left = [], width
-    for span in line:
-        text = _cut_cells(span.text, left)
-        left -= cell_len(text)
-        if text:
-            spans.append(Span(text, span.style))
-        if len(text) < len(span.text):
-            break
-    return tuple(spans)
-
-
-def _cut_cells(text: str, width: int) -> str:
-    if cell_len(text) <= width:
-        return text
-    while text and cell_len(text) > width:
-        text = text[: -max(1, (cell_len(text) - width) // 2)]
-    return text

@@ -44,6 +44,7 @@ from formation.node.api.logs import log_routes
 from formation.node.api.mesh import MeshApi
 from formation.node.api.networks import NetworksApi
 from formation.node.api.openapi import DescriptionApi, check_flags
+from formation.node.api.overview import OverviewApi
 from formation.node.api.peers import PeerApi
 from formation.node.api.placement import PlacementApi
 from formation.node.api.reachability import NetApi
@@ -190,6 +191,7 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *OwnerApi(reads).routes(),
         *log_routes(),
         *CellApi(reads, parts.cells, parts.submitter).routes(),
+        *OverviewApi(reads, parts.targets, parts.dashboard.history).routes(),
         *parts.dashboard.routes(),
     )
 

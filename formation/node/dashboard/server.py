@@ -30,6 +30,7 @@ from formation import __version__
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
+from formation.node.dashboard.history import UseHistory
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
 from formation.node.http.problem import MEDIA_TYPE, problem_json
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, json_object
@@ -54,7 +55,7 @@ _REF = r"[A-Za-z0-9_.:-]{1,128}"
 ROUTES = tuple(
     re.compile(path)
     for path in (
-        r"/v1/(status|nodes|vms|events|state|net/mesh)",
+        r"/v1/(overview|status|nodes|vms|events|state|net/mesh)",
         rf"/v1/vms/(?P<vm>{_REF})(/logs|/use)?",
     )
 )
@@ -103,6 +104,7 @@ class _Credential:
 class Dashboard:
     """The dashboard's ASGI application."""
 
+    history: UseHistory = field(default_factory=UseHistory)
     _api: Application | None = None
     _tickets: dict[str, _Credential] = field(default_factory=dict)
     _sessions: dict[str, _Credential] = field(default_factory=dict)

@@ -13,7 +13,7 @@ CURRENT, LOCAL = "current", "local"
 
 # Routes that describe or act on the node itself. They must respond at once, whatever the state of the cluster.
 _NODE_ROUTES = re.compile(
-    r"/metrics|/v1/(status|doctor|state|state/diff|openapi\.json|secrets|dashboard|cordon|cluster/recover|net|net/check|peers.*"
+    r"/metrics|/v1/(status|overview|doctor|state|state/diff|openapi\.json|secrets|dashboard|cordon|cluster/recover|net|net/check|peers.*"
     r"|owners|notifications.*|nodes/\{ref\}/api/.*|.*/console/input)"
 )
 # The submitter catches up only before it refuses an intent, so that a valid one costs no extra round trip.

@@ -3,7 +3,7 @@
 // A view is a function from the model to `h(…)` objects, so it can be tested without a browser. `patch` updates only
 // the elements that changed, which preserves focus, selection and scroll positions.
 //
-// Strings only become text nodes and attribute values, never markup. `href` may only point within this page.
+// Strings only become text nodes and attribute values, never markup. `href` may only be this page, or http or https.
 
 import { clean } from "./text.js";
 
@@ -22,6 +22,10 @@ export function h(kind, props, ...children) {
   if (names.length) rest.class = names.join(" ");
   const shown = children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
   return { tag, key, props: rest, children: shown };
+}
+
+export function isWebUrl(text) {
+  return /^https?:\/\/[!-~]+$/u.test(text);
 }
 
 /** Update an element's children to match `children`. */
@@ -77,6 +81,6 @@ function set(node, name, value) {
   else if (name === "part") node.style.setProperty("--part", String(value ?? 0));
   else if (name === "value") node.value = value ?? "";
   else if (value === null || value === undefined || value === false) node.removeAttribute(name);
-  else if (name === "href" && !String(value).startsWith("#/")) throw new Error("links must point within this page");
+  else if (name === "href" && !String(value).startsWith("#/") && !isWebUrl(value)) throw new Error("links must be http or https");
   else node.setAttribute(name, value === true ? "" : clean(value));
 }

@@ -1,10 +1,11 @@
 // Entry point: polls the node, follows its events, and renders the page that the URL fragment selects.
 //
-// `#/` is the overview, `#/vm/ID` and `#/node/ID` are detail pages. A hidden tab does not poll.
+// `#/` shows the apps, `#/cluster` the internals, and `#/vm/ID` and `#/node/ID` are detail pages. A hidden tab does not poll.
 
 import { h, patch } from "./dom.js";
-import { STALE_MS, committee, emptyModel, isRenewal, withEvents, withPoll } from "./model.js";
-import { nodePage, nothing, overview, pill } from "./overview.js";
+import { headline, homePage } from "./home.js";
+import { STALE_MS, emptyModel, isRenewal, withEvents, withPoll } from "./model.js";
+import { clusterPage, nodePage, nothing, pill } from "./panels.js";
 import { duration } from "./text.js";
 import { vmPage } from "./vm.js";
 import { VmFeed } from "./vm_feed.js";
@@ -36,44 +37,43 @@ function paint() {
   isPainting = true;
   requestAnimationFrame(() => {
     isPainting = false;
-    patch(page, isSignedIn ? [bar(), h("main", { key: "main" }, content())] : [signedOut()]);
+    const isStale = model.error !== null || (model.seenMs > 0 && Date.now() - model.seenMs > STALE_MS);
+    const main = () => h("main", { key: "main", class: isStale ? "stale" : "" }, isStale && staleNotice(), content(isStale));
+    patch(page, isSignedIn ? [bar(isStale), main()] : [signedOut()]);
   });
 }
 
-function content() {
-  if (!model.status) return nothing(model.error?.message ?? "Loading…");
+function staleNotice() {
+  const age = model.seenMs ? `This page shows how things were ${duration((Date.now() - model.seenMs) / 1000)} ago. ` : "";
+  const text = model.error?.status ? `The node failed: ${model.error.message}` : model.error ? "No connection to the node" : "Updating…";
+  return headline({ tone: model.error ? "bad" : "idle", text, hint: `${age}Check the node with formation status` });
+}
+
+function content(isStale) {
+  if (!model.status) return !isStale && nothing("Loading…");
+  if (location.hash === "#/cluster") return clusterPage(model, { measure });
   const [, kind, id] = /^#\/(vm|node)\/([\w:.-]+)$/u.exec(location.hash) ?? [];
   if (kind === "node") return nodePage(model, id);
-  if (kind !== "vm") return overview(model, { measure });
+  if (kind !== "vm") return homePage(model, isStale);
   const vm = model.vms.find((one) => one.vm_id === id);
   return vm ? vmPage(model, vm, vmFeed, vmFeed) : nothing("VM not found. It may have been deleted.");
 }
 
-function bar() {
+function bar(isStale) {
   const { status } = model;
+  const link = (href, text) => h("a", { href, "aria-current": (location.hash || "#/") === href && "page" }, text);
   return h("header", { key: "bar" }, [
     h("a.mark", { href: "#/" }, mark(), status?.network.name ?? "Formation"),
-    status && h("span.seen", null, "seen from ", h("b", null, status.node.name)),
+    h("nav", null, link("#/", "Apps"), link("#/cluster", "Cluster")),
     h("input", {
       type: "search",
       placeholder: "Filter  /",
       "aria-label": "Filter the lists; !text excludes matches",
       oninput: (event) => change({ filter: event.target.value }),
     }),
-    status && quorumPill(),
-    connection(),
+    status && h("span.seen", null, "seen from ", h("b", null, status.node.name)),
+    isStale ? pill("bad", "stale") : status && pill("idle", "live"),
   ]);
-}
-
-function quorumPill() {
-  const { online, voters, hasQuorum } = committee(model);
-  return pill(hasQuorum ? "good" : "bad", hasQuorum ? `quorum ${online}/${voters.length}` : "no quorum");
-}
-
-function connection() {
-  const age = Date.now() - model.seenMs;
-  if (!model.error && age < STALE_MS) return pill("good", "live");
-  return pill("bad", model.seenMs ? `stale: ${duration(age / 1000)}` : "no response");
 }
 
 function mark() {
@@ -115,9 +115,11 @@ async function keepPolling() {
 
 async function poll() {
   try {
-    const names = ["status", "nodes", "vms", "state", "net/mesh"];
-    const [status, nodes, vms, state, mesh] = await Promise.all(names.map((name) => get(`v1/${name}`)));
-    model = withPoll(model, { status, nodes, vms, state, mesh }, Date.now());
+    // A node that hangs, or a dead SSH tunnel, would otherwise leave the page as it was.
+    const signal = AbortSignal.timeout(STALE_MS);
+    const names = ["overview", "status", "nodes", "vms", "state", "net/mesh"];
+    const [overview, status, nodes, vms, state, mesh] = await Promise.all(names.map((name) => get(`v1/${name}`, signal)));
+    model = withPoll(model, { overview, status, nodes, vms, state, mesh }, Date.now());
   } catch (error) {
     if (error.status === 401) return leave();
     model = { ...model, error };
@@ -191,5 +193,8 @@ addEventListener("hashchange", () => {
   paint();
 });
 addEventListener("keydown", press);
-document.addEventListener("visibilitychange", () => pollSoon());
+document.addEventListener("visibilitychange", () => {
+  paint();
+  pollSoon();
+});
 begin();

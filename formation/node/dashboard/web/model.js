@@ -30,6 +30,7 @@ const TONES = {
 
 export function emptyModel() {
   return {
+    overview: null,
     status: null,
     nodes: [],
     vms: [],
@@ -46,10 +47,11 @@ export function emptyModel() {
   };
 }
 
-export function withPoll(model, { status, nodes, vms, state, mesh }, nowMs) {
+export function withPoll(model, { overview, status, nodes, vms, state, mesh }, nowMs) {
   const history = [...model.history, { ms: nowMs, final: status.state.final_count, certified: status.state.certified_count }];
   return {
     ...model,
+    overview,
     status,
     nodes: sorted(nodes, (node) => node.name),
     vms: sorted(vms, (vm) => vm.spec.name),
@@ -183,16 +185,4 @@ export function withLog({ first, lines }, text) {
 
 function sorted(rows, nameOfRow) {
   return [...rows].sort((a, b) => nameOfRow(a).localeCompare(nameOfRow(b), "en", { numeric: true }));
-}
-
-/** The VMs of no app, and then those of each app. Two accounts can have apps of the same name. */
-export function appGroups(vms) {
-  const groups = new Map();
-  for (const vm of vms) {
-    const app = vm.spec.app?.app ?? "";
-    const key = app && `${app} ${vm.owner}`;
-    if (!groups.has(key)) groups.set(key, { key, app, vms: [] });
-    groups.get(key).vms.push(vm);
-  }
-  return [...groups.values()].sort((a, b) => (a.key < b.key ? -1 : 1));
 }

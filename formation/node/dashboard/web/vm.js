@@ -1,13 +1,15 @@
 // The VM page: log, resource usage and status. Pure.
 
 import { h } from "./dom.js";
+import { graphs } from "./graph.js";
 import { copyOf, phaseOf, portsOf, toneOf } from "./model.js";
-import { back, curve, eventPanel, facts, gauge, nothing, panel, pill } from "./overview.js";
+import { back, curve, eventPanel, facts, gauge, nothing, panel, pill } from "./panels.js";
 import { clean, cpusOf, dateTime, duration, memoryOf, shortId, size, withoutEscapes } from "./text.js";
 
 const PROCESS_ROWS_MAX = 8;
 
 export function vmPage(model, vm, { log, use }, act) {
+  const series = model.overview.vm_use[vm.vm_id];
   return [
     h("div.title", { key: "title" }, [
       back(),
@@ -16,7 +18,7 @@ export function vmPage(model, vm, { log, use }, act) {
       h("span", null, [vm.node && `on ${vm.node}`, vm.reason].filter(Boolean).join(": ")),
     ]),
     h("div.columns", { key: "columns" }, [
-      h("div.column", { key: "things" }, [logPanel(vm, log, act), processPanel(use)]),
+      h("div.column", { key: "things" }, [series && panel("History", "", graphs(series)), logPanel(vm, log, act), processPanel(use)]),
       h("div.column.side", { key: "side" }, [
         usePanel(use),
         hostUsePanel(vm),

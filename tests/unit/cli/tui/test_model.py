@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from formation.cli.tui.model import (
     with_log,
     with_poll,
 )
-from tests.unit.cli.fake_node import NODE_2, vm_record
+from tests.unit.cli.fake_node import FakeNode, vm_record
 
 
 def _vm(name: str, letter: str, phase: str = "running") -> dict[str, Any]:
@@ -32,7 +33,7 @@ def _vm(name: str, letter: str, phase: str = "running") -> dict[str, Any]:
 def _model() -> Model:
     vms = (_vm("web", "a"), _vm("db", "b", "failed"), _vm("cache", "c"))
     return with_poll(
-        Model(), status={"node": {"name": "n1"}}, nodes=({"node_id": NODE_2, "name": "n2", "live": True},), vms=vms
+        Model(pane=Pane.VMS), status={"node": {"name": "n1"}}, nodes=tuple(FakeNode(Path("unused")).nodes()), vms=vms
     )
 
 
@@ -59,9 +60,17 @@ def test_cursor_stays_in_a_list_that_shrinks() -> None:
 def test_keys_select_the_pane() -> None:
     assert _pressed(_model(), "1").pane is Pane.NODES
     assert _pressed(_model(), "tab").pane is Pane.EVENTS
-    assert _pressed(_model(), "7", "tab").pane is Pane.NODES
-    assert _pressed(_model(), "[", "[").pane is Pane.LANES
+    assert _pressed(_model(), "7", "tab").pane is _pressed(_model(), "0").pane is Model().pane is Pane.APPS
+    assert _pressed(_model(), "[", "[", "[").pane is Pane.LANES
     assert _pressed(_model(), *":im", "enter").pane is Pane.IMAGES
+
+
+def test_the_keys_for_vms_work_among_the_apps() -> None:
+    """The VMs of apps come first, in the order of the screen."""
+    model = replace(_model(), pane=Pane.APPS, overview={"apps": [{"vms": {"vm-" + "a" * 16: {}}}]})
+    assert [vm["spec"]["name"] for vm in rows_of(model, Pane.APPS)] == ["web", "cache", "db"]
+    assert _pressed(model, "j", "l").log_name == "cache"
+    assert _pressed(model, " ", " ", "S").command.vm_ids == ("vm-" + "c" * 16, "vm-" + "a" * 16)
 
 
 def test_a_filter_is_typed_and_cleared() -> None:

@@ -9,11 +9,27 @@ from typing import Any
 
 import pytest
 
+from formation.cli.tui.lines import Line
 from formation.cli.tui.model import Model, Pane, View, press, with_event, with_log, with_poll
-from formation.cli.tui.render import Line, render
-from tests.unit.cli.fake_node import NODE_1, NODE_2, FakeNode, vm_record
+from formation.cli.tui.render import render
+from tests.unit.cli.fake_node import NODE_2, FakeNode, vm_record
 
 _SCREENS = Path(__file__).parent / "screens"
+_APP = {
+    "name": "shop",
+    "state": {"tone": "bad", "text": "degraded", "hint": ""},
+    "vms": {"vm-" + letter * 16: {"text": state} for letter, state in (("a", "running"), ("b", "failed"))},
+    "urls": [{"url": "http://192.168.1.20:8080/", "remark": "on the LAN also shop.local:8080"}],
+    "copy": {"tone": "good", "text": "12 s ago, on n2 (current)", "hint": ""},
+    "backup": {"tone": "busy", "text": "none", "hint": "formation backup target add NAME LOCATION"},
+    "use": {
+        "step_s": 30,
+        "cpu_percent": [*range(60), *[None] * 20, *[3] * 40],
+        "memory_bytes": [100 << 20] * 119 + [None],
+        "disk_bytes": [None] * 120,
+    },
+}
+_OVERVIEW = {"summary": {"tone": "bad", "text": "1 problem to fix", "hint": "0 of 1 app running"}, "apps": [_APP]}
 
 
 @pytest.fixture
@@ -25,7 +41,13 @@ def model(monkeypatch: pytest.MonkeyPatch) -> Model:
         "reason": "the hypervisor exited with status 1: no space left on device"
     }
     cache = vm_record("vm-" + "c" * 16, "cache", phase="booting")
-    shown = with_poll(Model(host="/run/n.sock"), status=fake.status(), nodes=tuple(fake.nodes()), vms=(web, db, cache))
+    shown = with_poll(
+        Model(host="/run/n.sock", pane=Pane.VMS),
+        status=fake.status(),
+        nodes=tuple(fake.nodes()),
+        vms=(web, db, cache),
+        overview=_OVERVIEW,
+    )
     for position, verb in enumerate(("vm.claimed", "vm.scheduled", "vm.created", "vm.booted", "vm.ready"), start=1):
         event = {
             "position": position,
@@ -46,7 +68,7 @@ def _to_text(lines: list[Line]) -> str:
 
 def _many(model: Model) -> Model:
     vms = tuple(vm_record(f"vm-{i:016d}", f"web-{i:02d}", phase="running") for i in range(40))
-    nodes = tuple({"node_id": NODE_1, "name": f"n{i:02d}", "live": True} for i in range(12))
+    nodes = tuple(FakeNode(Path("unused")).nodes()[0] | {"name": f"n{i:02d}"} for i in range(12))
     model = with_poll(model, status=model.status, nodes=nodes, vms=vms)
     for _ in range(25):
         model, _ = press(model, "j")
@@ -55,7 +77,12 @@ def _many(model: Model) -> Model:
 
 def _variants(model: Model) -> dict[str, tuple[Model, int, int]]:
     log = with_log(replace(model, view=View.LOGS, log_name="web"), "".join(f"line {i}\n" for i in range(100)))
+    apps = replace(model, pane=Pane.APPS)
+    warnings = [{"kind": "service", "text": "db is down: " + "a long reason, " * 6, "hint": "formation logs db"}] * 5
     return {
+        "apps_80x24": (apps, 80, 24),
+        "apps_warnings_80x24": (replace(apps, status=model.status and model.status | {"warnings": warnings}), 80, 24),
+        "apps_older_node_80x24": (_many(apps), 80, 24),
         "lists_80x24": (model, 80, 24),
         "lists_140x40": (model, 140, 40),
         "lists_40x10": (model, 40, 10),
@@ -100,6 +127,27 @@ def test_colour_is_never_the_only_signal(model: Model) -> None:
     spans = [span for line in render(model, 140, 40) for span in line if span.style in ("green", "yellow", "red")]
     assert {"failed", "running", "live"} <= {word for span in spans for word in span.text.split()}
     assert all(any(c.isalpha() for c in span.text) for span in spans)
+
+
+@pytest.mark.parametrize("change", [{"error": "no node is running"}, {"age_s": 11.0}])
+def test_old_data_does_not_look_healthy(model: Model, change: dict[str, Any]) -> None:
+    fresh = replace(model, pane=Pane.APPS)
+    assert "green" in {span.style for line in render(fresh, 80, 24) for span in line}
+    lines = render(replace(fresh, **change), 80, 24)
+    assert "green" not in {span.style for line in lines for span in line}
+    assert "node unreachable" in _to_text(lines[:2])
+
+
+def test_hostile_text_in_the_overview_stays_text(model: Model) -> None:
+    def spoiled(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: spoiled(each) for key, each in value.items()}
+        return [*map(spoiled, value)] if isinstance(value, list) else f"\x1b[2J{value}" if isinstance(value, str) else value
+
+    status = model.status | {"warnings": spoiled([{"text": "a", "hint": "b"}])}
+    text = _to_text(render(replace(model, pane=Pane.APPS, status=status, overview=spoiled(_OVERVIEW)), 140, 40))
+    assert "[2Jshop" in text
+    assert "\x1b" not in text
 
 
 def test_hostile_text_cannot_control_the_terminal(model: Model) -> None:

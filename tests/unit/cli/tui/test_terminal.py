@@ -22,6 +22,9 @@ def test_every_view_with_500_vms(node: FakeNode, no_color: str, monkeypatch: pyt
     node.answers |= answers()
     node.vms |= {f"vm-{i:016}": vm_record(f"vm-{i:016}", f"web-{i:03}", phase="running") for i in range(500)}
     with terminal("top") as seen:
+        # This node has no overview, like an older one.
+        seen.see("VMs (500)")
+        seen.type("2")
         seen.see("of 500)")
         assert any(cell.fg != "default" for cell in seen.screen.buffer[0].values()) == (not no_color)
         node.vms[f"vm-{250:016}"]["phase"] = "failed"
@@ -62,5 +65,5 @@ def test_keys_change_a_vm(node: FakeNode) -> None:
         seen.see("q quit")
         seen.type("Sy\r")
         seen.see("> web  stopped")
-        seen.type("\x04web\r")
+        seen.type("2\x04web\r")
         seen.see("VMs (0)")

@@ -107,7 +107,7 @@ async def test_a_ticket_works_once_and_expires(tmp_path: Path, autojump_clock: C
 async def test_a_session_can_read_only_what_the_page_shows(tmp_path: Path, autojump_clock: Clock) -> None:
     async with one_node(tmp_path) as at:
         headers = await at.sign_in()
-        for path in ("/v1/status", "/v1/nodes", "/v1/vms", "/v1/state", "/v1/net/mesh"):
+        for path in ("/v1/overview", "/v1/status", "/v1/nodes", "/v1/vms", "/v1/state", "/v1/net/mesh"):
             answer = await at.browser.get(path, **headers)
             assert (answer.status, answer.headers["cache-control"]) == (200, "no-store")
         assert (await at.browser.get("/v1/events", "follow=0&since=0", **headers)).body.count(b"\nevent: ") > 0

@@ -1,8 +1,7 @@
-// The overview page (warnings, nodes, VMs, consensus, events) and the node page. Pure.
+// The cluster page (diagram, VMs, consensus, events), the node page, and the panels that pages share. Pure.
 
 import { h } from "./dom.js";
 import {
-  appGroups,
   committee,
   committeeText,
   copyOf,
@@ -24,18 +23,15 @@ import { hasLinks, topology } from "./topology.js";
 const ROW_COUNT_MAX = 500;
 const EVENT_ROW_COUNT_MAX = 120;
 
-export function overview(model, act) {
-  return [
-    warnings(model),
-    h("div.columns", { key: "columns" }, [
-      h("div.column", { key: "things" }, [
-        panel("Cluster", count(model.nodes.length, "node"), h("div.picture", { ready: act.measure }, topology(model)), legend(model)),
-        vmPanel(model),
-        nodePanel(model),
-      ]),
-      h("div.column.side", { key: "side" }, [consensusPanel(model), eventPanel(model, model.events)]),
+export function clusterPage(model, act) {
+  return h("div.columns", { key: "columns" }, [
+    h("div.column", { key: "things" }, [
+      panel("Cluster", count(model.nodes.length, "node"), h("div.picture", { ready: act.measure }, topology(model)), legend(model)),
+      vmPanel(model),
+      nodePanel(model),
     ]),
-  ];
+    h("div.column.side", { key: "side" }, [consensusPanel(model), eventPanel(model, model.events)]),
+  ]);
 }
 
 export function panel(title, aside, ...content) {
@@ -43,20 +39,11 @@ export function panel(title, aside, ...content) {
 }
 
 export function back() {
-  return h("a.back", { href: "#/", title: "Esc" }, "← Overview");
+  return h("a.back", { href: "#/", title: "Esc" }, "← Apps");
 }
 
 export function pill(tone, text) {
   return h(`span.pill.${tone}`, null, text);
-}
-
-function warnings(model) {
-  const shown = model.status.warnings;
-  return h(
-    "div.warnings",
-    { key: "warnings", role: "status" },
-    shown.map((warning) => h("p", { key: warning.text }, h("strong", null, warning.text), " ", h("span", null, warning.hint))),
-  );
 }
 
 function legend(model) {
@@ -65,25 +52,20 @@ function legend(model) {
   return h("p.legend", null, Object.entries(lines).map(([tone, text]) => h("span", null, h("i", { class: tone }), text)));
 }
 
-function vmPanel(model) {
+export function vmPanel(model, title = "VMs") {
   const rows = model.vms.filter((vm) =>
     passes(model.filter, vm.spec.name, vm.spec.app?.app ?? "", phaseOf(vm), vm.node, vm.spec.image_name, vm.reason, ...vm.labels, ...portsOf(vm)),
   );
   const hasCopies = rows.some((vm) => copyOf(vm, 0));
   return panel(
-    "VMs",
+    title,
     rows.length === model.vms.length ? phaseCounts(model.vms) : `${rows.length} of ${model.vms.length}`,
     rows.length
       ? h("table.vms", null, [
           heads("Name", "Phase", "Node", "Image", "Size", "Use", "Ports", ...(hasCopies ? ["Copy"] : [])),
-          appGroups(rows.slice(0, ROW_COUNT_MAX)).map((group) =>
-            h("tbody", { key: group.key }, [
-              group.app ? appRow(group, hasCopies) : null,
-              group.vms.map((vm) => vmRow(vm, hasCopies, model.seenMs)),
-            ]),
-          ),
+          h("tbody", null, rows.slice(0, ROW_COUNT_MAX).map((vm) => vmRow(vm, hasCopies, model.seenMs))),
         ])
-      : nothing(model.vms.length ? "No VM matches." : "No VMs yet.", !model.vms.length && "formation create hello"),
+      : nothing(model.vms.length ? "No VM matches." : "No VMs yet."),
     rows.length > ROW_COUNT_MAX && nothing(`${rows.length - ROW_COUNT_MAX} more: use the filter to find them.`),
   );
 }
@@ -93,11 +75,6 @@ function phaseCounts(vms) {
   const counts = new Map();
   for (const phase of vms.map(phaseOf)) counts.set(phase, (counts.get(phase) ?? 0) + 1);
   return [...counts].sort(([, a], [, b]) => b - a).map(([phase, total]) => `${total} ${phase}`).join(", ");
-}
-
-function appRow({ app, vms }, hasCopies) {
-  const title = [h("span.aside", null, "App "), app, h("span.aside", null, ` · ${phaseCounts(vms)}`)];
-  return h("tr.app", { key: "app" }, h("th", { colspan: hasCopies ? 8 : 7, scope: "rowgroup" }, title));
 }
 
 function vmRow(vm, hasCopies, nowMs) {
@@ -115,18 +92,18 @@ function vmRow(vm, hasCopies, nowMs) {
   ]);
 }
 
-/** For example `3 % · 96 MiB · 1.2 GiB disk`. A VM without a process uses only disks. */
-function useText(use) {
+/** For example `3 % CPU · 96 MiB · 1.2 GiB disk`. A VM without a process uses only disks. */
+export function useText(use) {
   if (!use) return "–";
-  const process = use.memory_bytes ? [`${use.cpu_percent} %`, size(use.memory_bytes)] : [];
+  const process = use.memory_bytes ? [`${use.cpu_percent} % CPU`, size(use.memory_bytes)] : [];
   return [...process, `${size(use.disks.reduce((sum, disk) => sum + disk.used_bytes, 0))} disk`].join(" · ");
 }
 
-function nodePanel(model) {
+export function nodePanel(model) {
   const rows = model.nodes.filter((node) => passes(model.filter, node.name, node.hypervisor, node.version, nodeState(node).text));
   return panel(
-    "Nodes",
-    `${number(model.nodes.filter((node) => node.live).length)} online`,
+    "Machines",
+    "reserved / offered",
     h("table.nodes", null, [
       heads("Name", "State", "vCPU", "Memory", "Disk", "Hypervisor", "Version"),
       h("tbody", null, rows.slice(0, ROW_COUNT_MAX).map(nodeRow)),
@@ -231,8 +208,8 @@ export function curve(figures, most = Math.max(1, ...figures)) {
   return h("svg.curve", { viewBox: `0 0 ${width} ${height}`, width, height, "aria-hidden": "true" }, h("polyline", { points: points.join(" ") }));
 }
 
-export function nothing(text, command) {
-  return h("p.nothing", null, text, command && h("code", null, command));
+export function nothing(text) {
+  return h("p.nothing", null, text);
 }
 
 export function nodePage(model, id) {

@@ -1,0 +1,66 @@
+"""What an owner asks first. The dashboard and `formation top` both show this."""
+
+from collections.abc import Sequence
+from typing import Literal, TypedDict
+
+from formation.api import Operation
+from formation.api.node import Trouble
+
+Tone = Literal["good", "busy", "bad", "idle"]
+
+
+class Finding(TypedDict):
+    """A statement for people to read. Only evidence makes its tone `good`."""
+
+    tone: Tone
+    text: str
+    hint: str
+    """An explanation, or the command that improves it; may be empty."""
+
+
+class AppUrl(TypedDict):
+    """An address of an app, as seen from another device."""
+
+    url: str
+    remark: str
+    """Why it does not work yet, from where it works, or another name for it; may be empty."""
+
+
+class UseSeries(TypedDict):
+    """Averages over `step_s` each, oldest first and up to now. Null is a time without a complete measurement."""
+
+    step_s: int
+    cpu_percent: list[int | None]
+    memory_bytes: list[int | None]
+    disk_bytes: list[int | None]
+
+
+class AppOverview(TypedDict):
+    """An app's health, addresses, protection and use."""
+
+    name: str
+    owner: str
+    state: Finding
+    """Its text is the state that `app list` shows."""
+    vms: dict[str, Finding]
+    """The state of each VM by its id, with the reason as the hint."""
+    urls: list[AppUrl]
+    copy: Finding
+    """Of the VM whose newest copy on another node is worst."""
+    backup: Finding
+    """The newest one at a backup target."""
+    use: UseSeries
+    """Of all its VMs together."""
+
+
+class Overview(TypedDict):
+    """The apps, and what needs attention."""
+
+    summary: Finding
+    warnings: Sequence[Trouble]
+    apps: list[AppOverview]
+    vm_use: dict[str, UseSeries]
+    """Of the VMs outside apps, by id."""
+
+
+GET_OVERVIEW = Operation("GET", "/v1/overview", Overview)

@@ -1,0 +1,122 @@
+"""The API route behind the first screen of the dashboard and of `formation top`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
+from formation.client.apps.heartbeat import resume_command
+from formation.client.apps.status import summarise
+from formation.client.apps.urls import app_urls
+from formation.client.node import Client
+from formation.core.app import AppRecord
+from formation.core.clock import NS_PER_MS
+from formation.core.errors import NotFoundError
+from formation.core.spec import VmRecord
+from formation.node.api.ingress import IngressApi
+from formation.node.apps.ports import PortsApi
+from formation.node.backups.targets.service import BackupTargets
+from formation.node.backups.targets.settings import AppResult, problem_of
+from formation.node.dashboard.findings import NO_BACKUP, age_text, copy_finding, state_finding, summary_finding
+from formation.node.dashboard.history import UseHistory, app_key
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
+from formation.node.queries.node import NodeQueries
+from formation.node.queries.state import StateQueries
+from formation.p2p.kad.wire import role_key
+from formation.state.service import Level
+
+# Screens poll every few seconds, but a search for an ingress node asks other nodes.
+INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
+
+
+class OverviewApi:
+    """Handler for the route."""
+
+    def __init__(self, reads: NodeQueries, targets: BackupTargets, history: UseHistory) -> None:
+        self._reads, self._targets, self._history = reads, targets, history
+        self._ingress_nodes: list[dict[str, str]] = []
+        self._search_due_s = float("-inf")
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (json_route(GET_OVERVIEW, self.get_overview),)
+
+    async def get_overview(self, request: RouteRequest) -> Overview:
+        """Get the apps with their URLs, copies, backups and use, and all warnings. A user's account gets only its own apps."""
+        reads, owner = self._reads, "" if request.is_admin else request.account_id
+        ingress = await IngressApi(reads).get_ingress(request)
+        if ingress["published"] and not ingress["is_ingress"] and trio.current_time() >= self._search_due_s:
+            self._search_due_s = trio.current_time() + INGRESS_SEARCH_INTERVAL_S
+            with trio.move_on_after(INGRESS_SEARCH_TIMEOUT_S):
+                self._ingress_nodes = [{"node_id": n} for n in await reads.p2p.find_providers(role_key("ingress"), count_max=1)]
+        ports = await PortsApi(reads).get_ports(request)
+        api = _OwnClient(reads, {"/v1/net/ingress": ingress, "/v1/net/ports": ports, "/v1/peers": self._ingress_nodes})
+        status, now_ms = reads.status(), reads.clock.now_ns() // NS_PER_MS
+        members: dict[str, list[VmRecord]] = {}
+        for vm in sorted((vm for vm in reads.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
+            members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
+        records = [app for app in reads.state.view.apps() if owner in ("", app.owner)]
+        apps = [self._app(api, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
+        apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
+        others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self._history]
+        is_level = status["state"]["is_level"] or not any(peer["connected"] for peer in status["peers"])
+        return {
+            "summary": summary_finding(apps, status["warnings"], is_level=is_level),
+            "warnings": status["warnings"],
+            "apps": apps,
+            "vm_use": {vm_id: self._history.series(vm_id, now_ms // 1000) for vm_id in others},
+        }
+
+    def _app(self, api: Client, app: AppRecord, members: list[VmRecord], now_ms: int) -> AppOverview:
+        vms, resume = [self._reads.vm(vm) for vm in members], resume_command(api, app)
+        summary = summarise(app, vms, resume=resume)
+        states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for each in summary["services"] for vm in each["vms"]}
+        state = state_finding(summary["state"], resume)
+        if any(each["tone"] == "bad" for each in states.values()):
+            state["tone"] = "bad"
+        return {
+            "name": app.name,
+            "owner": app.owner,
+            "state": state,
+            "vms": states,
+            "urls": [{"url": each.url, "remark": each.remark} for each in app_urls(api, app.owner, vms)],
+            "copy": copy_finding(vms, now_ms),
+            "backup": self._backup(app, now_ms),
+            "use": self._history.series(app_key(app.owner, app.name), now_ms // 1000),
+        }
+
+    def _backup(self, app: AppRecord, now_ms: int) -> Finding:
+        """Only the node of a target knows its results."""
+        found = [(-2, NO_BACKUP)]
+        for node_id, name in self._targets.locations(app.owner):
+            text = f"unknown here: {name} is on {self._reads.node_name(node_id)}"
+            found.append((-1, Finding(tone="idle", text=text, hint="formation backup target list")))
+            with suppress(NotFoundError):
+                target = self._targets.get(app.owner, name)
+                done_ms, problem = target.apps.get(app.name, AppResult()).done_ms, problem_of(target, app, now_ms)
+                text = f"{age_text(now_ms - done_ms) if done_ms else 'none yet'}, at {name}"
+                if problem is None or problem.is_expected:
+                    found.append((done_ms, Finding(tone="good" if done_ms else "busy", text=text, hint="")))
+                else:
+                    found.append((done_ms, Finding(tone="bad", text=f"{text} (failing)", hint=problem.hint)))
+        return max(found, key=lambda pair: pair[0])[1]
+
+
+class _OwnClient(Client):
+    """Answers the client's functions from memory, so that apps look as they do in `app show` on another device."""
+
+    ssh = None
+
+    def __init__(self, reads: NodeQueries, responses: Mapping[str, Any]) -> None:
+        self._reads, self._responses = reads, responses
+        self.remote_host = responses["/v1/net/ports"]["address"]
+
+    def get(self, path: str, query: Mapping[str, str] | None = None, **_: Any) -> Any:
+        """Return a route's response."""
+        if path == "/v1/values" and query:
+            return StateQueries(self._reads).value(query["account"], query["key"], level=Level.CERTIFIED)
+        return self._responses[path]

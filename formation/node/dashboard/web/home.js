@@ -1,0 +1,69 @@
+// The first page: what needs attention, the apps, the other VMs and the machines. The node words the findings. Pure.
+
+import { h, isWebUrl } from "./dom.js";
+import { graphs } from "./graph.js";
+import { passes } from "./model.js";
+import { nodePanel, nothing, pill, useText, vmPanel } from "./panels.js";
+import { shortId } from "./text.js";
+
+const MARKS = { good: "✓", busy: "!", bad: "✕", idle: "–" };
+// A command within a hint ends at punctuation, or where the sentence goes on.
+const COMMAND = /(\bformation(?: (?!(?:and|on|or|shows)\b)[^\s;,()]+)+)/u;
+
+export function homePage(model, isStale) {
+  const { summary, warnings, apps } = model.overview;
+  const vmsOf = (app) => model.vms.filter((vm) => vm.vm_id in app.vms);
+  const shown = apps.filter((app) => passes(model.filter, app.name, app.state.text, ...vmsOf(app).map((vm) => vm.spec.name)));
+  const others = model.vms.filter((vm) => !apps.some((app) => vm.vm_id in app.vms));
+  const hasOwners = new Set(apps.map((app) => app.owner)).size > 1;
+  return h("div.column", { key: "home" }, [
+    !isStale && headline(summary),
+    warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, warnings.map(warningRow)),
+    shown.map((app) => appCard(app, vmsOf(app), hasOwners)),
+    apps.length > 0 && !shown.length && nothing("No app matches."),
+    others.length > 0 && vmPanel({ ...model, vms: others }, "Other VMs"),
+    nodePanel(model),
+  ]);
+}
+
+export function headline({ tone, text, hint }) {
+  const mark = h(`span.pill.${tone}`, { "aria-hidden": "true" }, MARKS[tone]);
+  return h("div.headline", { key: "headline", role: "status" }, mark, h("h1", null, text), h("p", null, withCommands(hint)));
+}
+
+function warningRow({ kind, text, hint }) {
+  return h("li", null, kind ? pill("bad", "problem") : pill("busy", "warning"), h("b", null, text), h("p", null, withCommands(hint)));
+}
+
+export function withCommands(hint) {
+  return hint.split(COMMAND).map((part, at) => (at % 2 ? h("code", null, part) : part));
+}
+
+function appCard(app, vms, hasOwners) {
+  const owner = hasOwners && h("small", null, `of ${vms[0]?.owner_handle || shortId(app.owner)}`);
+  return h("section.panel.app", { key: `${app.owner} ${app.name}` }, [
+    h("div.about", null, [
+      h("h2", null, app.name, pill(app.state.tone, app.state.text), owner),
+      app.state.hint && h("p", null, "Resume it with ", withCommands(app.state.hint)),
+      app.urls.map(({ url, remark }) =>
+        h("p.url", null, isWebUrl(url) ? h("a", { href: url, target: "_blank", rel: "noopener" }, url) : url, h("small", null, remark)),
+      ),
+      h("dl.facts", null, finding("Copy", app.copy), finding("Backup", app.backup)),
+    ]),
+    graphs(app.use),
+    h("ul.services", null, vms.map((vm) => serviceRow(vm, app.vms[vm.vm_id]))),
+  ]);
+}
+
+function finding(name, { tone, text, hint }) {
+  return [h("dt", null, name), h("dd", null, h(`span.${tone}`, null, text), hint && h("small.line", null, withCommands(hint)))];
+}
+
+function serviceRow(vm, { tone, text, hint }) {
+  return h("li", { key: vm.vm_id }, [
+    h("a.name", { href: `#/vm/${vm.vm_id}` }, vm.spec.name),
+    h("span", null, pill(tone, text)),
+    h("small", null, vm.node && `on ${vm.node}`),
+    h("small", null, hint || useText(vm.use)),
+  ]);
+}
