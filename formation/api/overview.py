@@ -27,7 +27,7 @@ class AppUrl(TypedDict):
 
 
 class UseSeries(TypedDict):
-    """Averages over `step_s` each, oldest first and up to now. Null is a time without a complete measurement."""
+    """Averages over `step_s` each, oldest first, and then the latest sample. Null is a gap in the measurements."""
 
     step_s: int
     cpu_percent: list[int | None]

@@ -19,6 +19,7 @@ START_TIMEOUT_S = 60.0
 _ARGUMENTS = (
     "--headless=new",
     "--disable-gpu",
+    "--hide-scrollbars",
     "--disable-quic",
     "--disable-sync",
     "--disable-dev-shm-usage",

@@ -14,9 +14,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
+import msgspec
 import pytest
 
 from formation.cli.demo.local_network import local_network
+from formation.core.crypto.keys import read_key_file
+from formation.core.crypto.ownership import sign_ownership
 from formation.core.manifest import Draft
 from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import ROOT, Commands
@@ -43,7 +46,14 @@ def home(folder: Path) -> Iterator[Commands]:
     draft = Draft("home", tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("attic", "cellar")))
     with hub_mirror(folder / "hub", "python:3.11-slim", "redis:7") as hub:
         settings = (f'registry_mirrors = ["docker.io={hub.host}", "docker.io=none"]', 'port_mapping = "off"')
+        # As `formation init` sets it.
+        settings += ('public_address = "lan"',)
         with local_network(draft, node_settings=settings) as network:
+            # Only an owner's ports are open to the LAN.
+            key = read_key_file(network.folder / "account.key")
+            for node in network.nodes:
+                ownership = sign_ownership(key, account=key.account_id, node_id=node.key.node_id)
+                node.client.post_json("/v1/owners", msgspec.to_builtins(ownership))
             yield Commands(network)
 
 
@@ -84,7 +94,7 @@ def test_the_first_screen_follows_an_app(tmp_path: Path, monkeypatch: pytest.Mon
         see(window, ".headline", "No problems found")
         see(window, ".graphs b", "MiB")
         check_layout(window, "healthy")
-        window.resize(1100, 600)
+        window.resize(1100, 670)
         save_screenshot(window, os.environ.get("FORMATION_SCREENSHOTS", ""), "readme")
         monkeypatch.setenv("FORMATION_CONFIG", formation.network.env["FORMATION_CONFIG"])
         with terminal("top") as seen:

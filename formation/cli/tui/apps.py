@@ -88,17 +88,13 @@ def _finding(finding: Finding, style: str = "") -> Line:
 
 def _app(app: AppOverview, width: int) -> Iterator[Line]:
     yield (Span(printable(f"{app['name']}  "), "bold"), *_finding(app["state"]))
-    for each in app["urls"]:
-        yield (
-            Span("  URL     ", "dim"),
-            Span(printable(each["url"]), "underline"),
-            Span(printable(f"  {each['remark']}"), "dim"),
-        )
-    for title, finding in (("  Copy    ", app["copy"]), ("  Backup  ", app["backup"])):
-        text, hint = _finding(finding)
-        fits = len(title + text.text + hint.text) <= width
-        yield Span(title, "dim"), text, hint if fits else Span("")
-        yield from () if fits else ((Span(line),) for line in _wrapped(finding["hint"], width, " " * len(title)))
+    rows = [("URL", Span(printable(each["url"]), "underline"), each["remark"]) for each in app["urls"]]
+    rows += [(title, _finding(one)[0], one["hint"]) for title, one in (("Copy", app["copy"]), ("Backup", app["backup"]))]
+    for title, text, hint in rows:
+        label = f"  {title:<8}"
+        fits = len(f"{label}{text.text}  {hint}") <= width
+        yield Span(label, "dim"), text, Span(printable(f"  {hint}") if fits else "")
+        yield from () if fits else ((Span(line),) for line in _wrapped(hint, width, " " * len(label)))
     if app["vms"]:
         yield from _graphs(app["use"], max(4, width - _GRAPH_LABELS_WIDTH))
 

@@ -37,6 +37,8 @@ class UseHistory:
     def __init__(self) -> None:
         self._sums: dict[str, dict[int, tuple[int, ...]]] = {}
         """Key -> step -> the number of samples, and their total CPU, memory and disk use."""
+        self._latest: dict[str, tuple[int, ...]] = {}
+        self._sampled_s = 0
         self._first_step: int | None = None
 
     def __contains__(self, key: str) -> bool:
@@ -52,24 +54,25 @@ class UseHistory:
     def record(self, measured: Iterable[tuple[VmRecord, VmUse | None]], now_s: int) -> None:
         """Add a sample of every VM. An app with an unmeasured VM gets none, because a partial sum would look like a drop."""
         groups, step = defaultdict[str, list[VmUse | None]](list), now_s // STEP_S
-        self._first_step = min(step, self._first_step or step)
+        self._latest, self._sampled_s, self._first_step = {}, now_s, min(step, self._first_step or step)
         for vm, use in sorted(measured, key=lambda pair: pair[0].spec.app is None):
             groups[app_key(vm.owner, vm.spec.app.app) if vm.spec.app else vm.vm_id] += [use] if vm.placement else []
-        self._sums = {key: self._sums.get(key, {}) for key in list(groups)[:SERIES_COUNT_MAX]}
+        keys = [*groups, *(key for key, sums in self._sums.items() if sums and key not in groups)]
+        self._sums = {key: self._sums.get(key, {}) for key in keys[:SERIES_COUNT_MAX]}
         for key, sums in self._sums.items():
             if step not in sums:
                 for old in [old for old in sums if not 0 < step - old < STEP_COUNT_MAX]:
                     del sums[old]
             rows = [(u.cpu_percent, u.memory_bytes, sum(disk.used_bytes for disk in u.disks)) for u in groups[key] if u]
             if rows and len(rows) == len(groups[key]):
-                sample = (1, *map(sum, zip(*rows, strict=True)))
+                sample = self._latest[key] = (1, *map(sum, zip(*rows, strict=True)))
                 sums[step] = tuple(map(sum, zip(sample, sums.get(step, (0, 0, 0, 0)), strict=True)))
 
     def series(self, key: str, now_s: int) -> UseSeries:
         """Return a series for the last hour, or since this node started. It is all gaps if the key is unknown."""
-        # The current step may not have its first sample yet.
-        sums, last = self._sums.get(key, {}), (now_s - int(ROUND_S) - 1) // STEP_S
+        sums, last = self._sums.get(key, {}), now_s // STEP_S
         count = max(STEP_COUNT_MIN, min(STEP_COUNT_MAX, last - (self._first_step or last) + 1))
-        steps = [sums.get(step) for step in range(last - count + 1, last + 1)]
+        steps = [sums.get(step) for step in range(last - count + 1, last)]
+        steps.append(self._latest.get(key) if abs(now_s - self._sampled_s) <= STEP_S else None)
         cpu, memory, disk = ([each[at] // each[0] if each else None for each in steps] for at in (1, 2, 3))
         return {"step_s": STEP_S, "cpu_percent": cpu, "memory_bytes": memory, "disk_bytes": disk}

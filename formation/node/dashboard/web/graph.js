@@ -28,7 +28,7 @@ function graph(title, values, least, shown, minutes) {
       h("path.area", { d: runs.map((run) => `M${run[0][0]},100L${run.join(" ")}V100Z`).join("") }),
       h("path.trace", { d: runs.map((run) => `M${run.join(" ")}h0`).join("") }),
     ]),
-    h("small.axis", null, h("span", null, `${minutes} min ago`), h("span", null, "now")),
+    h("small.axis", null, h("span", null, `−${minutes} min`), h("span", null, "now")),
   ]);
 }
 

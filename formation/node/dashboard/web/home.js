@@ -21,7 +21,7 @@ export function homePage(model, isStale) {
     warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, warnings.map(warningRow)),
     shown.map((app) => appCard(app, vmsOf(app), hasOwners)),
     apps.length > 0 && !shown.length && nothing("No app matches."),
-    others.length > 0 && vmPanel({ ...model, vms: others }, "Other VMs"),
+    others.length > 0 && vmPanel({ ...model, vms: others }, apps.length ? "Other VMs" : "VMs"),
     nodePanel(model),
   ]);
 }

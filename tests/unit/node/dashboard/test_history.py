@@ -23,7 +23,9 @@ def test_an_app_is_the_average_sum_of_its_vms_and_gaps_stay():
     history, use = UseHistory(), VmUse(cpu_percent=10)
     history.record([(vm("a"), use), (vm("b"), use), (vm("standby", is_placed=False), None)], START_S)
     history.record([(vm("a"), use), (vm("b"), VmUse(cpu_percent=30))], START_S + 10)
+    assert cpu(history, 0)[-1] == 40
     history.record([(vm("a"), use), (vm("b"), None)], START_S + STEP_S)
+    history.record([], START_S + 2 * STEP_S)
     history.record([(vm("replacement"), VmUse()), (vm("alone", None), use)], START_S + 3 * STEP_S)
     assert cpu(history, 3) == [None] * (STEP_COUNT_MIN - 4) + [30, None, None, 0]
     assert cpu(history, 3, "alone")[-2:] == [None, 10]
@@ -39,5 +41,6 @@ def test_an_hour_is_kept_of_a_limited_number_of_series():
     others = [(vm(str(index), None), VmUse()) for index in range(SERIES_COUNT_MAX)]
     history.record([*others, (vm("a"), VmUse())], START_S + step * STEP_S)
     assert (SHOP in history, "0" in history, str(SERIES_COUNT_MAX - 1) in history) == (True, True, False)
-    history.record([], START_S + step * STEP_S)
+    for later in (1, 2):
+        history.record([], START_S + (step + STEP_COUNT_MAX + later) * STEP_S)
     assert SHOP not in history
