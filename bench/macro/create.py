@@ -23,9 +23,9 @@ from bench.macro.plain_qemu import copy_guest, running
 from bench.macro.state_network import cpu_s, formation_network
 from bench.results import LIMIT
 from bench.sheet import Sheet, require
-from formation.cli.actions.signing import run_in_guest
 from formation.cli.demo.local_network import LocalCluster
 from formation.cli.framework.context import Cli
+from formation.cli.vm.guest.exec import run_in_guest
 from formation.core.model.guest_exec import Kind, Program
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, AgentDecoder, greeting
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET

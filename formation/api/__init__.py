@@ -11,15 +11,20 @@ from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
 Response = TypeVar("Response")
+Read = TypeVar("Read", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[Response]):
+class Call(Generic[Read]):
     """A method and a path, with the type of the response. For a job, that is the type of each JSON line."""
 
     method: Literal["GET", "POST"]
     path: str
     """With a `{name}` for each argument."""
-    response: type[Response]
+    response: type[Read]
     timeout_s: float | None = None
     """How long a client waits, if the usual time is too short."""
+
+
+class Operation(Call[Response]):
+    """A call whose type is invariant, so that a handler must return exactly that. A caller may take it as a wider one."""

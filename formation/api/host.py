@@ -93,7 +93,18 @@ class ShownDestinations(TypedDict):
 
 # The node calls up to eight destinations in turn, each for at most 45 seconds.
 _NOTIFY_TIMEOUT_S = 400.0
+
+
 # The node gives each check 10 s, and then reports the one that is slow.
+class DashboardLink(TypedDict):
+    """A link that signs one browser in."""
+
+    address: str
+    url: str
+    expires_in_s: float
+
+
+OPEN_DASHBOARD = Operation("POST", "/v1/dashboard", DashboardLink)
 RUN_DOCTOR = Operation("GET", "/v1/doctor", list[ShownFinding], timeout_s=30.0)
 GET_LOG_LEVEL = Operation("GET", "/v1/log/level", ShownLogLevel)
 SET_LOG_LEVEL = Operation("POST", "/v1/log/level", ShownLogLevel)

@@ -173,6 +173,12 @@ class Status(TypedDict):
     warnings: Sequence[Trouble]
 
 
+class CordonState(TypedDict):
+    """Whether the node accepts VMs: `open`, `cordoned` or `draining`."""
+
+    cordon: str
+
+
 class Token(TypedDict):
     """The position of a write: block `seq` of a lane."""
 
@@ -192,4 +198,5 @@ class Accepted(TypedDict):
 GET_STATUS = Operation("GET", "/v1/status", Status)
 LIST_NODES = Operation("GET", "/v1/nodes", list[ShownNode])
 LIST_ACCOUNTS = Operation("GET", "/v1/accounts", list[AccountRecordJson])
+SET_CORDON = Operation("POST", "/v1/cordon", CordonState)
 SUBMIT_INTENT = Operation("POST", "/v1/intents", Accepted)

@@ -399,6 +399,19 @@ class ImageConfigJson(TypedDict):
     history: NotRequired[list[HistoryStepJson]]
 
 
+class DiskSetJson(TypedDict):
+    id: str
+    vm_id: str
+    name: str
+    owner: str
+    fence: tuple[int, int]
+    reason: str
+    disks: list[str]
+    snapshots: list[str]
+    size_bytes: int
+    written_ms: int
+
+
 class ResourcesJson(TypedDict):
     vcpus: int
     memory_mib: int

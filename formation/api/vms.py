@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
 from formation.api import Operation
-from formation.api.records import CopySummaryJson, KernelBuildJson, VmRecordJson, VmUseJson
+from formation.api.records import CopySummaryJson, KernelBuildJson, RunLogChunkJson, VmRecordJson, VmUseJson
 
 
 class Service(TypedDict):
@@ -69,6 +69,45 @@ class ShownVm(VmRecordJson):
     """The DNS names that lead other VMs to it. Lists of VMs omit them."""
 
 
+class NodeVerdict(TypedDict):
+    """Whether one node can take a VM."""
+
+    node_id: str
+    fits: bool
+    why: str
+    """The reason if it cannot; otherwise its free capacity."""
+    name: str
+
+
+class PlacementPreview(TypedDict):
+    """Where a VM would be placed now."""
+
+    vm_id: str
+    name: str
+    next_node: str
+    """Empty if no node fits."""
+    next_why: str
+    nodes: list[NodeVerdict]
+
+
+class PlacementExplanation(PlacementPreview, total=False):
+    """Also where an existing VM is, and why."""
+
+    phase: str
+    reason: str
+    node: str
+    why: str
+    service: Service | None
+
+
+class MigrationTarget(TypedDict):
+    """The node to which a VM has moved."""
+
+    vm_id: str
+    node_id: str
+    node: str
+
+
 class Kept(TypedDict):
     """Stored secrets, which an intent can reference by digest."""
 
@@ -86,4 +125,13 @@ class ChangedSecrets(TypedDict):
 
 LIST_VMS = Operation("GET", "/v1/vms", list[ShownVm])
 GET_VM = Operation("GET", "/v1/vms/{ref}", ShownVm)
+EXPLAIN_PLACEMENT = Operation("GET", "/v1/vms/{ref}/why", PlacementExplanation)
+PREVIEW_PLACEMENT = Operation("POST", "/v1/placement", PlacementPreview)
+# The node responds only when the migration ends, and its own timeout is shorter than this.
+MIGRATE_VM = Operation("POST", "/v1/vms/{ref}/migrate", MigrationTarget, timeout_s=2 * 3600.0 + 60.0)
+# Longer than the node's own limit, so that its error arrives first.
+SLEEP_VM = Operation("POST", "/v1/vms/{ref}/sleep", ShownVm, timeout_s=150.0)
+WAKE_VM = Operation("POST", "/v1/vms/{ref}/wake", ShownVm, timeout_s=150.0)
+READ_RUN_LOG = Operation("GET", "/v1/vms/{ref}/run-log", RunLogChunkJson)
+CHANGE_SECRETS = Operation("POST", "/v1/secrets/{id}/changes", ChangedSecrets)
 STORE_SECRETS = Operation("POST", "/v1/secrets", Kept)

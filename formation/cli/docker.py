@@ -13,8 +13,9 @@ from typing import Annotated, Any
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Names
-from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.lookup import find_vm, find_vms
 from formation.cli.framework.command import F, command, root
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.confirm import is_confirmed
@@ -24,7 +25,7 @@ from formation.cli.image.tag import tag_image
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.guest.commands import run_in_vm
 from formation.cli.vm.lifecycle import delete_vm, show_logs, start_vm, stop_vm
-from formation.cli.vm.service import find_vms
+from formation.client.vms.condition import label_of
 from formation.core.errors import InterruptedByUserError, UsageError
 from formation.core.units import parse_duration_s
 
@@ -208,8 +209,8 @@ def remove_vms(
     return delete_vm(cli, vms, force=force, **options)
 
 
-def _has_own_data(vm: dict[str, Any]) -> bool:
-    spec = vm.get("spec") or {}
+def _has_own_data(vm: ShownVm) -> bool:
+    spec = vm["spec"]
     return bool(spec.get("snapshots")) or len(spec.get("volumes") or ()) > len(spec.get("named_volumes") or ())
 
 

@@ -84,8 +84,7 @@ def show_events(
     The default table hides lease renewals; --all, --topic claim and --record claim show them. All other output formats include
     them.
     """
-    from formation.cli.actions.lookup import find_vm
-    from formation.cli.actions.signing import node_names
+    from formation.cli.actions.lookup import find_vm, node_names
 
     object_id = find_vm(cli, vm)["vm_id"] if vm else object_
     named = (("topic", topic), ("record", record), ("account", account), ("node", node), ("level", level))

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from formation.api.vms import ShownVm
 from formation.core.errors import UnavailableError
 
 
@@ -45,7 +46,7 @@ class VmFacts:
     """How a job or service has ended since it was last started; None if it has not."""
     is_asleep: bool = False
     """Whether the VM is saved to disk until the next connection. Its `phase` stays `running`."""
-    record: Mapping[str, Any]
+    record: ShownVm
     """The whole response, as described in `schemas/openapi.json`."""
 
 

@@ -6,11 +6,14 @@ Submitting a signed intent is idempotent, so it is safe to retry while the node 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import cached_property
+from typing import TYPE_CHECKING
 
-from formation.core.errors import NotFoundError, UnavailableError
+from formation.api.accounts import GET_VALUE
+from formation.api.node import GET_STATUS, Accepted
+from formation.core.errors import NotFoundError, UnavailableError, UsageError
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -28,14 +31,71 @@ ABSENCE_S_MAX = 10.0
 _RETRY_DELAY_S = (0.1, 0.2, 0.5, 1.0)
 
 
+class Account:
+    """One account's connection to a node."""
+
+    def __init__(self, api: Client, find_signer: Callable[[], Signer]) -> None:
+        self.api = api
+        """The low-level client, for endpoints that have no method here."""
+        self._find_signer = find_signer
+
+    @property
+    def signer(self) -> Signer:
+        """The account's key, which may have to be unlocked first."""
+        return self._find_signer()
+
+    @cached_property
+    def account_id(self) -> str:
+        """The id of the account that signs intents."""
+        return self.signer.account_id
+
+    @cached_property
+    def network_id(self) -> NetworkId:
+        """The id of the cluster that intents are signed for."""
+        return network_id_of(self.api)
+
+    def sign(self, event: Event, object_id: str = "") -> SignedIntent:
+        """Sign an event as an intent of this account, without submitting it. `object_id` is empty for a new VM."""
+        from formation.core.event import event_body
+
+        return build_signed_intent(self.signer, self.network_id, verb=event.verb, body=event_body(event), object_id=object_id)
+
+    def submit(self, event: Event, object_id: str = "") -> str:
+        """Sign an event as an intent of this account, wait until it takes effect, and return its object's id.
+
+        Raises:
+          FormationError: the intent was rejected, or no quorum was reached in time.
+        """
+        return submit_with_retry(self.api, self.sign(event, object_id))["object_id"]
+
+    def put(self, key: str, value: bytes | None) -> None:
+        """Write one of the account's values, or remove it."""
+        put_value(self.api, self.signer, self.network_id, key, value)
+
+    def permit(self, verb: str, object_id: str) -> bytes:
+        """Sign a permit to read a VM's console (`vm.attach`) or run commands in it (`vm.exec`), on any node."""
+        return sign_permit(self.signer, self.network_id, verb, object_id)
+
+
 def now_ms() -> int:
     """Return this client's time, in milliseconds since the Unix epoch."""
     return int(time.time() * _MS_PER_S)
 
 
-def sign_permit(signer: Signer, network_id: NetworkId, verb: str, object_id: str) -> bytes:
-    """Sign a permit that has no body, for a request to another node."""
-    return build_signed_intent(signer, network_id, verb=verb, body=b"\xa0", object_id=object_id).signed.raw
+def sign_permit(signer: Signer, network_id: NetworkId, verb: str, object_id: str, **fields: str) -> bytes:
+    """Sign a permit for a request to another node: an intent that changes nothing."""
+    from formation.core.codec import encode
+
+    return build_signed_intent(signer, network_id, verb=verb, body=encode(fields), object_id=object_id).signed.raw
+
+
+def optional_permit(client: Client, find_signer: Callable[[], Signer], verb: str, object_id: str, **fields: str) -> bytes:
+    """Like `sign_permit`, but empty without a usable key. The connected node needs none, and another gives the error."""
+    try:
+        signer = find_signer()
+    except (NotFoundError, UsageError):
+        return b""
+    return sign_permit(signer, network_id_of(client), verb, object_id, **fields)
 
 
 def build_signed_intent(signer: Signer, network_id: NetworkId, *, verb: str, body: bytes, object_id: str = "") -> SignedIntent:
@@ -66,7 +126,7 @@ def build_signed_intent(signer: Signer, network_id: NetworkId, *, verb: str, bod
     return sign_intent(signer.key.sign, intent, network_id=network_id)
 
 
-def submit_with_retry(client: Client, intent: SignedIntent) -> dict[str, Any]:
+def submit_with_retry(client: Client, intent: SignedIntent) -> Accepted:
     """Submit an intent and wait until it takes effect, retrying while the node is unreachable.
 
     Raises:
@@ -88,7 +148,7 @@ def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event
     from formation.core.event import event_body
 
     intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
-    return str(submit_with_retry(client, intent)["object_id"])
+    return submit_with_retry(client, intent)["object_id"]
 
 
 def put_value(client: Client, signer: Signer, network_id: NetworkId, key: str, value: bytes | None) -> None:
@@ -100,7 +160,7 @@ def put_value(client: Client, signer: Signer, network_id: NetworkId, key: str, v
         sign_and_submit(client, signer, network_id, ValuePut(value=value), object_id)
         return
     with suppress(NotFoundError):
-        found = client.get("/v1/values", {"account": signer.account_id, "key": key, "level": "certified"})
+        found = client.fetch(GET_VALUE, query={"account": signer.account_id, "key": key, "level": "certified"})
         seen = tuple(bytes.fromhex(dot) for dot in found["seen"])
         for first in range(0, len(seen), _SEEN_COUNT_MAX):
             sign_and_submit(client, signer, network_id, ValueRemoved(seen=seen[first : first + _SEEN_COUNT_MAX]), object_id)
@@ -121,7 +181,7 @@ def network_id_of(client: Client) -> NetworkId:
     """
     from formation.core.ids import NetworkId
 
-    status = client.get("/v1/status")
+    status = client.fetch(GET_STATUS)
     try:
         network_id = bytes.fromhex(status["network"]["id"])
     except (TypeError, KeyError, ValueError):

@@ -20,12 +20,13 @@ from urllib.parse import quote, urlencode
 
 import httpx
 
-from formation.client import consistency
-from formation.client.transport import NodeTransport, Socket, http_client, parse_address
+from formation.api.node import SUBMIT_INTENT, Accepted
+from formation.api.vms import CHANGE_SECRETS, PREVIEW_PLACEMENT, STORE_SECRETS, PlacementPreview
+from formation.client.transport import NodeTransport, Socket, consistency, http_client, parse_address
 from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError, error_from_code
 
 if TYPE_CHECKING:
-    from formation.api import Operation, Response
+    from formation.api import Call, Response
     from formation.client.keystore import Signer
     from formation.client.transport.ssh import SshLink
 
@@ -35,8 +36,6 @@ RESPONSE_TIMEOUT_S = 10.0
 INTENT_TIMEOUT_S = 60.0
 # A node waits 25 s for a request that it forwards.
 FORWARDED_TIMEOUT_S = 30.0
-# The node gives each of these checks 10 s, and then reports the one that is slow.
-_TIMEOUTS_S = {"/v1/doctor": 30.0}
 # The node sends a keep-alive comment every 10 s; three missed ones mean that it is down.
 STREAM_TIMEOUT_S = 30.0
 # Responses are lists of at most thousands of records, of a few hundred bytes each.
@@ -44,8 +43,8 @@ RESPONSE_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # The longest line of an event stream: a 64 KiB event body, with a margin for its growth as JSON.
 LINE_SIZE_MAX_BYTES = 1024 * 1024
 _ERROR_SIZE_MAX_BYTES = 64 * 1024
-_INTENTS_PATH = "/v1/intents"
-_CHUNKED = {"Content-Type": "application/octet-stream", "Transfer-Encoding": "chunked"}
+_BYTES = "application/octet-stream"
+_CHUNKED = {"Content-Type": _BYTES, "Transfer-Encoding": "chunked"}
 # The node's cursors have at most 27 characters.
 CURSOR_LENGTH_MAX = 64
 _NODE_HINT = (
@@ -140,13 +139,12 @@ class Client:
         Raises:
           FormationError: the error that the node returned, or UnavailableError.
         """
-        timeout_s = timeout_s or _TIMEOUTS_S.get(path, self._timeout_s)
-        with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s) as response:
+        with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s or self._timeout_s) as response:
             return self._json(response)
 
     def fetch(
         self,
-        operation: Operation[Response],
+        operation: Call[Response],
         *arguments: str,
         query: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
@@ -156,12 +154,12 @@ class Client:
         path = path_of(operation, *arguments)
         return self._checked(operation, self.get(path, query, timeout_s=timeout_s or operation.timeout_s, permit=permit))
 
-    def post(self, operation: Operation[Response], *arguments: str, body: object, timeout_s: float | None = None) -> Response:
+    def post(self, operation: Call[Response], *arguments: str, body: object, timeout_s: float | None = None) -> Response:
         """Like `post_json`, for an operation of `formation.api`, with the arguments of its path."""
         timeout_s = timeout_s or operation.timeout_s or INTENT_TIMEOUT_S
         return self._checked(operation, self.post_json(path_of(operation, *arguments), body, timeout_s=timeout_s))
 
-    def _checked(self, operation: Operation[Response], value: object) -> Response:
+    def _checked(self, operation: Call[Response], value: object) -> Response:
         is_list = get_origin(operation.response) is list
         if not isinstance(value, list if is_list else dict):
             raise self._bad_response(f"{operation.path} is not {'a list' if is_list else 'an object'}")
@@ -175,33 +173,27 @@ class Client:
             raise self._bad_response(f"{path} is not a list")
         return rows
 
-    def post_intent(self, raw: bytes) -> dict[str, Any]:
+    def post_intent(self, raw: bytes) -> Accepted:
         """Submit a signed intent (COSE bytes) and wait until it is final. Idempotent."""
-        result = self._post_signed(_INTENTS_PATH, raw)
-        if not isinstance(result, dict) or not isinstance(result.get("object_id"), str):
+        result = self._post_data(SUBMIT_INTENT, data=raw, media_type="application/cose")
+        if not isinstance(result.get("object_id"), str):
             raise self._bad_response("the response to an intent has no object id")
         return result
 
     def post_secrets(self, data: bytes) -> str:
         """Upload a VM's secrets to the node and return their digest."""
-        headers = {"Content-Type": "application/cbor"}
-        with self._request("POST", "/v1/secrets", body=data, headers=headers, timeout_s=self._timeout_s) as response:
-            result = self._json(response)
-        if not isinstance(result, dict) or not isinstance(result.get("digest"), str):
+        result = self._post_data(STORE_SECRETS, data=data, media_type="application/cbor")
+        if not isinstance(result.get("digest"), str):
             raise self._bad_response("the response to a secrets upload has no digest")
-        return str(result["digest"])
+        return result["digest"]
 
     def post_sealed_secrets(self, node_id: str, sealed: bytes) -> None:
         """Have the node pass on secrets that are encrypted for the node `node_id`."""
-        headers = {"Content-Type": "application/octet-stream"}
-        with self._request("POST", f"/v1/secrets/{segment(node_id)}", body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S):
-            pass
+        self.post_bytes(f"/v1/secrets/{segment(node_id)}", sealed, timeout_s=INTENT_TIMEOUT_S)
 
     def post_secrets_change(self, node_id: str, sealed: bytes) -> tuple[str, bytes]:
         """Have the node pass on a change of secrets, encrypted for the node `node_id`. Returns a digest and its proof."""
-        path, headers = f"/v1/secrets/{segment(node_id)}/changes", {"Content-Type": "application/octet-stream"}
-        with self._request("POST", path, body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S) as response:
-            result = self._json(response)
+        result = self._post_data(CHANGE_SECRETS, node_id, data=sealed, media_type=_BYTES)
         try:
             return str(result["digest"]), bytes.fromhex(result["proof"])
         except (TypeError, KeyError, ValueError) as exc:
@@ -209,18 +201,16 @@ class Client:
 
     def post_backup_keys(self, set_id: str, node_id: str, sealed: bytes) -> None:
         """Have the node pass on a backup set's keys, which are encrypted for the node `node_id`."""
-        path, headers = f"/v1/backups/{segment(set_id)}/keys/{segment(node_id)}", {"Content-Type": "application/octet-stream"}
-        with self._request("POST", path, body=sealed, headers=headers, timeout_s=INTENT_TIMEOUT_S):
-            pass
+        self.post_bytes(f"/v1/backups/{segment(set_id)}/keys/{segment(node_id)}", sealed, timeout_s=INTENT_TIMEOUT_S)
 
-    def ask_placement(self, raw: bytes) -> Any:
+    def ask_placement(self, raw: bytes) -> PlacementPreview:
         """Return where the VM of a signed intent (COSE bytes) would be placed, without submitting the intent."""
-        return self._post_signed("/v1/placement", raw)
+        return self._post_data(PREVIEW_PLACEMENT, data=raw, media_type="application/cose")
 
-    def _post_signed(self, path: str, raw: bytes) -> Any:
-        headers = {"Content-Type": "application/cose"}
-        with self._request("POST", path, body=raw, headers=headers, timeout_s=INTENT_TIMEOUT_S) as response:
-            return self._json(response)
+    def _post_data(self, operation: Call[Response], *arguments: str, data: bytes, media_type: str) -> Response:
+        url, headers = _url(path_of(operation, *arguments)), {"Content-Type": media_type}
+        with self._request("POST", url, body=data, headers=headers, timeout_s=INTENT_TIMEOUT_S) as response:
+            return self._checked(operation, self._json(response))
 
     def post_json(self, path: str, value: Any, *, timeout_s: float = INTENT_TIMEOUT_S) -> Any:
         """Send a JSON POST request and return the JSON response. The node may wait until the change is final.
@@ -278,10 +268,10 @@ class Client:
                 if line.strip():
                     yield self._object(line)
 
-    def post_bytes(self, path: str, data: bytes) -> None:
+    def post_bytes(self, path: str, data: bytes, *, timeout_s: float | None = None) -> None:
         """Send a few bytes, such as keys pressed in a console."""
-        headers = {"Content-Type": "application/octet-stream"}
-        with self._request("POST", _url(path), body=data, headers=headers, timeout_s=self._timeout_s) as response:
+        headers = {"Content-Type": _BYTES}
+        with self._request("POST", _url(path), body=data, headers=headers, timeout_s=timeout_s or self._timeout_s) as response:
             _read(response, _ERROR_SIZE_MAX_BYTES)
 
     @contextmanager
@@ -337,7 +327,7 @@ class Client:
                 yield response
             finally:
                 if method != "GET":
-                    self._consistency.note_write(is_applied_here=target == _INTENTS_PATH)
+                    self._consistency.note_write(is_applied_here=target == SUBMIT_INTENT.path)
 
     def _signature(self, method: str, target: str, body: bytes | None) -> dict[str, str]:
         """Return the headers that authenticate the caller.
@@ -472,7 +462,7 @@ def _url(path: str, query: Mapping[str, str | list[str]] | Mapping[str, str] | N
     return quote(path) + ("?" + urlencode(query, doseq=True) if query else "")
 
 
-def path_of(operation: Operation[Any], *arguments: str) -> str:
+def path_of(operation: Call[Any], *arguments: str) -> str:
     """Fill in an operation's path. Raises UsageError if an argument cannot be a name or id."""
     first, *others = re.split(r"{[\w:]+}", operation.path)
     return first + "".join(segment(argument) + rest for argument, rest in zip(arguments, others, strict=True))

@@ -7,6 +7,9 @@ import string
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from formation.api.node import ShownNode
+from formation.api.records import VmRecordJson
+
 if TYPE_CHECKING:
     from formation.core.event import VmDesired, VmRequested, VmUpdated
     from formation.core.model.copies import CopyPolicy, PointRef
@@ -165,7 +168,7 @@ def image_fields_of(image: Mapping[str, Any], *, keeps_data: bool) -> dict[str, 
     return image_fields({**others, image.get("architecture", "amd64"): str(image["digest"])})
 
 
-def desire_of(vm: Mapping[str, Any], phase: str, *, is_restart: bool = False, restore: str = "") -> VmDesired:
+def desire_of(vm: VmRecordJson, phase: str, *, is_restart: bool = False, restore: str = "") -> VmDesired:
     """Build the event that sets a VM's desired phase.
 
     Args:
@@ -177,9 +180,8 @@ def desire_of(vm: Mapping[str, Any], phase: str, *, is_restart: bool = False, re
     from formation.core.event import VmDesired
     from formation.core.spec import Desired
 
-    spec = vm.get("spec") or {}
-    generation = int(spec.get("generation", 0)) + 1
-    boot_generation = generation if is_restart or restore else int(spec.get("boot_generation", 0))
+    generation = vm["spec"]["generation"] + 1
+    boot_generation = generation if is_restart or restore else vm["spec"]["boot_generation"]
     return VmDesired(desired=Desired(phase), generation=generation, boot_generation=boot_generation, restore=restore)
 
 
@@ -189,12 +191,12 @@ def random_name(image_name: str) -> str:
     return f"{image_name[: 62 - _SUFFIX_LENGTH]}-{suffix}"
 
 
-def nodes_older_than(level: str, nodes: Iterable[Mapping[str, Any]]) -> list[str]:
+def nodes_older_than(level: str, nodes: Iterable[ShownNode]) -> list[str]:
     """Return the names of the members that keep the cluster below a feature level."""
     from formation.core.event.base import release_of
 
     return sorted(
-        str(node["name"])
+        node["name"]
         for node in nodes
-        if all(release_of(str(node.get(key))) < release_of(level) for key in ("version", "feature_level"))
+        if max(release_of(node["version"]), release_of(node.get("feature_level", ""))) < release_of(level)
     )

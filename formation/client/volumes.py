@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from formation.api.disks import LIST_DISKS, RetainedDisks
 from formation.api.node import LIST_NODES
 from formation.api.volumes import GET_VOLUME, LIST_VOLUMES, ShownVolume
 from formation.client.node import Client
+from formation.client.polling import poll
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UsageError
 
 if TYPE_CHECKING:
@@ -19,9 +21,6 @@ if TYPE_CHECKING:
 
 # A release waits for a guest's shutdown, or for a last point.
 RELEASE_TIMEOUT_S = 120.0
-POLL_INTERVAL_S = 0.2
-# The node asks all others for their disks.
-LIST_TIMEOUT_S = 60.0
 TRANSFER_NAME = "volume-transfer"
 """Of the image that mounts a detached volume for an import or export. Its VM is `volume-transfer-VOLUME`."""
 
@@ -66,7 +65,7 @@ class Volumes:
 
     def list(self) -> tuple[Volume, ...]:
         """List the volumes of all accounts, including those that belong to a VM."""
-        return tuple(map(_volume_of, self._api.fetch(LIST_VOLUMES)))  # type: ignore[arg-type]
+        return tuple(map(_volume_of, self._api.fetch(LIST_VOLUMES)))
 
     def get(self, name: str) -> Volume:
         """Find one of this account's named volumes by name, or any volume by id.
@@ -127,15 +126,13 @@ class Volumes:
         Raises:
           QuorumError: the timeout expired.
         """
-        volume, deadline_s = self.get(name), time.monotonic() + timeout_s
-        while (volume := self._refresh(volume)).state == "releasing":
-            if time.monotonic() > deadline_s:
-                cause = "its last VM still uses it" if volume.record["is_node_up"] else "that node is unreachable"
-                raise QuorumError(
-                    f"{volume.node} has not released volume {volume.name}: {cause}", hint=f"formation volume show {volume.name}"
-                )
-            time.sleep(POLL_INTERVAL_S)
-        return volume
+        for volume in poll(partial(self._refresh, self.get(name)), timeout_s=timeout_s):
+            if volume.state != "releasing":
+                return volume
+        cause = "its last VM still uses it" if volume.record["is_node_up"] else "that node is unreachable"
+        raise QuorumError(
+            f"{volume.node} has not released volume {volume.name}: {cause}", hint=f"formation volume show {volume.name}"
+        )
 
     def grow(self, name: str, size_gib: int | None = None) -> Volume:
         """Enlarge a volume, whether or not it is attached. Without a size, it grows as it fills from now on."""
@@ -198,11 +195,11 @@ class Volumes:
         best = min(nodes, key=lambda node: (node["node_id"] == row["node_id"], node["name"] not in holders, node["name"]))
         return best["node_id"]
 
-    def orphans(self) -> tuple[dict[str, Any], ...]:
+    def orphans(self) -> tuple[RetainedDisks, ...]:
         """List this account's retained disks whose VM or volume the cluster has forgotten, the newest first."""
         query = {"orphans_of": self._find_signer().account_id}
         try:
-            rows = self._api.get("/v1/disks", query, timeout_s=LIST_TIMEOUT_S)["disks"]
+            rows = self._api.fetch(LIST_DISKS, query=query)["disks"]
         except UsageError:
             # Nodes before 0.3.0 reject the parameter.
             return ()
@@ -218,7 +215,7 @@ class Volumes:
         from formation.core.event.volumes import RestoredVolume, VolumesRestored
         from formation.core.spec import GROWING_DISK_GIB
 
-        owner, rows = self._find_signer().account_id, self._api.get("/v1/disks", timeout_s=LIST_TIMEOUT_S)["disks"]
+        owner, rows = self._find_signer().account_id, self._api.fetch(LIST_DISKS)["disks"]
         rows = [row for row in rows if (row["id"], row["owner"]) == (disk_id, owner) and name in row["disks"]]
         if len(rows) != 1:
             message = (

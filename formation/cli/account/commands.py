@@ -14,12 +14,12 @@ import typer
 
 from formation.api.accounts import GET_ACCOUNT, ShownAccount, ShownDelegation
 from formation.api.cells import IMPORT_ACCOUNT, ImportedAccount
-from formation.cli.actions.lookup import find_account, own_id
-from formation.cli.actions.signing import node_names, submit_event
+from formation.cli.actions.lookup import find_account, node_names, own_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.output import Column
+from formation.client import intents
 from formation.client.keystore import Signer
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UsageError
 from formation.core.units import format_duration, format_size, parse_duration_s
@@ -104,7 +104,9 @@ def rotate(
         store.remember_id(account_id)
         # A user who needs the recovery key may have lost the passphrase.
         new_key = store.next_key(is_encrypted=recovery_key is None and store.is_encrypted())
-        submit_event(cli, AccountKeyRotated(new_key=new_key.public_key), account_id, signer=Signer(account_id, signing))
+        intents.Account(cli.own_client, lambda: Signer(account_id, signing)).submit(
+            AccountKeyRotated(new_key=new_key.public_key), account_id
+        )
         _await_account(cli, account_id, "key", new_key.public_key.hex())
     store.remember_id(account_id)
     # This comes before the key files change, so that a repeated command still has the old key, unless that was lost.
@@ -197,7 +199,7 @@ def set_recovery(
         write_key_file(file, KeyPair.generate())
     key = b"" if file is None else cli.keystore_at(file).public_key()
     signer = store.signer() if with_ is None else Signer(account_id, cli.keystore_at(with_).key())
-    submit_event(cli, AccountRecoverySet(recovery_key=key), account_id, signer=signer)
+    intents.Account(cli.own_client, lambda: signer).submit(AccountRecoverySet(recovery_key=key), account_id)
     _await_account(cli, account_id, "recovery_key", key.hex())
     _print_account(cli, account_id, "The recovery key is removed." if file is None else f"The recovery key is {file}.")
     try:
@@ -240,7 +242,7 @@ def delegate(
     expires_ms = now_ms + int(parse_duration_s(for_, what="--for") * _MS_PER_S)
     node_id = _find_node(cli, node)
     event = DelegationGiven(node_id=node_id, verbs=tuple(verb), prefix=prefix, expires_ms=expires_ms)
-    submit_event(cli, event, account_id)
+    cli.account.submit(event, account_id)
     _print_account(cli, account_id, f"{node} may write {', '.join(verb)} for the account, for {for_}.")
 
 
@@ -250,7 +252,7 @@ def revoke_delegation(cli: Cli, node: Node) -> None:
     from formation.core.event import DelegationRevoked
 
     account_id = own_id(cli)
-    submit_event(cli, DelegationRevoked(node_id=_find_node(cli, node)), account_id)
+    cli.account.submit(DelegationRevoked(node_id=_find_node(cli, node)), account_id)
     _print_account(cli, account_id, f"{node} can no longer write for the account.")
 
 
@@ -276,12 +278,12 @@ def set_handle(
             raise ConflictError(
                 f"the account already has the handle {handle!r}", hint="release it first: formation account handle --release"
             )
-        submit_event(cli, ClaimMade(ttl_ms=0), f"handle/{name}")
+        cli.account.submit(ClaimMade(ttl_ms=0), f"handle/{name}")
         _print_account(cli, account_id, f"The account's handle is {name}.")
         return
     if not handle:
         raise NotFoundError("the account has no handle", hint="formation account handle NAME")
-    submit_event(cli, ClaimReleased(), f"handle/{handle}")
+    cli.account.submit(ClaimReleased(), f"handle/{handle}")
     _print_account(cli, account_id, f"The handle {handle} is released.")
 
 

@@ -26,7 +26,7 @@ def show_usage(
     Amounts are shown as used/limit where the node has a limit. A stopped VM uses only disk. DISK counts root disks and volumes
     at their stated size, or by their data if they grow, plus snapshots and retained disks.
     """
-    from formation.cli.actions.signing import node_names
+    from formation.cli.actions.lookup import node_names
     from formation.core.ids import pick_by_name_or_prefix
 
     account_id = account and find_account(cli, account)

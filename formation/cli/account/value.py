@@ -10,7 +10,6 @@ import typer
 
 from formation.api.accounts import GET_VALUE, LIST_CLAIMS, LIST_VALUES, ShownClaim, ShownValue
 from formation.cli.actions.lookup import find_account, own_id
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -78,7 +77,7 @@ def put(
     data = _read(text, file)
     if len(data) > VALUE_SIZE_MAX_BYTES:
         raise UsageError(f"the value exceeds the limit of {VALUE_SIZE_MAX_BYTES} bytes", hint="use a volume")
-    submit_event(cli, ValuePut(value=data), f"{own_id(cli)}/{_checked(key)}")
+    cli.account.submit(ValuePut(value=data), f"{own_id(cli)}/{_checked(key)}")
     _print_result(cli, key, f"{key} is written.")
 
 
@@ -157,7 +156,7 @@ def count(
     """
     from formation.core.event import ValueCounted
 
-    submit_event(cli, ValueCounted(delta=delta), f"{own_id(cli)}/{_checked(key)}")
+    cli.account.submit(ValueCounted(delta=delta), f"{own_id(cli)}/{_checked(key)}")
     value = _value(cli, own_id(cli), key, "certified")
     if cli.out.is_for_people:
         cli.out.line(str(value["count"]))

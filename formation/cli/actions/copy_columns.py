@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Any
 
+from formation.api.records import CopySummaryJson
+from formation.api.vms import ShownVm
+from formation.client.vms.condition import copy_count
 from formation.core.units import format_count, format_size
-
-Record = Mapping[str, Any]
 
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "m"), (1, "s"))
 _STYLES = {"current": "green", "late": "red", "missing": "red", "empty": "dim", "off": "dim"}
@@ -20,51 +19,47 @@ def whole_duration(seconds: int) -> str:
     return f"{seconds // size}{unit}"
 
 
-def wants_copies(vm: Record) -> bool:
-    """Whether the VM has data that is copied, or should be."""
-    return str(_summary(vm).get("state", "off")) != "off"
-
-
-def copy_style(vm: Record) -> str:
+def copy_style(summary: CopySummaryJson | None) -> str:
     """Return green for a current copy, red for a late or missing one, and yellow for a state in between."""
-    return _STYLES.get(_summary(vm).get("state", "off"), "yellow")
+    return _STYLES.get(summary["state"] if summary else "off", "yellow")
 
 
-def copy_cell(vm: Record) -> str:
+def copy_cell(summary: CopySummaryJson | None) -> str:
     """Describe the newest good copy in a table cell, such as `12s n2`, `late 5m n2+1`, `sending 40%` or `none`."""
-    summary = _summary(vm)
-    state, holders = summary.get("state", "off"), summary.get("holders") or ()
-    progress = f"{summary['activity']} {_percent(summary)}".strip() if summary.get("activity") else ""
+    if not summary:
+        return ""
+    state, holders = summary["state"], summary["holders"]
+    progress = f"{summary['activity']} {_percent(summary)}".strip() if summary["activity"] else ""
     if state in ("off", "empty") or not holders:
         return progress or {"off": "", "empty": "", "starting": "starting"}.get(state, "none")
     copy = f"{'late ' * (state == 'late')}{_age(summary['taken_ms'])} {holders[0]}"
     return copy + (f"+{len(holders) - 1}" if len(holders) > 1 else "") + (f", {progress}" if progress else "")
 
 
-def copy_text(vm: Record) -> str:
+def copy_text(summary: CopySummaryJson | None) -> str:
     """Describe the newest good copy, any transfer and any problem, one on each line."""
-    summary = _summary(vm)
-    state, lines = summary.get("state", "off"), []
-    if summary.get("holders"):
+    if not summary:
+        return ""
+    state, lines = summary["state"], []
+    if summary["holders"]:
         currency = {"current": "current: ", "degraded": "current: ", "late": "late: "}.get(state, "")
         lines.append(
             f"{currency}point {summary['point']}, taken {_age(summary['taken_ms'])} ago, on {', '.join(summary['holders'])}"
         )
         lines.append(summary["cause"])
-    elif wants_copies(vm):
+    elif state != "off":
         lines.append(f"none: {summary['cause']}")
-    if summary.get("activity"):
+    if summary["activity"]:
         amount = f"{format_size(summary['done_bytes'])} of {format_size(summary['total_bytes'])} ({_percent(summary)})"
         lines.append(f"{summary['activity']} {amount}" if summary["total_bytes"] else summary["activity"])
-    if summary.get("fix"):
+    if summary["fix"]:
         lines.append(f"fix: {summary['fix']}")
     return "\n".join(filter(None, lines))
 
 
-def copy_policy_text(vm: Record) -> str:
+def copy_policy_text(vm: ShownVm) -> str:
     """Describe the copy policy and the retention rule; empty if the owner chose none."""
-    policy = (vm.get("spec") or {}).get("copies")
-    if not policy:
+    if not (policy := vm["spec"].get("copies")):
         return ""
     count = policy["count"]
     copies = f"{format_count(count, 'other node')}, every {whole_duration(policy['every_s'])}" if count else "off"
@@ -72,21 +67,20 @@ def copy_policy_text(vm: Record) -> str:
     return f"{copies}; keeps {kept}, for {whole_duration(policy['keep_deleted_s'])} after deletion"
 
 
-def failover_source(vm: Record) -> str:
+def failover_source(vm: ShownVm) -> str:
     """Say what the VM would start from on another node."""
-    summary, policy = _summary(vm), (vm.get("spec") or {}).get("copies") or {}
-    if policy.get("count"):
+    if copy_count(vm):
         return "from its newest copy"
-    return "from its newest backup" if summary.get("point_count") else "with empty disks"
+    return "from its newest backup" if "copies" in vm and vm["copies"]["point_count"] else "with empty disks"
 
 
-def outliving_text(vm: Record) -> str:
+def outliving_text(vm: ShownVm) -> str:
     """Say how long a VM's backups stay once it is deleted; empty if it has none."""
     from formation.core.model.copies import KEEP_DELETED_S_DEFAULT
 
-    summary, spec = _summary(vm), vm.get("spec") or {}
-    keep_s, name = (spec.get("copies") or {}).get("keep_deleted_s", KEEP_DELETED_S_DEFAULT), spec.get("name")
-    if not summary.get("point_count"):
+    summary, policy, name = vm.get("copies"), vm["spec"].get("copies"), vm["spec"]["name"]
+    keep_s = policy["keep_deleted_s"] if policy else KEEP_DELETED_S_DEFAULT
+    if not summary or not summary["point_count"]:
         return ""
     if summary["named_count"] == summary["point_count"]:
         return f"The backups of {name} are named, and stay until you remove them: formation backup list"
@@ -96,13 +90,8 @@ def outliving_text(vm: Record) -> str:
     return text + (": formation backup list" if keep_s or summary["named_count"] else ".")
 
 
-def _summary(vm: Record) -> Record:
-    summary = vm.get("copies")
-    return summary if isinstance(summary, Mapping) else {}
-
-
-def _percent(summary: Record) -> str:
-    return f"{100 * summary['done_bytes'] // summary['total_bytes']}%" if summary.get("total_bytes") else ""
+def _percent(summary: CopySummaryJson) -> str:
+    return f"{100 * summary['done_bytes'] // summary['total_bytes']}%" if summary["total_bytes"] else ""
 
 
 def _age(since_ms: int) -> str:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.node import LIST_NODES
 from formation.core.errors import UsageError
 from formation.core.units import format_names, parse_duration_s
 
@@ -69,7 +70,7 @@ def choose_copies(cli: Cli, request: VmRequested) -> VmRequested:
     spec = request.spec
     if not (spec.volumes if spec.copies is None else spec.copies.count):
         return request
-    nodes = cli.client.rows("/v1/nodes", "nodes")
+    nodes = cli.client.fetch(LIST_NODES)
     older = format_names(nodes_without_copies(nodes), count_max=_NAMED_COUNT_MAX)
     if older and spec.copies is None:
         cli.out.warn(f"{spec.name} will have no copy; upgrade {older}, then run formation vm update {spec.name} --copies 1")

@@ -13,11 +13,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from formation.api.vms import GET_VM, ShownVm
+from formation.cli.actions.lookup import node_names
 from formation.cli.actions.progress import FRAME_S, Progress
-from formation.cli.actions.tracker import IntentTracker
+from formation.cli.actions.tracker import Goal, IntentTracker
+from formation.cli.framework.context import Cli
 from formation.client.intents import retry_delays, submit_with_retry
 from formation.client.node import Client, ServerEvent
+from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, UnavailableError
+from formation.core.event import VmDeleted, VmDesired
 
 if TYPE_CHECKING:
     from formation.core.intent import SignedIntent
@@ -61,8 +66,33 @@ class _Rejected:
 _Message = ServerEvent | _Opened | _Lost | _Accepted | _Rejected
 
 
-def follow_intent(client: Client, intent: SignedIntent, watch: IntentTracker, progress: Progress, *, timeout_s: float) -> None:
-    """Submit an intent and wait for its goal, recording progress in `watch`. Raises on failure, timeout or Ctrl-C."""
+def submit_and_follow(cli: Cli, intent: SignedIntent, watch: IntentTracker, *, no_wait: bool = False, timeout_s: float) -> None:
+    """Submit an intent and show its steps until it reaches its goal, or with `no_wait` until the cluster has accepted it."""
+    watch.node_names = node_names(cli)
+    with Progress(cli.out) as progress:
+        if no_wait:
+            submit_with_retry(cli.client, intent)
+            # Only a new VM lists its steps in its result.
+            progress.steps(() if intent.intent.object_id else watch.on_accepted(time.monotonic()))
+        else:
+            _follow(cli.client, intent, watch, progress, timeout_s=timeout_s)
+
+
+def follow_change(cli: Cli, vm: ShownVm, event: VmDesired | VmDeleted, *, no_wait: bool = False, timeout_s: float) -> ShownVm:
+    """Start, stop, pause or delete a VM. Returns its last known record."""
+    watch = IntentTracker(
+        goal=Goal.GONE if isinstance(event, VmDeleted) else Goal(event.desired.value),
+        vm_id=vm["vm_id"],
+        label=label_of(vm),
+        generation=vm["spec"]["generation"] if isinstance(event, VmDeleted) else event.generation,
+        started_s=time.monotonic(),
+        is_placed=bool(vm["placement"]),
+    )
+    submit_and_follow(cli, cli.account.sign(event, vm["vm_id"]), watch, no_wait=no_wait, timeout_s=timeout_s)
+    return watch.vm or (vm if no_wait else vm | {"phase": watch.goal.value})
+
+
+def _follow(client: Client, intent: SignedIntent, watch: IntentTracker, progress: Progress, *, timeout_s: float) -> None:
     messages: queue.Queue[_Message] = queue.Queue(_QUEUE_SIZE_MAX)
     stopped = threading.Event()
     follower = _Follower(client, watch, progress, messages)
@@ -159,7 +189,7 @@ class _Follower:
 
     def _poll(self) -> None:
         try:
-            self._watch.on_poll(self._client.get(f"/v1/vms/{self._watch.vm_id}", timeout_s=POLL_INTERVAL_S), time.monotonic())
+            self._watch.on_poll(self._client.fetch(GET_VM, self._watch.vm_id, timeout_s=POLL_INTERVAL_S), time.monotonic())
             self._remark(self._watch.on_reconnect())
         except NotFoundError:
             self._watch.on_poll(None, time.monotonic())

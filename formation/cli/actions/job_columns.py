@@ -3,36 +3,36 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Any
 
-from formation.cli.framework.output import Row
+from formation.api.records import JobRunJson, JobSpecJson
+from formation.api.vms import ShownVm
 from formation.core.units import format_duration
 
 
-def job_of(vm: Row) -> Mapping[str, Any]:
+def job_of(vm: ShownVm) -> JobSpecJson:
     """Return a VM's job settings; empty if it is not a job."""
-    return (vm.get("spec") or {}).get("job") or {}
+    return vm["spec"].get("job") or {}
 
 
-def runs_of(vm: Row) -> Sequence[Row]:
+def runs_of(vm: ShownVm) -> Sequence[JobRunJson]:
     """Return a job's recent runs; the newest is last."""
-    return ((vm.get("status") or {}).get("job") or {}).get("runs") or ()
+    return vm["status"].get("job", {}).get("runs", ())
 
 
-def result_text(run: Row) -> str:
+def result_text(run: JobRunJson) -> str:
     """Describe how a run ended, such as `exited (0)`."""
     status = "" if run.get("exit_status") is None else f" ({run['exit_status']})"
     return ": ".join(filter(None, (f"{run.get('outcome')}{status}", run.get("reason"))))
 
 
-def result_style(run: Row) -> str:
+def result_style(run: JobRunJson) -> str:
     """Return the colour of a run's result."""
     return "yellow" if run.get("outcome") in ("running", "stopped") else "green" if run.get("exit_status") == 0 else "red"
 
 
-def last_result_text(vm: Row) -> str:
+def last_result_text(vm: ShownVm) -> str:
     """Describe a job's newest run, and how long ago it ended."""
     if not (runs := runs_of(vm)):
         return ""
@@ -41,13 +41,13 @@ def last_result_text(vm: Row) -> str:
     return result_text(runs[-1]) + ago
 
 
-def schedule_text(vm: Row) -> str:
+def schedule_text(vm: ShownVm) -> str:
     """Return a job's schedule with its time zone; empty if it has none."""
     job = job_of(vm)
     return f"{job['schedule']} ({job.get('time_zone')})" if job.get("schedule") else ""
 
 
-def next_tick_text(vm: Row) -> str:
+def next_tick_text(vm: ShownVm) -> str:
     """Say when a scheduled job runs next."""
     if not job_of(vm).get("schedule"):
         return ""
@@ -56,12 +56,12 @@ def next_tick_text(vm: Row) -> str:
     return f"{time_text(tick_ms)}, in {format_duration(max(0.0, tick_ms / 1000 - time.time()))}"
 
 
-def time_text(at_ms: Any) -> str:
+def time_text(at_ms: int | None) -> str:
     """Format a time in UTC; empty if it is unset."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if at_ms else ""
 
 
-def job_text(vm: Row) -> str:
+def job_text(vm: ShownVm) -> str:
     """Describe a job's settings in one line; empty if the VM is not a job."""
     if not (job := job_of(vm)):
         return ""
@@ -73,9 +73,9 @@ def job_text(vm: Row) -> str:
     return ", ".join(parts)
 
 
-def with_job_summary(vm: Row, reason: str) -> str:
+def with_job_summary(vm: ShownVm, reason: str) -> str:
     """Add an idle job's last result, its next tick and its schedule to its reason."""
-    if not job_of(vm) or vm.get("phase") not in ("stopped", "failed"):
+    if not job_of(vm) or vm["phase"] not in ("stopped", "failed"):
         return reason
     runs, schedule = runs_of(vm), schedule_text(vm)
     parts = [result_text(runs[-1]) if runs else ""]

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.aliases import put_aliases
-from formation.cli.actions.follow import follow_intent
+from formation.cli.actions.follow import follow_change
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.named_volumes import take_last_point
 from formation.cli.actions.progress import Progress
-from formation.cli.actions.signing import make_intent, make_permit
-from formation.cli.actions.tracker import Goal, IntentTracker
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.framework.termination import interrupted_by_termination
 from formation.client.intents import submit_with_retry
 from formation.client.vm_request import desire_of
-from formation.client.vms.jobs import Record, RunOutput, await_start
+from formation.client.vms.jobs import RunOutput, await_start
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, NotRunError
-from formation.core.event import Event, VmDeleted, VmRequested
+from formation.core.event import VmDeleted, VmRequested
+from formation.core.ids import vm_id_of
 from formation.core.units import format_size
 
 if TYPE_CHECKING:
@@ -38,7 +37,7 @@ def print_output(cli: Cli, vm_id: str, number: int | None, *, follow: bool) -> J
         cli.client,
         vm_id,
         number,
-        make_permit=partial(make_permit, cli, vm_id),
+        make_permit=partial(cli.permit, "vm.attach", vm_id),
         follow=follow,
         on_gap=lambda size_bytes: cli.out.warn(f"skipped {format_size(size_bytes)} of output that the node no longer has"),
     )
@@ -56,7 +55,7 @@ def attach_to_run(cli: Cli, vm_id: str, name: str, number: int, *, timeout_s: fl
     try:
         with Progress(cli.out) as progress:
 
-            def show(vm: Record) -> None:
+            def show(vm: ShownVm) -> None:
                 progress.tick(f"{name} to start: {vm['reason'] if vm['phase'] == 'pending' else vm['phase']}", started_s)
 
             await_start(cli.client, vm_id, number, timeout_s=timeout_s, on_tick=show)
@@ -73,18 +72,19 @@ def attach_to_run(cli: Cli, vm_id: str, name: str, number: int, *, timeout_s: fl
 
 def run_and_remove(cli: Cli, request: VmRequested, *, aliases: tuple[str, ...], timeout_s: float) -> int:
     """Create a job, attach to its run, and delete it whatever happens."""
-    made, is_submitted = make_intent(cli, request), False
+    intent, is_submitted = cli.account.sign(request), False
+    vm_id = vm_id_of(intent.digest)
     try:
         with interrupted_by_termination():
-            put_aliases(cli, made.object_id, aliases, networks=request.networks)
-            submit_with_retry(cli.client, made.intent)
+            put_aliases(cli, vm_id, aliases, networks=request.networks)
+            submit_with_retry(cli.client, intent)
             is_submitted = True
-            return attach_to_run(cli, made.object_id, request.name, 1, timeout_s=timeout_s)
+            return attach_to_run(cli, vm_id, request.name, 1, timeout_s=timeout_s)
     except KeyboardInterrupt as exc:
         raise InterruptedByUserError("interrupted") from exc
     finally:
         try:
-            _remove(cli, made.object_id, request.name)
+            _remove(cli, vm_id)
         except NotFoundError:
             pass  # The request was rejected, or someone else has deleted the VM.
         except FormationError as exc:
@@ -92,22 +92,9 @@ def run_and_remove(cli: Cli, request: VmRequested, *, aliases: tuple[str, ...], 
                 cli.out.warn(f"{request.name} is not deleted yet: {exc.message}; its node deletes it after the run")
 
 
-def _remove(cli: Cli, vm_id: str, name: str) -> None:
+def _remove(cli: Cli, vm_id: str) -> None:
     """Delete the VM, and wait until its node has released its named volumes."""
-    vm, quiet = find_vm(cli, vm_id), replace(cli, quiet=True)
-
-    def submit(event: Event, goal: Goal, generation: int) -> None:
-        watch = IntentTracker(
-            goal=goal,
-            vm_id=vm_id,
-            label=name,
-            generation=generation,
-            started_s=time.monotonic(),
-            is_placed=bool(vm["placement"]),
-        )
-        intent = make_intent(cli, event, object_id=vm_id).intent
-        follow_intent(cli.client, intent, watch, Progress(quiet.out), timeout_s=_REMOVAL_TIMEOUT_S)
-
-    stop = desire_of(vm, "stopped")
-    take_last_point(cli, vm, stop=partial(submit, stop, Goal.STOPPED, stop.generation))
-    submit(VmDeleted(), Goal.GONE, vm["spec"]["generation"])
+    vm = find_vm(cli, vm_id)
+    change = partial(follow_change, cli.quietly(), vm, timeout_s=_REMOVAL_TIMEOUT_S)
+    take_last_point(cli, vm, stop=partial(change, desire_of(vm, "stopped")))
+    change(VmDeleted())

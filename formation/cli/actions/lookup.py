@@ -1,55 +1,60 @@
-"""Finds VMs, accounts and images by the names that users type."""
+"""Finds VMs, nodes and accounts by the names that users type."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import cast
 
+from formation.api.accounts import LIST_CLAIMS
+from formation.api.images import GET_IMAGE
+from formation.api.node import LIST_NODES
+from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
-from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
-from formation.core.model.images.origin import is_own, origin_of, origin_text
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
-
-
-def report_builder(cli: Cli, image: dict[str, Any]) -> dict[str, Any]:
-    """Show the builder and digest of another account's image on stderr, even with -q. Returns the image."""
-    if image.get("newer"):
-        cli.out.remark(f"Using your own {image['name']}. Another builder's is newer: {str(image['newer'])[:19]}")
-    elif not is_own(image):  # type: ignore[arg-type]
-        out = replace(cli, quiet=False).out
-        if image.get("is_explicit"):
-            out.remark(f"The {origin_text(image)}")  # type: ignore[arg-type]
-        else:
-            out.warn(f"you have no image of this name; {origin_text(image)}")  # type: ignore[arg-type]
-    return image
+from formation.client.vms import lookup
+from formation.client.vms.condition import running_digest
+from formation.core.errors import FormationError, NotFoundError, UsageError
+from formation.core.model.images.origin import origin_of
 
 
-def look_up_image(cli: Cli, reference: str) -> dict[str, Any]:
-    """Look up an image by digest, digest prefix or `[ACCOUNT/]NAME[:TAG]`. Raises unless exactly one matches."""
-    from formation.client.node import segment
-
-    owner, _, name = reference.rpartition("/")
-    path = f"{segment(find_account(cli, owner))}/{segment(name)}" if owner else segment(name)
-    try:
-        image = cli.client.get(f"/v1/images/{path}", own_account(cli))
-    except NotFoundError as exc:
-        raise NotFoundError(
-            f"no image matches {reference!r}", hint="see formation image list, or build one: formation image build DIRECTORY"
-        ) from exc
-    return image if isinstance(image, dict) else {}
+def find_vm(cli: Cli, wanted: str) -> ShownVm:
+    """Look up a VM by name, id or id prefix."""
+    return lookup.find_vm(cli.client, wanted, lambda: own_account(cli).get("account"))
 
 
-def with_image(cli: Cli, vm: dict[str, Any]) -> dict[str, Any]:
+def find_guest(cli: Cli, wanted: str) -> ShownVm:
+    """Look up a VM that will receive input, which another account's VM must not get by its name."""
+    return lookup.find_vm(cli.client, wanted, lambda: own_account(cli).get("account"), is_own_name=True)
+
+
+def find_vms(cli: Cli, wanted: Iterable[str]) -> list[ShownVm]:
+    """Look up VMs and the replicas of services."""
+    return lookup.find_vms(cli.client, wanted, lambda: own_account(cli).get("account"))
+
+
+def find_replicas(cli: Cli, service: str) -> list[ShownVm]:
+    """Return a service's replicas by number, if any."""
+    return lookup.find_replicas(cli.client, service, lambda: own_id(cli))
+
+
+def node_names(cli: Cli) -> dict[str, str]:
+    """Map each node id to the node's name."""
+    return {node["node_id"]: node["name"] for node in cli.client.fetch(LIST_NODES)}
+
+
+def find_node_id(cli: Cli, wanted: str) -> str:
+    """Resolve a node's name, id or id prefix; empty if `wanted` is."""
+    from formation.core.ids import pick_by_name_or_prefix
+
+    return pick_by_name_or_prefix(wanted, candidates=node_names(cli).items(), what="node") if wanted else ""
+
+
+def with_image(cli: Cli, vm: ShownVm) -> ShownVm:
     """Add the digest and builders of a VM's image under `image`. The record is unchanged if the node cannot tell them."""
-    from formation.client.vms.condition import running_digest
-
     try:
-        image = look_up_image(cli, running_digest(vm.get("spec") or {}))
+        image = cli.client.fetch(GET_IMAGE, running_digest(vm["spec"]), query=own_account(cli))
     except FormationError:
         return vm
-    return vm | {"image": origin_of(image)} if "builders" in image else vm  # type: ignore[arg-type]
+    return cast("ShownVm", {**vm, "image": origin_of(image)}) if "builders" in image else vm
 
 
 def own_account(cli: Cli) -> dict[str, str]:
@@ -58,46 +63,6 @@ def own_account(cli: Cli) -> dict[str, str]:
         return {"account": own_id(cli)}
     except (NotFoundError, UsageError):
         return {}
-
-
-def find_vm(cli: Cli, wanted: str) -> dict[str, Any]:
-    """Look up a VM by name, id or id prefix. If several accounts use the name, the caller's own VM wins."""
-    from formation.client.node import segment
-    from formation.core.errors import UnavailableError
-
-    try:
-        vm = cli.client.get(f"/v1/vms/{segment(wanted)}")
-    except ConflictError:
-        # VM names are unique only within an account.
-        account = own_account(cli).get("account")
-        own = [each for each in cli.client.rows("/v1/vms", "vms") if (_name(each), each.get("owner")) == (wanted, account)]
-        if len(own) != 1:
-            raise
-        vm = own[0]
-    if not isinstance(vm, dict) or "vm_id" not in vm:
-        raise UnavailableError(f"{cli.client.host} does not serve the Formation API", hint="check that it is a node")
-    return vm
-
-
-def find_guest(cli: Cli, wanted: str) -> str:
-    """Return the id of a VM that will receive input. Raises NotFoundError if a name matches only another account's VM."""
-    found = find_vm(cli, wanted)
-    account = own_account(cli).get("account", found.get("owner"))
-    if _name(found) == wanted and found.get("owner") != account:
-        raise NotFoundError(f"VM {wanted} belongs to another account", hint=f"to use it anyway, give its id: {found['vm_id']}")
-    return str(found["vm_id"])
-
-
-def _name(vm: dict[str, Any]) -> object:
-    return (vm.get("spec") or {}).get("name")
-
-
-def label_of(vm: dict[str, Any]) -> str:
-    """Return the VM's name, or its id if it has none."""
-    return str((vm.get("spec") or {}).get("name") or vm["vm_id"])
-
-
-# ── shared with other commands ──────────────────────────────────────────────────────────────────────────────────────
 
 
 def own_id(cli: Cli) -> str:
@@ -109,17 +74,9 @@ def find_account(cli: Cli, wanted: str) -> str:
     """Resolve an account id or handle to an id. Raises NotFoundError for an unknown handle."""
     if wanted.startswith("did:key:"):
         return wanted
-    for claim in cli.client.rows("/v1/claims", "claims", {"space": "handle"}):
+    for claim in cli.client.fetch(LIST_CLAIMS, query={"space": "handle"}):
         if claim["key"] == wanted:
-            return str(claim["owner"])
+            return claim["owner"]
     raise NotFoundError(
         f"no account has the handle {wanted!r}", hint="give the account id, which its owner gets from: formation account show"
     )
-
-
-def account_record(cli: Cli, account_id: str) -> dict[str, Any]:
-    """Fetch an account's record from the node."""
-    from formation.client.node import segment
-
-    shown: dict[str, Any] = cli.client.get(f"/v1/accounts/{segment(account_id)}")
-    return shown

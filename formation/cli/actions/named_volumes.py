@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from formation.cli.actions.lookup import label_of
+from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
-from formation.client.vms.condition import STARTING_PHASES
+from formation.client.vms.condition import STARTING_PHASES, copy_count, label_of
 from formation.core.errors import FormationError
 
 if TYPE_CHECKING:
@@ -21,28 +21,26 @@ def volumes_of(cli: Cli) -> Volumes:
     return Volumes(cli.client, cli.signer)
 
 
-def named_volumes(vm: dict[str, Any]) -> list[str]:
+def named_volumes(vm: ShownVm) -> list[str]:
     """Return the names of a VM's named volumes."""
-    return list((vm.get("spec") or {}).get("named_volumes") or ())
+    return vm["spec"].get("named_volumes", [])
 
 
-def take_last_point(cli: Cli, vm: dict[str, Any], *, stop: Callable[[], object]) -> None:
+def take_last_point(cli: Cli, vm: ShownVm, *, stop: Callable[[], object]) -> None:
     """Stop a VM that has named volumes and copies, and take a point, which no node can do once the VM is deleted.
 
     A failure is only reported: the volumes keep their data either way.
     """
     from formation.client.backups.api import Backups
 
-    has_copies = ((vm.get("spec") or {}).get("copies") or {}).get("count")
-    has_ended = vm.get("phase") == "stopped" or (vm.get("status") or {}).get("exit_status") is not None
-    if not named_volumes(vm) or not has_copies or not (has_ended or vm.get("phase") in ("running", "paused", *STARTING_PHASES)):
-        return
-    if not (vm.get("status") or {}).get("has"):
+    has_ended = vm["phase"] == "stopped" or vm["status"].get("exit_status") is not None
+    can_stop = has_ended or vm["phase"] in ("running", "paused", *STARTING_PHASES)
+    if not (named_volumes(vm) and copy_count(vm) and can_stop and vm["status"]["has"]):
         return
     cli.out.remark(f"Copying the last writes to the named volumes of {label_of(vm)}.")
     try:
         if not has_ended:
             stop()
-        Backups(cli.client, cli.signer).take_point(str(vm["vm_id"]))
+        Backups(cli.client, cli.signer).take_point(vm["vm_id"])
     except FormationError as exc:
         cli.out.warn(f"their copy may lack the last writes: {exc.message}")

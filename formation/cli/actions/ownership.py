@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from formation.api.host import CLAIM_NODE
+from formation.api.node import GET_STATUS
 from formation.cli.framework.context import Cli
 
 if TYPE_CHECKING:
@@ -18,9 +20,9 @@ def claim_node(cli: Cli) -> str:
 
     from formation.core.crypto.ownership import sign_ownership
 
-    node_id, signer = cli.client.get("/v1/status")["node"]["id"], cli.signer()
-    cli.client.post_json(
-        "/v1/owners", msgspec.to_builtins(sign_ownership(signer.key, account=signer.account_id, node_id=node_id))
+    node_id, signer = cli.client.fetch(GET_STATUS)["node"]["id"], cli.signer()
+    cli.client.post(
+        CLAIM_NODE, body=msgspec.to_builtins(sign_ownership(signer.key, account=signer.account_id, node_id=node_id))
     )
     return signer.account_id
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.core.errors import UsageError
 from formation.core.units import parse_duration_s
 
@@ -84,11 +84,9 @@ def _stop_timeout_s(text: str) -> int:
     return int(text) if _SECONDS.fullmatch(text) else math.ceil(parse_duration_s(text, what="--stop-timeout"))
 
 
-def process_text(vm: Mapping[str, Any], field: str) -> str:
+def process_text(vm: ShownVm, field: Literal["entrypoint", "args", "user", "workdir", "stop_timeout_s"]) -> str:
     """Format one override for `vm show`; empty if the image's value applies."""
-    value = ((vm.get("spec") or {}).get("process") or {}).get(field)
-    if value is None:
-        return ""
-    if isinstance(value, list | tuple):
+    value = process[field] if (process := vm["spec"].get("process")) else None
+    if isinstance(value, list):
         return shlex.join(value) or "none"
-    return f"{value}s" if field == "stop_timeout_s" else str(value)
+    return f"{value}s" if isinstance(value, int) else value or ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, TextIO
 
 from formation.cli.actions.tracker import Step
@@ -87,6 +87,20 @@ class Progress:
         line = Text(f"{frame} {format_duration(now_s - started_s):>7}  waiting for {printable(text)}")
         line.truncate(self._live.console.width - 1, overflow="crop")
         self._live.update(line, refresh=True)
+
+    def ticker(self) -> Callable[[str], None]:
+        """Return a function like `tick` for a series of waits. An empty text ends one."""
+        started_s: float | None = None
+
+        def tick(text: str) -> None:
+            nonlocal started_s
+            if text:
+                self.tick(text, started_s := started_s or time.monotonic())
+            else:
+                started_s = None
+                self.clear()
+
+        return tick
 
     def clear(self) -> None:
         """Remove the spinner line."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, Row
 from formation.core.config import AUTO_ADDRESS, LAN_ADDRESS
 from formation.core.errors import HostError, UsageError
 from formation.core.linux.private_ranges import has_public_address
@@ -48,7 +48,7 @@ Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Node n
 Listen = Annotated[list[str] | None, typer.Option("--listen", metavar="MULTIADDR", help="Address to listen on for peers.")]
 DataDir = Annotated[Path | None, typer.Option("--data-dir", metavar="DIRECTORY", help="Data directory.")]
 
-_COLUMNS = (
+_COLUMNS: tuple[Column[Row], ...] = (
     Column("", lambda row: str(row["done"])),
     Column("", lambda row: str(row["what"])),
     Column("", lambda row: str(row["detail"]), whole=True),

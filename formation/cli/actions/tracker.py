@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
+from formation.api.vms import ShownVm
 from formation.client.intents import ABSENCE_S_MAX
-from formation.client.vms.condition import start_failure
+from formation.client.vms.condition import ENDED_PHASES, reason_of, schedule_of, start_failure
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.units import format_duration, format_endpoint, format_size
 
@@ -60,7 +61,7 @@ class IntentTracker:
     started_s: float
     node_names: Mapping[str, str] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
-    vm: dict[str, Any] = field(default_factory=dict)
+    vm: ShownVm | None = None
     """The VM's record from the last poll."""
     is_done: bool = False
     failure: FormationError | None = None
@@ -96,7 +97,7 @@ class IntentTracker:
     @property
     def misses_event(self) -> bool:
         """Whether a poll showed the outcome before its event arrived."""
-        return self._ending is None and str(self.vm.get("phase")) in (self.goal.value, "failed")
+        return self._ending is None and self.vm is not None and self.vm["phase"] in (self.goal.value, "failed")
 
     def on_accepted(self, now_s: float) -> tuple[Step, ...]:
         """Record that the intent is certified. Return the step to show, the first time only."""
@@ -129,7 +130,7 @@ class IntentTracker:
         self._note_ending(verb, fields, now_s)
         return (*before, self._step(verb, text, now_s, is_bad=verb == "vm.failed")) if text else before
 
-    def on_poll(self, vm: Mapping[str, Any] | None, now_s: float) -> None:
+    def on_poll(self, vm: ShownVm | None, now_s: float) -> None:
         """Process a poll result; `vm` is None if the VM does not exist."""
         self.needs_poll = self.must_poll = False
         if vm is None:
@@ -137,12 +138,10 @@ class IntentTracker:
             self._check_terminal_event(now_s)
             return
         self._missing_since_s = None
-        self.vm = dict(vm)
-        phase, reason = str(vm.get("phase", "")), reason_of(vm)
+        self.vm, phase, reason = vm, vm["phase"], reason_of(vm)
         before, self._pending = self._pending, reason if phase == "pending" else ""
         self._is_lasting = self._pending != "" and self._pending == before
-        status = vm.get("status") or {}
-        is_current = int(status.get("generation", 0)) >= self.generation
+        is_current = vm["status"]["generation"] >= self.generation
         if phase == "unknown":
             self._check_unreachable(reason, now_s)
             return
@@ -318,11 +317,10 @@ _WAITING_AFTER = {
 }
 
 
-def _has_started_job(vm: Mapping[str, Any]) -> bool:
+def _has_started_job(vm: ShownVm) -> bool:
     """Whether a VM is a job that waits for its next tick, or has already run to its end."""
-    job, status = (vm.get("spec") or {}).get("job"), vm.get("status") or {}
-    is_at_rest = vm.get("phase") in ("stopped", "failed")
-    return bool(job) and is_at_rest and (status.get("exit_status") is not None or bool(job and job.get("schedule")))
+    is_at_rest = bool(vm["spec"].get("job")) and vm["phase"] in ENDED_PHASES
+    return is_at_rest and (vm["status"].get("exit_status") is not None or bool(schedule_of(vm)))
 
 
 def short_id(identity: str) -> str:
@@ -334,14 +332,8 @@ def short_id(identity: str) -> str:
     return identity
 
 
-def reason_of(vm: Mapping[str, Any]) -> str:
-    """Return the reported reason for a VM's phase, or an empty string."""
-    return str(vm.get("reason") or (vm.get("status") or {}).get("reason") or "")
-
-
-def port_endpoints(vm: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return (`127.0.0.1:40123`, `80/tcp`) for each port of a VM or an event, the public ones first."""
-    status = vm.get("status") or vm
+def port_endpoints(status: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return (`127.0.0.1:40123`, `80/tcp`) for each port in a VM's status or an event's fields, the public ones first."""
     return [
         (format_endpoint(address, port[2]), f"{port[0]}/{port[1]}")
         for key, address in (("ports", str(status.get("address") or "")), ("local_ports", "127.0.0.1"))
@@ -352,7 +344,7 @@ def port_endpoints(vm: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def port_texts(vm: Mapping[str, Any]) -> list[str]:
     """Format each published port of a VM or an event as `127.0.0.1:40123->80/tcp`."""
-    return [f"{endpoint}->{guest}" for endpoint, guest in port_endpoints(vm)]
+    return [f"{endpoint}->{guest}" for endpoint, guest in port_endpoints(vm.get("status") or vm)]
 
 
 def _ports_suffix(fields: Mapping[str, Any]) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from formation.api.records import DiskFillJson, VmSpecJson, VmUseJson
+from formation.api.vms import ShownVm
 from formation.cli.framework.output import Column, Printer, Row
 from formation.core.units import GIB, MIB, format_size
 
@@ -31,8 +33,8 @@ def _access(row: Row) -> str:
 
 
 ACCOUNT_COLUMN = Column("ACCOUNT", account_text, whole=True)
-NODE_COLUMN = Column("NODE", lambda row: str(row["node"]))
-AMOUNT_COLUMNS = (
+NODE_COLUMN: Column[Row] = Column("NODE", lambda row: str(row["node"]))
+AMOUNT_COLUMNS: tuple[Column[Row], ...] = (
     Column("VMS", lambda row: "-" if row["vms"] is None else str(row["vms"])),
     Column("CPUS", lambda row: _amount(row, "vcpus", "vcpus")),
     Column("MEMORY", lambda row: _amount(row, "memory_mib", "memory_mib", MIB)),
@@ -43,44 +45,42 @@ AMOUNT_COLUMNS = (
 )
 
 
-def cpu_cell(vm: Row) -> str:
+def cpu_cell(use: VmUseJson | None) -> str:
     """Return the share of one host CPU, such as `140%`."""
-    use = vm.get("use")
     return f"{use['cpu_percent']}%" if use and use["memory_bytes"] else ""
 
 
-def memory_cell(vm: Row) -> str:
+def memory_cell(use: VmUseJson | None) -> str:
     """Return the host memory of a VM that has a process."""
-    use = vm.get("use")
     return format_size(use["memory_bytes"]) if use and use["memory_bytes"] else ""
 
 
-def disks_cell(vm: Row) -> str:
+def disks_cell(use: VmUseJson | None) -> str:
     """Return the data on all of a VM's disks."""
-    disks = _disks(vm)
+    disks = _disks(use)
     return format_size(sum(disk["used_bytes"] for disk in disks)) if disks else ""
 
 
-def root_cell(vm: Row) -> str:
+def root_cell(use: VmUseJson | None) -> str:
     """Return how full a VM's root disk is."""
-    return next((fill_text(disk) for disk in _disks(vm) if disk["name"] == "root"), "")
+    return next((fill_text(disk) for disk in _disks(use) if disk["name"] == "root"), "")
 
 
-def use_text(vm: Row) -> str:
+def use_text(use: VmUseJson | None) -> str:
     """Describe a VM's use, with a line for each disk."""
-    process = [f"{cpu_cell(vm)} CPU, {memory_cell(vm)} memory"] if memory_cell(vm) else []
-    disks = (f"{disk['name']}: {fill_text(disk)}, {format_size(disk['free_bytes'])} free" for disk in _disks(vm))
+    process = [f"{cpu_cell(use)} CPU, {memory_cell(use)} memory"] if memory_cell(use) else []
+    disks = (f"{disk['name']}: {fill_text(disk)}, {format_size(disk['free_bytes'])} free" for disk in _disks(use))
     return "\n".join((*process, *disks))
 
 
-def kernel_text(vm: Row) -> str:
+def kernel_text(vm: ShownVm) -> str:
     """Describe the kernel that a guest runs, and a newer one that is waiting for it."""
     kernel, waiting = vm.get("kernel"), vm.get("next_kernel")
     text = f"{kernel['version']} ({kernel['release']}, built {kernel['built']})" if kernel else ""
     return f"{text}; {waiting['version']} from its next start" if waiting else text
 
 
-def fill_text(disk: Row) -> str:
+def fill_text(disk: DiskFillJson) -> str:
     """Return the data on a disk, and its share of a fixed size, such as `1.2GiB (31%)`."""
     used, free = disk["used_bytes"], disk["free_bytes"]
     return format_size(used) + (f" ({100 * used // max(1, used + free)}%)" if disk["limit"] == "size" else "")
@@ -91,9 +91,9 @@ def size_cell(volume: Row) -> str:
     return "auto" if volume.get("is_growing") else f"{volume.get('size_gib', '')}GiB"
 
 
-def root_size_cell(spec: Row) -> str:
+def root_size_cell(spec: VmSpecJson) -> str:
     """Like `size_cell`, for the root disk of a VM's spec."""
-    return size_cell({"is_growing": spec.get("is_root_growing"), "size_gib": spec.get("disk_gib", "?")})
+    return "auto" if spec.get("is_root_growing") else f"{spec['disk_gib']}GiB"
 
 
 def volume_use_cell(volume: Row) -> str:
@@ -115,8 +115,8 @@ def print_warnings(out: Printer, rows: Iterable[Row]) -> None:
             out.warn(f"{warning['text']}; to fix that: {warning['hint']}")
 
 
-def _disks(vm: Row) -> list[Row]:
-    return list((vm.get("use") or {}).get("disks") or ())
+def _disks(use: VmUseJson | None) -> list[DiskFillJson]:
+    return use["disks"] if use else []
 
 
 USED_COLUMN = Column("USED", volume_use_cell, style=warning_style)

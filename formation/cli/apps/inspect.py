@@ -101,9 +101,9 @@ _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("STATE", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("HEALTH", lambda row: row.get("health", ""), style=lambda row: _STYLES.get(row.get("health", ""), "")),
     Column("NODE", lambda row: row.get("node", "")),
-    Column("CPU", cpu_cell),
-    Column("MEMORY", memory_cell),
-    Column("DISK", root_cell),
+    Column("CPU", lambda row: cpu_cell(row.get("use"))),
+    Column("MEMORY", lambda row: memory_cell(row.get("use"))),
+    Column("DISK", lambda row: root_cell(row.get("use"))),
     Column("IMAGE", lambda row: row.get("image_name", "")),
     Column("ID", lambda row: row.get("vm_id", ""), wide=True),
     Column("REASON", lambda row: row.get("reason", ""), whole=True),
@@ -114,7 +114,11 @@ _VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
     USED_COLUMN,
     Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),
-    Column("COPY", lambda row: copy_cell(row) or _stored_copy(row), style=lambda row: copy_style(row) if row["copies"] else ""),
+    Column(
+        "COPY",
+        lambda row: copy_cell(row["copies"]) or _stored_copy(row),
+        style=lambda row: copy_style(row["copies"]) if row["copies"] else "",
+    ),
 )
 _HISTORY_COLUMNS: tuple[Column[ReleaseStatus], ...] = (
     Column("RELEASE", lambda row: str(row["number"])),

@@ -19,11 +19,12 @@ from formation.cli.actions.job_columns import (
     schedule_text,
     time_text,
 )
-from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.tracker import short_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.client.vms.condition import label_of
 from formation.core.errors import EXIT_PENDING, InterruptedByUserError
 from formation.core.units import format_duration, parse_duration_s
 
@@ -39,7 +40,7 @@ def _duration(run: _Run) -> str:
 
 
 JOB_COLUMNS: tuple[Column[ShownVm], ...] = (
-    Column("NAME", label_of),  # type: ignore[arg-type]
+    Column("NAME", label_of),
     Column("SCHEDULE", schedule_text),
     Column("NEXT", next_tick_text),
     Column("NODE", lambda vm: vm["node"]),
@@ -62,7 +63,7 @@ def _find_job(cli: Cli, wanted: str) -> ShownVm:
 
     vm = find_vm(cli, wanted)
     check_is_job(vm)
-    return vm  # type: ignore[return-value]
+    return vm
 
 
 @command(group, "list", examples=("formation job list",), aliases=("ls",))
@@ -72,18 +73,18 @@ def list_jobs(cli: Cli) -> None:
     Create a job with `formation create --job` or `--schedule`. `formation stop` suspends a schedule, `formation start`
     resumes it, and `formation rm` deletes the job.
     """
-    jobs = sorted((vm for vm in cli.client.fetch(LIST_VMS) if job_of(vm)), key=label_of)  # type: ignore[arg-type]
+    jobs = sorted((vm for vm in cli.client.fetch(LIST_VMS) if job_of(vm)), key=label_of)
     cli.out.rows(jobs, JOB_COLUMNS, name="vm_id", empty="No jobs yet. Create one: formation create IMAGE --schedule @daily")
 
 
 @command(group, "runs", examples=("formation job runs backup", "formation job runs backup -o json"))
 def list_runs(cli: Cli, vm: Name) -> None:
     """List a job's ten most recent runs."""
-    from formation.cli.actions.signing import node_names
+    from formation.cli.actions.lookup import node_names
 
     job, names = _find_job(cli, vm), node_names(cli)
-    rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]  # type: ignore[typeddict-item]
-    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")  # type: ignore[arg-type]
+    rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]
+    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")
 
 
 @command(
@@ -116,12 +117,11 @@ def run_job(
     Prints its output and exits with its status, or with 125 if it has none. Ctrl-C leaves the job running.
     """
     from formation.cli.actions.job_output import attach_to_run
-    from formation.cli.actions.signing import submit_event
     from formation.client.vms.jobs import run_request
 
     timeout_s, job = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
     (event, number), name = run_request(job), label_of(job)
-    submit_event(cli, event, job["vm_id"])
+    cli.account.submit(event, job["vm_id"])
     if no_wait:
         cli.out.remark(f"Requested run {number} of {name}.")
         return EXIT_PENDING

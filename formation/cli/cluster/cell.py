@@ -21,7 +21,6 @@ from formation.api.cells import (
     RootCell,
     ShownCell,
 )
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, to_json_line
@@ -111,7 +110,7 @@ def add_cell(
     servers = tuple(map(_seat, server))
     for links in _links(cli, found, server, name):
         event = CellRecorded(manifest=found.to_cbor(), servers=servers, links=links)
-        submit_event(cli, event, f"cell/{name}")
+        cli.account.submit(event, f"cell/{name}")
     _show_cell(cli, name)
     cli.out.hint(f"\nRead from it: formation cell read {name} value ACCOUNT/KEY")
 
@@ -125,7 +124,7 @@ def remove_cell(cli: Cli, name: Name) -> None:
     from formation.core.event import CellRemoved
 
     check_label(name, what="cell name")
-    submit_event(cli, CellRemoved(), f"cell/{name}")
+    cli.account.submit(CellRemoved(), f"cell/{name}")
     if cli.out.is_for_people:
         cli.out.line(f"Cell {name} is removed.")
     else:

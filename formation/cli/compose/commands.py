@@ -139,7 +139,7 @@ def run_one_off(
         return status
     vm = project.vm(service)
     with (
-        opened_guest(project.messages, vm) as guest,  # type: ignore[arg-type]
+        opened_guest(project.messages, vm) as guest,
         one_off(guest, program, replaces_entrypoint=entrypoint is not None, is_detached=detach, mounts=mounts) as launcher,
     ):
         status = run_program(project.cli, vm["vm_id"], launcher, with_input=not detach)

@@ -18,6 +18,7 @@ from typing import NoReturn
 from urllib.error import URLError
 from urllib.request import urlopen
 
+from formation.api.mesh import GET_MESH
 from formation.api.node import GET_STATUS
 from formation.api.state import GET_OP
 from formation.api.vms import GET_VM
@@ -168,7 +169,7 @@ class _Demo:
             raise HostError(f"formation {arguments[0]} exited with status {status}", hint="see its message above")
 
     def _has_tunnels(self) -> bool:
-        return all(node.client.get("/v1/net/mesh")["peers"] for node in self._network.nodes)
+        return all(node.client.fetch(GET_MESH)["peers"] for node in self._network.nodes)
 
     def _show_page(self, name: str) -> None:
         vm = self._network.nodes[0].client.fetch(GET_VM, name)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -13,6 +13,8 @@ from formation.cli.framework.context import Cli
 from formation.core.errors import FormationError, UsageError
 
 if TYPE_CHECKING:
+    from formation.api import Call, Response
+    from formation.api.images import ShownImage
     from formation.client.node import Client
 
 EXAMPLES = (
@@ -45,11 +47,15 @@ NAMES_TIMEOUT_S = 0.3
 
 def complete_vms(incomplete: str) -> list[str]:
     """Return the VM names with this prefix, or none if the node is unreachable."""
-    return _names("/v1/vms", "vms", lambda vm: str((vm.get("spec") or {}).get("name", "")), incomplete)
+    from formation.api.vms import LIST_VMS
+
+    return _matching((vm["spec"]["name"] for vm in _rows(LIST_VMS)), incomplete)
 
 
 def complete_images(incomplete: str) -> list[str]:
     """Return the image names with this prefix, or none if the node is unreachable. Another account's is `ACCOUNT/NAME`."""
+    from formation.api.images import LIST_IMAGES
+
     try:
         # The key may be on an SSH host, and the client keeps that login for the request below.
         _held = _client()
@@ -57,40 +63,43 @@ def complete_images(incomplete: str) -> list[str]:
     except FormationError:
         own_id = ""
 
-    def reference_of(image: dict[str, Any]) -> str:
-        name, builders = str(image.get("name", "")), image.get("builders") or ()
+    def reference_of(image: ShownImage) -> str:
+        name, builders = image["name"], image.get("builders", [])
         if not builders or any(each["account"] == own_id for each in builders):
             return name
         return f"{builders[0]['handle'] or builders[0]['account']}/{name}"
 
-    return _names("/v1/images", "images", reference_of, incomplete)
+    return _matching(map(reference_of, _rows(LIST_IMAGES)), incomplete)
 
 
 def complete_nodes(incomplete: str) -> list[str]:
     """Return the node names with this prefix, or none if the node is unreachable."""
-    return _names("/v1/nodes", "nodes", lambda node: str(node.get("name", "")), incomplete)
+    from formation.api.node import LIST_NODES
+
+    return _matching((node["name"] for node in _rows(LIST_NODES)), incomplete)
 
 
 def complete_backups(incomplete: str) -> list[str]:
     """Return the names of backup sets with this prefix, and their ids once the prefix is that of an id."""
-    key = "set_id" if incomplete.startswith("vm-") else "name"
-    return _names("/v1/backups", "backups", lambda backups: str(backups.get(key, "")), incomplete)
+    from formation.api.backups import LIST_BACKUPS
+
+    return _matching(
+        (each["set_id"] if incomplete.startswith("vm-") else each["name"] for each in _rows(LIST_BACKUPS)), incomplete
+    )
 
 
 def complete_points(context: typer.Context, incomplete: str) -> list[str]:
     """Return the numbers and names of the points of the command's VM that have this prefix."""
-    sets = [each for each in _rows("/v1/backups", "backups") if context.params.get("vm") in (each["name"], each["set_id"])]
+    from formation.api.backups import LIST_BACKUPS
+
+    sets = [each for each in _rows(LIST_BACKUPS) if context.params.get("vm") in (each["name"], each["set_id"])]
     points = min(sets, key=lambda each: each["deleted_ms"])["points"] if sets else ()
     return _matching((point["name"] or str(point["number"]) for point in points), incomplete)
 
 
-def _names(path: str, key: str, name_of: Callable[[dict[str, Any]], str], incomplete: str) -> list[str]:
-    return _matching(map(name_of, _rows(path, key)), incomplete)
-
-
-def _rows(path: str, key: str) -> list[dict[str, Any]]:
+def _rows(operation: Call[list[Response]]) -> list[Response]:
     try:
-        return _client().rows(path, key)
+        return _client().fetch(operation)
     except FormationError:
         return []
 

@@ -5,19 +5,17 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.cli.framework.output import Format, Printer, ProgressForm
 
 if TYPE_CHECKING:
+    from formation.client.intents import Account
     from formation.client.keystore import BorrowedKey, Keystore, Signer
     from formation.client.node import Client
     from formation.core.config import Value
-
-_READ_VERB = "node.read"
-_EMPTY_MAP = b"\xa0"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,11 +79,17 @@ class Cli:
         Raises:
           NotFoundError, ConflictError: `on` matches no node, or several.
         """
-        return self.own_client.at_node(self.on_id(), self._permit) if self.on else self.own_client
+        return self.own_client.at_node(self.on_id(), partial(self.permit, "node.read")) if self.on else self.own_client
 
     def at(self, node: str) -> Cli:
         """Return a copy that targets another node."""
         return replace(self, on=node)
+
+    def quietly(self) -> Cli:
+        """Return a copy that prints no progress. It shares the connection and the unlocked key."""
+        quiet = replace(self, quiet=True)
+        vars(quiet).update({name: value for name, value in vars(self).items() if name not in ("out", "quiet")})
+        return quiet
 
     def on_id(self) -> str:
         """Resolve `on` to a node id.
@@ -93,29 +97,29 @@ class Cli:
         Raises:
           NotFoundError, ConflictError: `on` matches no node, or several.
         """
+        from formation.api.node import LIST_NODES
         from formation.core.errors import UsageError as NoIdError
         from formation.core.ids import pick_by_name_or_prefix, public_key_of_node
 
         try:
             public_key_of_node(self.on)
         except NoIdError:
-            nodes = self.own_client.rows("/v1/nodes", "nodes")
-            known = [(str(node.get("node_id", "")), str(node.get("name", ""))) for node in nodes]
+            known = [(node["node_id"], node["name"]) for node in self.own_client.fetch(LIST_NODES)]
             return pick_by_name_or_prefix(self.on, candidates=known, what="peer")
         return self.on
 
-    def _permit(self, node_id: str) -> bytes:
-        """Sign a permit to read another node's API. It is empty without a usable key, and that node then gives the error."""
-        from formation.client.intents import build_signed_intent, network_id_of
-        from formation.core.errors import NotFoundError, UsageError
+    def permit(self, verb: str, object_id: str, **fields: str) -> bytes:
+        """Sign a permit for a request to another node. It is empty without a usable key."""
+        from formation.client.intents import optional_permit
 
-        try:
-            signer = self.signer()
-        except (NotFoundError, UsageError):
-            return b""
-        return build_signed_intent(
-            signer, network_id_of(self.own_client), verb=_READ_VERB, body=_EMPTY_MAP, object_id=node_id
-        ).signed.raw
+        return optional_permit(self.own_client, self.signer, verb, object_id, **fields)
+
+    @cached_property
+    def account(self) -> Account:
+        """The configured account on the connected node, which signs and submits intents."""
+        from formation.client.intents import Account
+
+        return Account(self.own_client, self.signer)
 
     @cached_property
     def own_client(self) -> Client:

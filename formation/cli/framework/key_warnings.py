@@ -49,9 +49,9 @@ def print_key_warning(cli: Cli, *, asks_node: bool = False) -> None:
 
 
 def _is_replaced(cli: Cli) -> bool:
-    from formation.client.node import segment
+    from formation.api.accounts import GET_ACCOUNT
 
     with suppress(FormationError):
-        account = cli.own_client.get(f"/v1/accounts/{segment(cli.keystore.account_id())}")
-        return bool(account["is_rotated"] and account["key"] != cli.keystore.public_key().hex())
+        account = cli.own_client.fetch(GET_ACCOUNT, cli.keystore.account_id())
+        return account["is_rotated"] and account["key"] != cli.keystore.public_key().hex()
     return False

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO
+from typing import Any, Generic, Literal, TextIO, TypeVar
 
 from formation.cli.framework.encoding import is_utf8
 from formation.cli.framework.terminal_text import NON_ASCII_CONTROLS, printable_lines
@@ -70,14 +70,7 @@ class Format(StrEnum):
 
 
 Row = Mapping[str, Any]
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    Shown = TypeVar("Shown", bound=Row, contravariant=True, default=Row)
-else:
-    from typing import TypeVar
-
-    Shown = TypeVar("Shown", contravariant=True)
+Shown = TypeVar("Shown", bound=Row, contravariant=True)
 ProgressForm = Literal["auto", "tty", "plain", "json"]
 
 
@@ -232,7 +225,7 @@ class Printer:
             self.remark(text)
 
 
-def key_column(key: str) -> Column:
+def key_column(key: str) -> Column[Row]:
     """Return a column that shows one key of a row: strings unchanged, other values as JSON."""
     return Column(key, lambda row: value if isinstance(value := row.get(key, ""), str) else to_json_line(value))
 

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.api.images import LIST_IMAGES, FoundImage, ShownImage
-from formation.cli.actions.lookup import label_of, own_account
+from formation.cli.actions.lookup import own_account
 from formation.cli.image.lookup import look_up_image, report_builder
+from formation.client.vms.condition import label_of
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.model.images.origin import is_own, origin_text
 
@@ -71,7 +72,7 @@ def resolve_update_image(cli: Cli, reference: str, vm: ShownVm, platform: str | 
 
     session = image_session(cli, platform=platform)
     session = session.needing(needs_of_vm(session, vm))
-    session.choice().check(label_of(dict(vm)))
+    session.choice().check(label_of(vm))
     if (bare := _BARE_NAME.fullmatch(reference)) is None:
         return resolve_image(cli, session, reference, keeps_data=bool(session.needs.data))
     image = _by_bare_name(cli, session, reference, bare[1], vm)
@@ -94,7 +95,7 @@ def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm
     if owners is None:
         builder = next((each["handle"] or each["account"] for each in image["builders"]), "")
         raise ConflictError(
-            f"cannot update {label_of(dict(vm))}: you have no image named {name}, and {origin_text(image)}",
+            f"cannot update {label_of(vm)}: you have no image named {name}, and {origin_text(image)}",
             hint=f"build your own, or name that one: --image {f'{builder}/{name}' if builder else image['digest'][:19]}",
         )
     if not is_own(image) or image["digest"] == owners["digest"]:
@@ -103,7 +104,7 @@ def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm
         # The VM already runs this manager's builds.
         return image
     raise ConflictError(
-        f"cannot update {label_of(dict(vm))}: both you and its owner have an image named {name}",
+        f"cannot update {label_of(vm)}: both you and its owner have an image named {name}",
         hint=f"name one: --image {account}/{name} or --image {vm['owner']}/{name}",
     )
 

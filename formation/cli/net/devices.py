@@ -13,7 +13,6 @@ import typer
 
 from formation.api.network import GET_GATEWAY, JOIN_DEVICE, LEAVE_DEVICE
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -74,7 +73,7 @@ def invite(
     record = invite_device(
         Network(account, network), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
     )
-    submit_event(cli, ValuePut(value=record.value), f"{account}/{record.key}")
+    cli.account.submit(ValuePut(value=record.value), f"{account}/{record.key}")
     invitation = str(Invitation(address, key))
     if cli.out.is_for_people:
         cli.out.line(invitation)

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
+from formation.api.accounts import LIST_CLAIMS
 from formation.api.dns import GET_DNS, GET_DNS_TOP, LIST_DNS_NAMES, QUERY_DNS, DnsName, DnsRecord
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -80,7 +80,7 @@ def set_name(
 
     alias, relative = parse_alias(target), _relative(cli, name)
     _check_top(cli, relative)
-    submit_event(cli, ClaimMade(ttl_ms=0, note=alias_note(alias)), f"name/{relative}")
+    cli.account.submit(ClaimMade(ttl_ms=0, note=alias_note(alias)), f"name/{relative}")
     whole = _qualified(cli, relative)
     if not cli.out.is_for_people:
         cli.out.record({"name": whole, "target": target}, (), name="name")
@@ -99,10 +99,10 @@ def remove_name(cli: Cli, name: Name) -> None:
     from formation.core.event import ClaimReleased
 
     relative = _relative(cli, name)
-    held = {str(claim["key"]) for claim in cli.client.rows("/v1/claims", "claims", {"space": "name", "owner": own_id(cli)})}
+    held = {claim["key"] for claim in cli.client.fetch(LIST_CLAIMS, query={"space": "name", "owner": own_id(cli)})}
     if relative not in held:
         raise NotFoundError(f"your account has no DNS name {relative}", hint="formation claim list --space name")
-    submit_event(cli, ClaimReleased(), f"name/{relative}")
+    cli.account.submit(ClaimReleased(), f"name/{relative}")
     if cli.out.is_for_people:
         cli.out.line(f"{relative} is removed.")
     else:

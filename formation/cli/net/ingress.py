@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.accounts import LIST_CLAIMS
 from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
 from formation.api.node import LIST_NODES
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -92,7 +92,7 @@ def publish(
         target=check_label(name, what="NAME"), port=guest_port, tls_port=tls_port or 0, tells_client=proxy_protocol
     )
     to = replace(to, redirects=_redirects(cli, key, to, asked=https_redirect))
-    submit_event(cli, ClaimMade(ttl_ms=0, note=publication_note(to)), f"ingress/{key}")
+    cli.account.submit(ClaimMade(ttl_ms=0, note=publication_note(to)), f"ingress/{key}")
     if not cli.out.is_for_people:
         cli.out.record({"name": key, "to": name}, (), name="name")
         return
@@ -121,10 +121,10 @@ def unpublish(
     from formation.core.event import ClaimReleased
 
     key = _key(key)
-    held = {str(claim["key"]) for claim in cli.client.rows("/v1/claims", "claims", {"space": "ingress", "owner": own_id(cli)})}
+    held = {claim["key"] for claim in cli.client.fetch(LIST_CLAIMS, query={"space": "ingress", "owner": own_id(cli)})}
     if key not in held:
         raise NotFoundError(f"you have not published {key}", hint="formation net ingress")
-    submit_event(cli, ClaimReleased(), f"ingress/{key}")
+    cli.account.submit(ClaimReleased(), f"ingress/{key}")
     if cli.out.is_for_people:
         cli.out.line(f"{key} is unpublished.")
     else:
@@ -156,8 +156,8 @@ def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bo
     if asked is not None and (key.isdigit() or to.tls_port):
         hint = "with --tls-port, HTTP is redirected unless you also give --port"
         raise UsageError("the redirect option needs --host without --tls-port", hint=hint)
-    claims = cli.client.rows("/v1/claims", "claims", {"space": "ingress", "owner": own_id(cli)})
-    before = next((publication_in(str(claim["note"])) for claim in claims if claim["key"] == key), None)
+    claims = cli.client.fetch(LIST_CLAIMS, query={"space": "ingress", "owner": own_id(cli)})
+    before = next((publication_in(claim["note"]) for claim in claims if claim["key"] == key), None)
     if not choose_redirect(key, to, asked=asked, before=before):
         return False
     nodes = cli.client.fetch(LIST_NODES)

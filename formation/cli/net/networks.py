@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.accounts import GET_ACCOUNT
 from formation.api.network import (
     LIST_NETWORKS,
     NetworkAssociation,
@@ -19,13 +20,13 @@ from formation.api.network import (
     NetworkRule,
     ShownNetwork,
 )
-from formation.cli.actions.lookup import account_record, find_account, find_vm, label_of, own_id
-from formation.cli.actions.signing import submit_event
+from formation.cli.actions.lookup import find_account, find_vm, own_id
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
+from formation.client.vms.condition import label_of
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import (
@@ -92,7 +93,7 @@ def create_network(cli: Cli, name: Name) -> None:
     check_network_name(name, what="NETWORK")
     if name in {network["name"] for network in _networks(cli)}:
         raise ConflictError(f"network {name} already exists", hint=f"formation net show {name}")
-    submit_event(cli, ValuePut(value=b""), f"{own_id(cli)}/{network_key(name)}")
+    cli.account.submit(ValuePut(value=b""), f"{own_id(cli)}/{network_key(name)}")
     _print_result(cli, name, f"Created {name}. Attach VMs to it: formation net attach VM {name}")
 
 
@@ -214,7 +215,7 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     if joined.account == own.account:
         find_network(cli, joined.name)
     for association in _sides(own, joined):
-        submit_event(cli, ValuePut(value=b""), f"{own.account}/{association.key}")
+        cli.account.submit(ValuePut(value=b""), f"{own.account}/{association.key}")
     is_joined = any(
         each["is_joined"] for each in find_network(cli, name)["associations"] if (each["account"], each["name"]) == joined
     )
@@ -314,7 +315,7 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
     account = own_id(cli)
     for port in wanted:
         rule = Rule(account, identity, port, allowed_from, is_allowed)
-        submit_event(cli, ValuePut(value=rule.value), f"{account}/{rule.key}")
+        cli.account.submit(ValuePut(value=rule.value), f"{account}/{rule.key}")
     if cli.out.is_for_people:
         what = ", ".join("all ports" if port is None else str(port) for port in wanted)
         whom = f"to {source}" if source else "to all connected networks"
@@ -325,22 +326,20 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
 
 def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
     """Return a VM's id and that VM, or a service's name and its replicas."""
-    from formation.cli.vm.service import find_replicas
+    from formation.cli.actions.lookup import find_replicas
 
     try:
         vm = find_vm(cli, wanted)
     except NotFoundError:
         if replicas := find_replicas(cli, wanted):
-            return wanted, replicas  # type: ignore[return-value]
+            return wanted, replicas
         raise
-    return vm["vm_id"], [vm]  # type: ignore[list-item]
+    return vm["vm_id"], [vm]
 
 
 def _change(cli: Cli, vms: Sequence[ShownVm], event: VmChange) -> None:
-    from formation.cli.vm.resize import send_change
-
     for vm in vms:
-        send_change(cli, vm["vm_id"], event)
+        cli.account.submit(event, vm["vm_id"])
 
 
 def _remove_aliases(cli: Cli, target: str, name: str) -> None:
@@ -409,7 +408,7 @@ def _sides(own: Network, other: Network) -> tuple[Association, ...]:
 
 
 def _own_name(cli: Cli) -> str:
-    return str(account_record(cli, own_id(cli))["handle"]) or own_id(cli)
+    return cli.client.fetch(GET_ACCOUNT, own_id(cli))["handle"] or own_id(cli)
 
 
 def _print_result(cli: Cli, name: str, text: str) -> None:

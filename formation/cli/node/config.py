@@ -8,7 +8,7 @@ import typer
 
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, to_json_line
+from formation.cli.framework.output import Column, Row, to_json_line
 from formation.core.errors import NotFoundError
 
 group = root_group("config")
@@ -30,7 +30,7 @@ def show_config(
     ]
     if not rows:
         raise NotFoundError(f"no setting begins with {prefix!r}", hint="formation config show")
-    columns = (
+    columns: tuple[Column[Row], ...] = (
         Column("SETTING", lambda row: str(row["name"])),
         Column("VALUE", lambda row: to_json_line(row["value"]), whole=True),
         Column("ORIGIN", lambda row: str(row["origin"]), wide=not origin, whole=True),

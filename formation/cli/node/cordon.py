@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from formation.api.node import GET_STATUS, SoleBackup
+from formation.api.node import GET_STATUS, SET_CORDON, SoleBackup
 from formation.api.vms import LIST_VMS, ShownVm
+from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.client.vms.condition import node_id_of
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.units import format_duration, format_names, parse_duration_s
 
@@ -74,23 +76,24 @@ def drain_node(
 
 def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     """Drain the node. Return how many VMs moved, and the names of those that stay, with the reasons."""
-    deadline_s = time.monotonic() + timeout_s
+    from formation.client.polling import poll
+
     node = cli.client.fetch(GET_STATUS)["node"]
     _set(cli, "draining")
     reported: set[str] = set()
-    while moving := [vm for vm in _vms_of(cli, node["id"]) if not vm["stays"]]:
-        for vm in moving:
-            if (label := vm["spec"]["name"]) not in reported:
+    for vms in poll(lambda: _vms_of(cli, node["id"]), timeout_s=timeout_s):
+        if not (moving := [vm["spec"]["name"] for vm in vms if not vm["stays"]]):
+            break
+        for label in moving:
+            if label not in reported:
                 reported.add(label)
                 cli.out.remark(f"{label} is moving")
-        if time.monotonic() > deadline_s:
-            names = ", ".join(vm["spec"]["name"] for vm in moving)
-            raise QuorumError(
-                f"VMs remain on {node['name']} after {format_duration(timeout_s)}: {names}",
-                hint=f"formation vm why {moving[0]['spec']['name']}   or undo the drain: formation uncordon",
-            )
-        time.sleep(_POLL_S)
-    staying = {vm["spec"]["name"]: vm["stays"] for vm in _vms_of(cli, node["id"])}
+    else:
+        raise QuorumError(
+            f"VMs remain on {node['name']} after {format_duration(timeout_s)}: {', '.join(moving)}",
+            hint=f"formation vm why {moving[0]}   or undo the drain: formation uncordon",
+        )
+    staying = {vm["spec"]["name"]: vm["stays"] for vm in vms}
     moved_count = len(reported - staying.keys())
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
@@ -120,17 +123,17 @@ def warn_of_sole_backups(cli: Cli, sole: list[SoleBackup]) -> None:
         cli.out.warn(f"only this node holds backups of {names}. Their owners can save them with formation backup export")
 
 
-def _volumes(cli: Cli) -> list[dict[str, Any]]:
+def _volumes(cli: Cli) -> list[ShownVolume]:
     try:
-        return cli.client.rows("/v1/volumes", "volumes")
+        return cli.client.fetch(LIST_VOLUMES)
     except NotFoundError:
         return []  # The node runs version 0.1.0.
 
 
 def _set(cli: Cli, cordon: str) -> None:
-    cli.client.post_json("/v1/cordon", {"cordon": cordon})
+    cli.client.post(SET_CORDON, body={"cordon": cordon})
 
 
 def _vms_of(cli: Cli, node_id: str) -> list[ShownVm]:
     vms = cli.client.fetch(LIST_VMS)
-    return [vm for vm in vms if (vm["placement"] and vm["placement"]["node_id"] == node_id) or vm["stays"]]
+    return [vm for vm in vms if node_id_of(vm) == node_id or vm["stays"]]

@@ -9,14 +9,15 @@ from __future__ import annotations
 import os
 import sys
 from base64 import urlsafe_b64encode
-from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 from urllib.parse import quote, urlsplit
 
 import typer
 
+from formation.api.host import OPEN_DASHBOARD, DashboardLink
+from formation.api.vms import LIST_VMS
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -49,12 +50,12 @@ def open_dashboard(
     It shows your apps, their backups and what they use, and what needs attention. It is read-only, except for --console.
     """
     consoles = {} if console is None else _console_permit(cli, console)
-    found = cli.client.post_json("/v1/dashboard", {"permits": _permits(cli), "consoles": consoles})
+    found = cli.client.post(OPEN_DASHBOARD, body={"permits": _permits(cli), "consoles": consoles})
     if (link := cli.own_client.ssh) is None:
         return _show(cli, found, opens=opens)
     from formation.client.transport.port_forward import PortForward
 
-    parts = urlsplit(str(found["url"]))
+    parts = urlsplit(found["url"])
     with closing(PortForward(link, parts.port or 0)) as forward:
         address = f"http://127.0.0.1:{forward.port}"
         _show(cli, {**found, "address": address, "url": f"{address}/#{quote(parts.fragment, safe='=')}"}, opens=opens)
@@ -65,16 +66,15 @@ def open_dashboard(
     return None
 
 
-def _show(cli: Cli, found: dict[str, Any], *, opens: bool) -> None:
+def _show(cli: Cli, found: DashboardLink, *, opens: bool) -> None:
     if opens:
-        _open(str(found["url"]))
-    cli.out.record(found, (Column("Open", lambda row: str(row["url"])),), name="url")
+        _open(found["url"])
+    cli.out.record(found, (Column("Open", lambda row: row["url"]),), name="url")
     cli.out.hint(f"The URL signs in one browser and expires in {format_duration(found['expires_in_s'])}.")
 
 
 def _permits(cli: Cli) -> dict[str, str]:
     """Sign permits to read the logs of the account's VMs, which may run on other nodes."""
-    from formation.cli.actions.signing import make_permit
     from formation.core.errors import FormationError
 
     try:
@@ -82,23 +82,18 @@ def _permits(cli: Cli) -> dict[str, str]:
     except FormationError:
         # The rest of the dashboard works without a key.
         return {}
-    own = [str(vm["vm_id"]) for vm in cli.client.rows("/v1/vms", "vms") if _is_own(vm, account_id)]
-    permits = {vm_id: make_permit(cli, vm_id) for vm_id in own[:PERMIT_COUNT_MAX]}
+    own = [vm["vm_id"] for vm in cli.client.fetch(LIST_VMS) if vm["owner"] == account_id and vm["placement"]]
+    permits = {vm_id: cli.permit("vm.attach", vm_id) for vm_id in own[:PERMIT_COUNT_MAX]}
     return {vm_id: urlsafe_b64encode(permit).decode() for vm_id, permit in permits.items() if permit}
 
 
 def _console_permit(cli: Cli, wanted: str) -> dict[str, str]:
     from formation.cli.actions.lookup import find_guest
-    from formation.cli.actions.signing import make_exec_permit
 
     # Raises a helpful error if there is no usable key.
     cli.signer()
-    vm_id = find_guest(cli, wanted)
-    return {vm_id: urlsafe_b64encode(make_exec_permit(cli, vm_id)).decode()}
-
-
-def _is_own(vm: Mapping[str, Any], account_id: str) -> bool:
-    return vm.get("owner") == account_id and bool(vm.get("placement"))
+    vm_id = find_guest(cli, wanted)["vm_id"]
+    return {vm_id: urlsafe_b64encode(cli.permit("vm.exec", vm_id)).decode()}
 
 
 def _open(url: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, cast
+from typing import Annotated
 
 import typer
 
@@ -168,7 +168,7 @@ def _find(cli: Cli, wanted: str, candidates: list[ShownVm]) -> ShownVm:
     if len(named) > 1:
         choices = ", ".join(f"{vm['vm_id']} of {vm['owner_handle'] or vm['owner']}" for vm in named)
         raise ConflictError(f"several accounts have a VM named {wanted}: {choices}", hint="give the VM's id")
-    return named[0] if named else cast("ShownVm", find_vm(cli, wanted))
+    return named[0] if named else find_vm(cli, wanted)
 
 
 def _request(cli: Cli, vm_id: str, action: str) -> EvictionResult:

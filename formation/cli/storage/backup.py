@@ -10,13 +10,14 @@ import typer
 
 from formation.api.vms import LIST_VMS
 from formation.cli.actions.flags import Name
-from formation.cli.actions.lookup import find_vm, label_of, own_account
+from formation.cli.actions.lookup import find_vm, own_account
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.completion import complete_backups, complete_points
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
 from formation.client.backups.lookup import describe_sets, pick_point, pick_set
+from formation.client.vms.condition import label_of, node_id_of
 from formation.core.errors import UsageError
 from formation.core.units import format_count, format_size
 
@@ -71,7 +72,7 @@ def list_backups(
     if vm is None:
         cli.out.rows(sets, SET_COLUMNS, name="set_id", empty="No backups. Take one: formation backup create VM")
         return
-    found = pick_set(vm, sets=sets, vms=cli.client.fetch(LIST_VMS), account=own_account(cli).get("account", ""))  # type: ignore[arg-type]
+    found = pick_set(vm, sets=sets, vms=cli.client.fetch(LIST_VMS), account=own_account(cli).get("account", ""))
     points: list[PointOfSet] = [{"set_id": found["set_id"], **point} for point in found["points"]]
     cli.out.rows(points, POINT_COLUMNS, name="number", empty=f"{found['name']} has no points.")
     if found["state"] != "active":
@@ -106,7 +107,7 @@ def create_backup(
         cli.out.line(f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}")
     else:
         cli.out.record(point, POINT_COLUMNS, name="number")
-    if point["holders"] == [(found.get("placement") or {}).get("node_id")]:
+    if point["holders"] == [node_id_of(found)]:
         cli.out.warn(f"the backup is only on {holders_text(point)}, which also runs {label}, and would be lost with that node")
         cli.out.hint(f"Keep a copy elsewhere: formation backup export {label} {point['name']} {label}.backup")
 

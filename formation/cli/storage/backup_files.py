@@ -8,6 +8,7 @@ from typing import Annotated, TypedDict
 
 import typer
 
+from formation.api.images import GET_IMAGE
 from formation.api.node import LIST_NODES
 from formation.api.vms import LIST_VMS
 from formation.cli.framework.command import command
@@ -122,8 +123,8 @@ def import_backup(
     else:
         cli.out.record(backups, SET_COLUMNS, name="set_id")
     try:
-        image = cli.client.get(f"/v1/images/{point['image']}")
-        architecture, offered = architecture_in(image), choose(cli.client.fetch(LIST_NODES), "", Needs()).nodes  # type: ignore[arg-type]
+        image = cli.client.fetch(GET_IMAGE, point["image"])
+        architecture, offered = architecture_in(image), choose(cli.client.fetch(LIST_NODES), "", Needs()).nodes
         if offered and architecture not in offered:
             cli.out.warn(f"it ran on linux/{architecture}, but {nodes_text(offered)}; to restore it, {node_hint(architecture)}")
     except NotFoundError:

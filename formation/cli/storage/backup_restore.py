@@ -62,7 +62,7 @@ def restore_backup(
     An existing VM restarts with the point's disks and keeps its configuration; its current disks are retained. With --as, or
     if the VM no longer exists, a new VM gets the point's disks, configuration and secrets.
     """
-    from formation.cli.actions.signing import node_names
+    from formation.cli.actions.lookup import node_names
     from formation.cli.vm.lifecycle import change_vm
     from formation.core.ids import pick_by_name_or_prefix
 

@@ -22,10 +22,10 @@ from formation.cli.vm.resize import (
     VolumeName,
     VolumeSize,
     add_volume,
-    await_change,
     grow_volume,
     volume_size_gib,
 )
+from formation.client.vms.waiting import await_change
 from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
@@ -172,7 +172,7 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
         _report(cli, volume, f"volume {volume.name} is {volume.state}")
         return EXIT_PENDING if volume.state == "releasing" else 0
     if before.vm_id and volume.state == "releasing":
-        vm, label = await_change(cli, before.vm_id, timeout_s=timeout_s), before.record["vm"]
+        vm, label = await_change(cli.client, before.vm_id, timeout_s=timeout_s), before.record["vm"]
         rest = vm["status"].get("rest", "")
         if vm["phase"] in ("paused", "unknown") or (rest and not _is_released_soon(cli, volume)):
             raise ConflictError(

@@ -15,7 +15,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from formation.cli.actions.lookup import own_account
-from formation.cli.actions.signing import make_permit
 from formation.cli.framework.terminal_text import printable
 from formation.cli.tui.feed import EventReceived, Feed, LogChunk, PollResult, Unreachable, Update
 from formation.cli.tui.keys import cbreak, parse_keys
@@ -66,7 +65,9 @@ def run_top(cli: Cli, *, interval_s: float, is_read_only: bool) -> None:
         with suppress(NotFoundError, UsageError):
             cli.signer()
     with _wake_pipe() as (wake_fd, wake):
-        feed = Feed(cli.client, account_id=account_id, interval_s=interval_s, permit_for=partial(make_permit, cli), wake=wake)
+        feed = Feed(
+            cli.client, account_id=account_id, interval_s=interval_s, permit_for=partial(cli.permit, "vm.attach"), wake=wake
+        )
         top = _Top(feed, Model(host=cli.client.host, is_read_only=is_read_only))
         try:
             feed.start()

@@ -8,12 +8,12 @@ from textwrap import wrap
 from formation.api.node import Trouble
 from formation.api.overview import AppOverview, Finding, UseSeries
 from formation.api.vms import ShownVm
-from formation.cli.actions.tracker import port_texts, reason_of
+from formation.cli.actions.tracker import port_texts
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
 from formation.cli.framework.output import PHASE_STYLES, printable
 from formation.cli.tui.lines import Line, Span, crop
 from formation.cli.tui.model import Model, Pane, cursor_of, vms_of
-from formation.client.vms.condition import shown_state
+from formation.client.vms.condition import reason_of, shown_state
 from formation.core.units import MIB, format_count, format_size
 
 _STYLES = {"good": "green", "busy": "yellow", "bad": "red"}
@@ -117,7 +117,8 @@ def _graphs(use: UseSeries, width: int) -> Iterator[Line]:
 
 def _vm(vm: ShownVm, app: AppOverview | None, marks: str, name_width: int) -> Line:
     state = app["vms"][vm["vm_id"]]["text"] if app else shown_state(vm)
-    use = f"{cpu_cell(vm):>4} {memory_cell(vm):>8} {disks_cell(vm):>8}  {'' if app else ', '.join(port_texts(vm))}"
+    used = vm.get("use")
+    use = f"{cpu_cell(used):>4} {memory_cell(used):>8} {disks_cell(used):>8}  {'' if app else ', '.join(port_texts(vm))}"
     return (
         Span(f"{marks}{crop(printable(vm['spec']['name']), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
         Span(printable(f"  {state:<10}"), PHASE_STYLES.get(state, "")),

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from formation.api.cluster import LIST_PEERS
+from formation.api.images import LIST_IMAGES
+from formation.api.mesh import GET_MESH, MeshStatus
+from formation.api.network import LIST_NETWORKS
+from formation.api.state import GET_STATE
 from formation.cli.cluster.peer import LIST_COLUMNS
 from formation.cli.cluster.state import LANE_COLUMNS, STATE_FIELDS
-from formation.cli.framework.output import Column, record_lines
+from formation.cli.framework.output import Column, Shown, record_lines
 from formation.cli.image.show import image_columns
 from formation.cli.net.networks import NETWORK_COLUMNS
-from formation.cli.tui.model import Listing, Pane, Record
+from formation.cli.tui.model import Listing, Pane
 from formation.client.node import Client
 from formation.core.errors import FormationError
 
@@ -19,21 +24,21 @@ def fetch_listing(client: Client, pane: Pane, account_id: str) -> Listing:
     try:
         match pane:
             case Pane.IMAGES:
-                return _listing(client.rows("/v1/images", "images"), image_columns(account_id))  # type: ignore[arg-type]
+                return _listing(client.fetch(LIST_IMAGES), image_columns(account_id))
             case Pane.NETWORKS:
-                rows = client.rows("/v1/networks", "networks", {"account": account_id}) if account_id else []
-                return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.get("/v1/net/mesh"))])  # type: ignore[arg-type]
+                rows = client.fetch(LIST_NETWORKS, query={"account": account_id}) if account_id else []
+                return _listing(rows, NETWORK_COLUMNS, [_mesh_line(client.fetch(GET_MESH))])
             case Pane.PEERS:
-                return _listing(client.rows("/v1/peers", "peers"), [column for column in LIST_COLUMNS if not column.whole])  # type: ignore[misc]
+                return _listing(client.fetch(LIST_PEERS), [column for column in LIST_COLUMNS if not column.whole])
             case Pane.LANES:
-                state = client.get("/v1/state")
-                return _listing(state["lanes"], LANE_COLUMNS, record_lines(state, STATE_FIELDS, color=False))  # type: ignore[arg-type]
+                state = client.fetch(GET_STATE)
+                return _listing(state["lanes"], LANE_COLUMNS, record_lines(state, STATE_FIELDS, color=False))
     except FormationError as error:
         return Listing(head=(error.message,))
     return Listing()
 
 
-def _listing(rows: Sequence[Record], columns: Sequence[Column], head: Sequence[str] = ()) -> Listing:
+def _listing(rows: Sequence[Shown], columns: Sequence[Column[Shown]], head: Sequence[str] = ()) -> Listing:
     shown = [column for column in columns if not column.wide]
     return Listing(
         head=tuple(head),
@@ -42,7 +47,7 @@ def _listing(rows: Sequence[Record], columns: Sequence[Column], head: Sequence[s
     )
 
 
-def _mesh_line(mesh: Record) -> str:
+def _mesh_line(mesh: MeshStatus) -> str:
     if not mesh["is_joined"]:
         return f"Mesh  {mesh['lack'] or 'disabled on this node'}"
     return "Mesh  " + (", ".join(f"{peer['name']}: {peer['way'] or 'no path'}" for peer in mesh["peers"]) or "no other nodes")

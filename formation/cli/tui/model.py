@@ -12,12 +12,12 @@ from formation.api.node import ShownNode, Status
 from formation.api.overview import Overview
 from formation.api.vms import ShownVm
 from formation.cli.actions.copy_columns import copy_cell
-from formation.cli.actions.tracker import port_texts, reason_of, short_id
+from formation.cli.actions.tracker import port_texts, short_id
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
-from formation.cli.actions.vm_columns import app_of, cpu_limit_cell, memory_limit_cell
+from formation.cli.actions.vm_columns import cpu_limit_cell, memory_limit_cell
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
-from formation.client.vms.condition import shown_state
+from formation.client.vms.condition import app_of, reason_of, shown_state
 
 Record = Mapping[str, Any]
 
@@ -276,10 +276,10 @@ def vm_cells(vm: ShownVm) -> tuple[str, ...]:
         vm["node"] or "-",
         spec["image_name"],
         f"{cpu_limit_cell(spec)}x{memory_limit_cell(spec)}".replace("autoxauto", "auto"),
-        cpu_cell(vm),
-        memory_cell(vm),
-        disks_cell(vm),
-        copy_cell(vm),
+        cpu_cell(vm.get("use")),
+        memory_cell(vm.get("use")),
+        disks_cell(vm.get("use")),
+        copy_cell(vm.get("copies")),
         ", ".join(port_texts(vm)),
         reason_of(vm),
     )

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import cast
 
 from formation.api.node import Status
+from formation.api.vms import ShownVm
 from formation.cli.framework.output import PHASE_STYLES, printable
 from formation.cli.tui.apps import apps_screen, headline
 from formation.cli.tui.lines import Line, Span, crop, cut_cells, exactly
@@ -307,7 +309,7 @@ def _node_style(node: Record) -> str:
 
 
 def _vm_style(vm: Record) -> str:
-    return PHASE_STYLES.get(shown_state(vm), "")
+    return PHASE_STYLES.get(shown_state(cast("ShownVm", vm)), "")
 
 
 def _event_style(event: Record) -> str:

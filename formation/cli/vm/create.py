@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from formation.api.node import LIST_NODES
 from formation.cli.actions.copy_flags import (
     Copies,
     CopyEvery,
@@ -219,7 +220,6 @@ def create_vm(
     """
     from formation.cli.actions.environment import parse_env
     from formation.cli.actions.named_volumes import volumes_of
-    from formation.cli.actions.signing import make_intent
     from formation.cli.image.session import image_session
     from formation.cli.vm.launch import launch_vm
     from formation.cli.vm.request_builder import RequestBuilder
@@ -265,7 +265,7 @@ def create_vm(
     if disk is None:
         from formation.client.vms.growing_disks import with_growing_root
 
-        request = with_growing_root(request, cli.client.rows("/v1/nodes", "nodes"))
+        request = with_growing_root(request, cli.client.fetch(LIST_NODES))
     # An import does not count against --timeout.
     started_s = time.monotonic()
     if secrets and not dry_run:
@@ -283,7 +283,7 @@ def create_vm(
             cli, request, scaling, aliases=aliases, dry_run=dry_run, no_start=no_start, no_wait=no_wait, timeout_s=timeout_s
         )
     elif dry_run:
-        return print_placement(cli, cli.client.ask_placement(make_intent(cli, request).intent.signed.raw))
+        return print_placement(cli, cli.client.ask_placement(cli.account.sign(request).signed.raw))
     elif rm and not no_wait:
         from formation.cli.actions.job_output import run_and_remove
 

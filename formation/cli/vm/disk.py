@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from base64 import urlsafe_b64encode
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.disks import LIST_DISKS, REMOVE_DISKS, STALL_S_MAX, RetainedDisks
+from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
+from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, HostError, NotFoundError, UnavailableError, UsageError
 from formation.core.files.atomic_write import write_stream
 from formation.core.ids import pick_by_name_or_prefix
@@ -22,31 +24,27 @@ from formation.core.units import format_size
 group = root_group("disk")
 
 _ID_PREFIX = "disk-"
-# The node's own limit for a stalled export or removal, plus time for its response.
-_STALL_S_MAX = 660.0
-# The node waits five seconds for each group of nodes that do not respond.
-_LIST_TIMEOUT_S = 180.0
 
 AsOperator = Annotated[
     bool, typer.Option("--as-operator", help="Act as this node's operator, on disks of any owner. Only on the node's machine.")
 ]
 
 
-def _contents(row: Row) -> str:
-    return ", ".join((*row.get("disks", ()), *(f"snapshot {name}" for name in row.get("snapshots", ()))))
+def _contents(row: RetainedDisks) -> str:
+    return ", ".join((*row["disks"], *(f"snapshot {name}" for name in row["snapshots"])))
 
 
-DISK_COLUMNS = (
-    Column("ID", lambda row: str(row.get("id", ""))),
-    Column("VM", lambda row: str(row.get("name") or row["vm_id"]) if row.get("vm_id") else "-"),
-    Column("NODE", lambda row: str(row.get("node", ""))),
+DISK_COLUMNS: tuple[Column[RetainedDisks], ...] = (
+    Column("ID", lambda row: row["id"]),
+    Column("VM", lambda row: (row["name"] or row["vm_id"]) if row["vm_id"] else "-"),
+    Column("NODE", lambda row: row["node"]),
     Column("DISKS", _contents),
-    Column("SIZE", lambda row: format_size(int(row.get("size_bytes", 0)))),
-    Column("AGE", lambda row: since_text(row.get("written_ms"))),
-    Column("FENCE", lambda row: ".".join(map(str, row.get("fence", ())))),
-    Column("REASON", lambda row: str(row.get("reason", ""))),
-    Column("VM ID", lambda row: str(row.get("vm_id", "")), wide=True),
-    Column("OWNER", lambda row: str(row.get("owner", "")), wide=True),
+    Column("SIZE", lambda row: format_size(row["size_bytes"])),
+    Column("AGE", lambda row: since_text(row["written_ms"])),
+    Column("FENCE", lambda row: ".".join(map(str, row["fence"]))),
+    Column("REASON", lambda row: row["reason"]),
+    Column("VM ID", lambda row: row["vm_id"], wide=True),
+    Column("OWNER", lambda row: row["owner"], wide=True),
 )
 
 
@@ -83,13 +81,11 @@ def export_disks(
 
     The archive is sparse and includes snapshots. Each disk in it is a raw ext4 image.
     """
-    from formation.cli.actions.signing import make_disk_permit
-
     if file.exists():
         raise HostError(f"{file} already exists", hint="choose another name")
     object_id, node_id = _locate(cli, source)
-    permit = b"" if as_operator else make_disk_permit(cli, "disk.export", object_id, node_id=node_id)
-    chunks = cli.client.stream(f"/v1/disks/{object_id}/export", permit=permit, timeout_s=_STALL_S_MAX)
+    permit = b"" if as_operator else cli.permit("disk.export", object_id, node=node_id)
+    chunks = cli.client.stream(f"/v1/disks/{object_id}/export", permit=permit, timeout_s=STALL_S_MAX)
     next(chunks)
     try:
         size_bytes = write_stream(chunks, file)
@@ -113,17 +109,15 @@ def remove_disks(
     as_operator: AsOperator = False,
 ) -> int:
     """Delete retained disks permanently."""
-    from formation.cli.actions.signing import make_disk_permit
-
     found = [find_disks(cli, wanted) for wanted in disks]
     what = "; ".join(f"{row['id']} ({_contents(row)} of {row['name'] or 'an unknown VM'})" for row in found)
     refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
         return 1
     for row in found:
-        permit = b"" if as_operator else make_disk_permit(cli, "disk.remove", row["id"], node_id=row["node_id"])
+        permit = b"" if as_operator else cli.permit("disk.remove", row["id"], node=row["node_id"])
         body = {"permit": urlsafe_b64encode(permit).decode(), "as_operator": as_operator}
-        cli.client.post_json(f"/v1/disks/{row['id']}/remove", body, timeout_s=_STALL_S_MAX)
+        cli.client.post(REMOVE_DISKS, row["id"], body=body)
         if cli.out.is_for_people:
             cli.out.line(f"{row['id']} is deleted")
     if not cli.out.is_for_people:
@@ -131,13 +125,13 @@ def remove_disks(
     return 0
 
 
-def retained_disks(cli: Cli) -> tuple[list[dict[str, Any]], list[str]]:
+def retained_disks(cli: Cli) -> tuple[list[RetainedDisks], list[str]]:
     """Return all retained sets, most recently written first, and the names of the nodes that did not respond."""
-    response = cli.client.get("/v1/disks", timeout_s=_LIST_TIMEOUT_S)
+    response = cli.client.fetch(LIST_DISKS)
     return sorted(response["disks"], key=lambda row: -row["written_ms"]), response["unreachable"]
 
 
-def find_disks(cli: Cli, wanted: str) -> dict[str, Any]:
+def find_disks(cli: Cli, wanted: str) -> RetainedDisks:
     """Look up a retained set by id or unique prefix. Raises NotFoundError or ConflictError unless exactly one matches."""
     rows, unreachable = retained_disks(cli)
     try:
@@ -154,8 +148,6 @@ def find_disks(cli: Cli, wanted: str) -> dict[str, Any]:
 
 def _locate(cli: Cli, source: str) -> tuple[str, str]:
     """Return the id of a VM or of retained disks, and the id of the node that has the disks."""
-    from formation.cli.actions.lookup import find_vm
-
     try:
         vm = find_vm(cli, source)
     except NotFoundError:
@@ -163,6 +155,6 @@ def _locate(cli: Cli, source: str) -> tuple[str, str]:
             raise
         row = find_disks(cli, source)
         return row["id"], row["node_id"]
-    if not vm.get("placement"):
+    if not vm["placement"]:
         raise NotFoundError(f"{source} is not placed on a node, so it has no disks", hint="formation disk list")
     return vm["vm_id"], vm["placement"]["node_id"]

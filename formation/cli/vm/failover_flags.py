@@ -73,8 +73,7 @@ def keep_chosen_default(cli: Cli, request: VmRequested) -> None:
     """
     import msgspec
 
-    from formation.cli.vm.resize import send_change
-    from formation.cli.vm.service import find_vms
+    from formation.cli.actions.lookup import find_vms
     from formation.core.event import VmFailoverSet
     from formation.core.failover import has_default_policy, policy_of
     from formation.core.spec import VmSpec
@@ -83,7 +82,7 @@ def keep_chosen_default(cli: Cli, request: VmRequested) -> None:
         return
     for vm in find_vms(cli, [request.name]):
         try:
-            send_change(cli, str(vm["vm_id"]), VmFailoverSet(policy=policy_of(msgspec.convert(vm["spec"], VmSpec))))
+            cli.account.submit(VmFailoverSet(policy=policy_of(msgspec.convert(vm["spec"], VmSpec))), vm["vm_id"])
         except (ConflictError, UsageError) as exc:
             # A member runs 0.1.0. The VM exists as requested, and keeps its policy for as long as that is so.
             cli.out.trace(exc.message)

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 
+from formation.api.accounts import LIST_GRANTS, ShownGrant
+from formation.api.backups import GET_BACKUPS
+from formation.api.vms import ShownVm
 from formation.cli.account.commands import Account
 from formation.cli.actions.lookup import find_account, find_vm, own_id
-from formation.cli.actions.signing import submit_event
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group as vm_group
+from formation.client.vms.condition import copy_count
 from formation.core.errors import NotFoundError
 
 grant_group = root_group("grant")
 Vm = Annotated[str, typer.Argument(metavar="VM", help="VM name, id, or unique id prefix.", autocompletion=complete_vms)]
-GRANT_COLUMNS = (
-    Column("ACCOUNT", lambda grant: str(grant["account_id"]), whole=True),
-    Column("HANDLE", lambda grant: str(grant["handle"])),
-    Column("ROLE", lambda grant: str(grant["role"])),
+GRANT_COLUMNS: tuple[Column[ShownGrant], ...] = (
+    Column("ACCOUNT", lambda grant: grant["account_id"], whole=True),
+    Column("HANDLE", lambda grant: grant["handle"]),
+    Column("ROLE", lambda grant: grant["role"]),
 )
 _ROLES = Literal["viewer", "operator", "manager"]
 
@@ -44,8 +47,8 @@ def give(
     from formation.core.grants import Role
 
     found, account_id = find_vm(cli, vm_), find_account(cli, account)
-    submit_event(cli, GrantGiven(account=account_id, level=int(Role[role.upper()])), str(found["vm_id"]))
-    _show_grants(cli, str(found["vm_id"]))
+    cli.account.submit(GrantGiven(account=account_id, level=int(Role[role.upper()])), found["vm_id"])
+    _show_grants(cli, found["vm_id"])
 
 
 @command(grant_group, "revoke", examples=("formation grant revoke web alice",))
@@ -54,14 +57,14 @@ def revoke(cli: Cli, vm_: Vm, account: Account) -> None:
     from formation.core.event import GrantRevoked
 
     found, account_id = find_vm(cli, vm_), find_account(cli, account)
-    submit_event(cli, GrantRevoked(account=account_id), str(found["vm_id"]))
-    _show_grants(cli, str(found["vm_id"]))
+    cli.account.submit(GrantRevoked(account=account_id), found["vm_id"])
+    _show_grants(cli, found["vm_id"])
 
 
 @command(grant_group, "list", examples=("formation grant list web", "formation grant list web -o json"), aliases=("ls",))
 def list_grants(cli: Cli, vm_: Vm) -> None:
     """List the roles on a VM."""
-    _show_grants(cli, str(find_vm(cli, vm_)["vm_id"]))
+    _show_grants(cli, find_vm(cli, vm_)["vm_id"])
 
 
 @command(vm_group, "transfer", examples=("formation vm transfer web alice",))
@@ -84,19 +87,19 @@ def transfer(
     if not yes and cli.is_interactive() and not typer.confirm(f"Offer {vm_} to {account_id}?", err=True):
         cli.out.remark("Nothing was changed.")
         return 1
-    submit_event(cli, OwnershipTransferred(to=account_id), str(found["vm_id"]))
-    _show_grants(cli, str(found["vm_id"]))
+    cli.account.submit(OwnershipTransferred(to=account_id), found["vm_id"])
+    _show_grants(cli, found["vm_id"])
     if account_id != own_id(cli):
         cli.out.hint(f"The VM remains yours until the recipient runs: formation vm accept {found['vm_id']}")
     return 0
 
 
-def _warn_of_backups(cli: Cli, vm: dict[str, Any]) -> None:
+def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
     try:
-        points = cli.client.get(f"/v1/backups/{vm['vm_id']}")["points"]
+        points = cli.client.fetch(GET_BACKUPS, vm["vm_id"])["points"]
     except NotFoundError:
         points = []
-    if points or (vm["spec"].get("copies") or {}).get("count"):
+    if points or copy_count(vm):
         name = vm["spec"]["name"]
         cli.out.warn(f"the backups of {name} go with it, and the new owner can read the data and the secrets that they contain")
         cli.out.hint(f"To prevent that, first run: formation vm update {name} --copies 0; formation backup remove {name}")
@@ -113,21 +116,23 @@ def accept(
     """
     from formation.core.event import OwnershipTransferred
 
-    vm_id = str(find_vm(cli, vm_)["vm_id"])
+    vm_id = find_vm(cli, vm_)["vm_id"]
     if not yes and cli.is_interactive() and not typer.confirm(f"Accept {vm_id}?", err=True):
         cli.out.remark("Nothing was changed.")
         return 1
-    submit_event(cli, OwnershipTransferred(to=own_id(cli)), vm_id)
+    cli.account.submit(OwnershipTransferred(to=own_id(cli)), vm_id)
     _show_grants(cli, vm_id)
     cli.out.hint(f"To let it reach your other VMs: formation net attach {vm_id} default")
     return 0
 
 
 def _show_grants(cli: Cli, vm_id: str) -> None:
-    shown = cli.client.get(f"/v1/vms/{vm_id}/grants")
+    shown = cli.client.fetch(LIST_GRANTS, vm_id)
     if not cli.out.is_for_people:
         cli.out.record(shown, (), name="vm_id")
         return
-    owner = {"account_id": shown["owner"], "handle": shown["owner_handle"], "role": "owner"}
-    offered = [{"account_id": shown["offered_to"], "handle": "", "role": "offered"}] if shown.get("offered_to") else []
+    owner: ShownGrant = {"account_id": shown["owner"], "handle": shown["owner_handle"], "role": "owner"}
+    offered: list[ShownGrant] = (
+        [{"account_id": shown["offered_to"], "handle": "", "role": "offered"}] if shown.get("offered_to") else []
+    )
     cli.out.rows([owner, *shown["grants"], *offered], GRANT_COLUMNS, name="account_id")

@@ -3,34 +3,31 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Name, Names
-from formation.cli.actions.lookup import find_vm, label_of
-from formation.cli.actions.tracker import port_endpoints, reason_of
+from formation.cli.actions.lookup import find_vm
+from formation.cli.actions.tracker import port_endpoints
 from formation.cli.events import show_events
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
-from formation.client.vms.condition import start_failure
-from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError, UsageError
-from formation.core.model.workload.sleep import SLEEPING, shown_phase
-from formation.core.units import format_duration, parse_duration_s
+from formation.client.vms.condition import label_of
+from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
+from formation.core.model.workload.sleep import SLEEPING
+from formation.core.units import parse_duration_s
 
-# Scripts that wait for a VM need to know promptly, and a poll costs the node about 2 ms.
-_POLL_INTERVAL_S = 0.25
-# How long the node may be unreachable. A restart takes a few seconds.
-_ABSENCE_S_MAX = 30.0
 _PHASES = {"ready": "running"} | {phase: phase for phase in ("running", SLEEPING, "paused", "stopped", "failed")}
 _DELETED, _COMPLETED = "deleted", "completed"
 _CONDITIONS = (*_PHASES, _COMPLETED, _DELETED)
 
-PORT_COLUMNS = (
-    Column("GUEST", lambda row: str(row["guest"])),
-    Column("PUBLISHED AT", lambda row: str(row["address"])),
+PORT_COLUMNS: tuple[Column[dict[str, str]], ...] = (
+    Column("GUEST", lambda row: row["guest"]),
+    Column("PUBLISHED AT", lambda row: row["address"]),
 )
 
 
@@ -62,63 +59,39 @@ def wait_for_vms(
     for wanted in vms:
         try:
             found = find_vm(cli, wanted)
+            wait_until(cli, found, for_, timeout_s=max(0.0, round(deadline_s - time.monotonic(), 1)))
         except NotFoundError:
             if for_ != _DELETED:
                 raise
-            continue
-        if for_ == _COMPLETED:
-            _wait_for_completion(cli, found, timeout_s=max(0.0, deadline_s - time.monotonic()))
+            cli.out.remark(f"{wanted} is {for_}")
         else:
-            wait_for_phase(cli, found, for_, deadline_s=deadline_s, timeout_s=timeout_s)
-        cli.out.remark(f"{label_of(found)} is {for_}")
+            cli.out.remark(f"{label_of(found)} is {for_}")
 
 
-def _wait_for_completion(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> None:
+def wait_until(cli: Cli, vm: ShownVm, condition: str, *, timeout_s: float) -> None:
+    """Wait for a condition that `vm wait --for` accepts. Raises NotFoundError once the VM is deleted."""
+    from formation.client.vms.waiting import await_phase, await_vm
+
+    try:
+        if condition == _DELETED:
+            await_vm(cli.client, vm["vm_id"], lambda _: False, what="is not deleted", timeout_s=timeout_s)
+        elif condition == _COMPLETED:
+            _wait_for_completion(cli, vm, timeout_s=timeout_s)
+        else:
+            await_phase(cli.client, vm["vm_id"], _PHASES[condition], timeout_s=timeout_s)
+    except ConflictError as exc:
+        # The command has exit status 1 for this.
+        raise FormationError(exc.message, hint=exc.hint) from exc
+
+
+def _wait_for_completion(cli: Cli, vm: ShownVm, *, timeout_s: float) -> None:
     from formation.client.vms.jobs import await_job
 
     name, spec = label_of(vm), vm["spec"]
     if not spec.get("job") and (spec.get("guest") or {}).get("service_restart", "always") == "always":
         raise UsageError(f"{name} never completes: it is not a job", hint="create a job with: formation create --job")
-    try:
-        status = await_job(cli.client, vm["vm_id"], generation=spec["generation"], timeout_s=timeout_s)
-    except ConflictError as exc:
-        raise FormationError(exc.message, hint=exc.hint) from exc
-    if status:
+    if status := await_job(cli.client, vm["vm_id"], generation=spec["generation"], timeout_s=timeout_s):
         raise FormationError(f"{name} exited with status {status}", hint=f"formation logs {name}")
-
-
-def wait_for_phase(cli: Cli, vm: dict[str, Any], for_: str, *, deadline_s: float, timeout_s: float) -> None:
-    """Wait until a VM is in a phase that `vm wait --for` accepts. Raises if it fails instead, or at the deadline."""
-    name, vm_id, seen_s = label_of(vm), str(vm["vm_id"]), time.monotonic()
-    while True:
-        try:
-            # Poll by id, because another VM may have taken the name.
-            vm, seen_s = find_vm(cli, vm_id), time.monotonic()
-        except NotFoundError:
-            if for_ == _DELETED:
-                return
-            raise
-        except UnavailableError:
-            if time.monotonic() - seen_s > _ABSENCE_S_MAX:
-                raise
-        if _is_in(vm, _PHASES.get(for_, "")):
-            return
-        if _is_in(vm, "failed") and for_ != _DELETED:
-            raise FormationError(f"{name} failed: {reason_of(vm)}", hint=f"formation vm logs {name}")
-        if _PHASES.get(for_) == "running" and (failure := start_failure(vm)):
-            raise FormationError(failure, hint=f"formation vm logs {name}")
-        if time.monotonic() > deadline_s:
-            raise QuorumError(
-                f"{name} is {shown_phase(vm)}, not {for_}, after {format_duration(timeout_s)}",
-                hint=f"formation vm show {name}",
-            )
-        time.sleep(_POLL_INTERVAL_S)
-
-
-def _is_in(vm: dict[str, Any], phase: str) -> bool:
-    """Whether the VM is in this phase for the latest generation of its spec."""
-    applied, requested = (vm.get("status") or {}).get("generation", 0), (vm.get("spec") or {}).get("generation", 0)
-    return phase in (vm.get("phase"), shown_phase(vm)) and int(applied) >= int(requested)
 
 
 @command(
@@ -137,7 +110,7 @@ def show_ports(
 ) -> None:
     """List a VM's published ports."""
     found = find_vm(cli, vm)
-    rows = [{"guest": guest, "address": endpoint} for endpoint, guest in port_endpoints(found)]
+    rows = [{"guest": guest, "address": endpoint} for endpoint, guest in port_endpoints(found["status"])]
     if not port:
         cli.out.rows(rows, PORT_COLUMNS, name="address", empty=f"{label_of(found)} publishes no ports.")
         return

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from formation.api.vms import EXPLAIN_PLACEMENT, LIST_VMS, ShownVm
 from formation.cli.actions.copy_columns import outliving_text
 from formation.cli.actions.flags import Follow, Lines, Name, Names, NoWait, Since, Timeout, log_query
-from formation.cli.actions.job_columns import job_of
-from formation.cli.actions.lookup import find_guest, find_vm, label_of, own_id, with_image
+from formation.cli.actions.lookup import (
+    find_guest,
+    find_vm,
+    find_vms,
+    own_id,
+    with_image,
+)
 from formation.cli.actions.usage_columns import print_warnings
-from formation.cli.actions.vm_columns import VM_FIELDS, app_of, list_columns
+from formation.cli.actions.vm_columns import VM_FIELDS, list_columns, print_vm
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
@@ -21,11 +26,14 @@ from formation.cli.vm.create import EXAMPLES as CREATE_EXAMPLES
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
-from formation.cli.vm.rollout import roll
-from formation.cli.vm.service import SERVICE_FIELDS, find_service, find_vms, is_standby, min_replica_count, replica_number
+from formation.cli.vm.service import SERVICE_FIELDS, find_service, roll
+from formation.client.vms.condition import app_of, is_standby, label_of, schedule_of, shown_phase
 from formation.core.errors import EXIT_PENDING, ConflictError
-from formation.core.model.workload.sleep import SLEEPING, shown_phase
+from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import parse_duration_s
+
+if TYPE_CHECKING:
+    from formation.core.event import VmDeleted, VmDesired
 
 # The log may come from another node. After this long, that node is taken to be unreachable.
 _LOG_TIMEOUT_S = 30.0
@@ -55,13 +63,12 @@ def list_vms(
     app: Annotated[str | None, typer.Option("--app", metavar="APP", help="List only the VMs of this app of yours.")] = None,
 ) -> None:
     """List the cluster's VMs."""
-    rows = cli.client.rows("/v1/vms", "vms")
-    rows.sort(key=lambda vm: (str((vm.get("spec") or {}).get("name", "")), str(vm.get("vm_id", ""))))
+    rows = sorted(cli.client.fetch(LIST_VMS), key=lambda vm: (label_of(vm), vm["vm_id"]))
     if app is not None:
         owner = own_id(cli)
-        rows = [vm for vm in rows if app and app_of(vm) == app and vm.get("owner") == owner]
+        rows = [vm for vm in rows if app and app_of(vm) == app and vm["owner"] == owner]
     if cli.out.is_terminal:
-        rows.sort(key=lambda vm: (app_of(vm), str(vm.get("owner")) if app_of(vm) else ""))
+        rows.sort(key=lambda vm: (app_of(vm), vm["owner"] if app_of(vm) else ""))
     cli.out.rows(
         rows,
         list_columns(rows, cli.out),
@@ -92,7 +99,7 @@ def explain_vm(cli: Cli, vm: Name) -> None:
     if service is not None:
         cli.out.record(service, SERVICE_FIELDS, name="name")
         return
-    print_placement(cli, cli.client.get(f"/v1/vms/{find_vm(cli, vm)['vm_id']}/why"))
+    print_placement(cli, cli.client.fetch(EXPLAIN_PLACEMENT, find_vm(cli, vm)["vm_id"]))
 
 
 @command(group, "start", examples=("formation vm start web", "formation vm start web db --timeout 2m"))
@@ -133,10 +140,10 @@ def pause_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "
 def resume_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "1m") -> int:
     """Resume paused VMs."""
     for vm in find_vms(cli, vms):
-        if vm.get("phase") not in ("paused", "running") and not is_standby(vm):
+        if vm["phase"] not in ("paused", "running") and not is_standby(vm):
             name = label_of(vm)
             raise ConflictError(
-                f"cannot resume {name}: it is {vm.get('phase')}, not paused",
+                f"cannot resume {name}: it is {vm['phase']}, not paused",
                 hint=f"start it instead: formation vm start {name}",
             )
     return _change_each(cli, vms, "running", no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
@@ -159,19 +166,14 @@ def wake_vm(cli: Cli, vms: Names) -> None:
         _sleep_or_wake(cli, vm, "wake")
 
 
-def _sleep_or_wake(cli: Cli, vm: dict[str, Any], action: Literal["sleep", "wake"]) -> None:
-    from formation.cli.actions.signing import make_sleep_permit
+def _sleep_or_wake(cli: Cli, vm: ShownVm, action: Literal["sleep", "wake"]) -> None:
     from formation.client.vms.sleep import request_sleep_action
 
     if is_standby(vm):
         cli.out.remark(f"{label_of(vm)} is on standby")
         return
-    vm_id = str(vm["vm_id"])
-    changed = request_sleep_action(cli.client, vm_id, action, permit=make_sleep_permit(cli, vm_id, action))
-    if cli.out.is_for_people:
-        cli.out.line(f"{label_of(vm)} is {shown_phase(changed)}")
-    else:
-        cli.out.record(changed, VM_FIELDS, name="vm_id")
+    changed = request_sleep_action(cli.client, vm["vm_id"], action, permit=cli.permit(f"vm.{action}", vm["vm_id"]))
+    print_vm(cli, changed, f"{label_of(vm)} is {shown_phase(changed)}")
 
 
 @command(
@@ -202,7 +204,6 @@ def delete_vm(
     --keep-deleted set: see formation backup list.
     """
     from formation.cli.actions.named_volumes import named_volumes, take_last_point
-    from formation.cli.actions.tracker import Goal
     from formation.core.event import VmDeleted
 
     timeout_s = parse_duration_s(timeout, what="--timeout")
@@ -225,9 +226,8 @@ def delete_vm(
             take_last_point(
                 cli, vm, stop=partial(change_vm, cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
             )
-        generation = int((vm.get("spec") or {}).get("generation", 0))
-        is_silent = force and vm.get("phase") == "unknown"
-        done = _submit(cli, vm, VmDeleted(), Goal.GONE, generation, no_wait=no_wait or is_silent, timeout_s=timeout_s)
+        is_silent = force and vm["phase"] == "unknown"
+        done = _submit(cli, vm, VmDeleted(), "gone", no_wait=no_wait or is_silent, timeout_s=timeout_s)
         if is_silent and not no_wait:
             cli.out.remark("The VM's node is unreachable and will clean up when it returns.")
         else:
@@ -250,14 +250,12 @@ def show_logs(
     timestamps: Annotated[bool, typer.Option("--timestamps", "-t", help="Prefix each line with its time in UTC.")] = False,
 ) -> None:
     """Show a VM's console log."""
-    from formation.cli.actions.signing import make_permit
-
     query = log_query(follow=follow, lines=lines, since=since) | ({"timestamps": "1"} if timestamps else {})
-    vm_id = str(find_vm(cli, vm)["vm_id"])
+    vm_id = find_vm(cli, vm)["vm_id"]
     # An idle guest may write nothing for hours, so a followed log has no timeout.
     timeout_s = None if follow else _LOG_TIMEOUT_S
     output = DataWriter()
-    for data in cli.client.stream(f"/v1/vms/{vm_id}/logs", query, permit=make_permit(cli, vm_id), timeout_s=timeout_s):
+    for data in cli.client.stream(f"/v1/vms/{vm_id}/logs", query, permit=cli.permit("vm.attach", vm_id), timeout_s=timeout_s):
         output.write(data)
 
 
@@ -269,13 +267,12 @@ def open_console(cli: Cli, vm: Name) -> None:
     """
     from formation.cli.vm.guest.console import run_console
 
-    run_console(cli, find_vm(cli, find_guest(cli, vm)))
+    run_console(cli, find_guest(cli, vm))
 
 
-def may_have_disks(vm: dict[str, Any]) -> bool:
+def may_have_disks(vm: ShownVm) -> bool:
     """Whether deleting the VM may delete data: it is placed, or it is a standby replica with volumes or snapshots."""
-    spec = vm.get("spec") or {}
-    return bool(vm.get("placement") or (vm.get("phase") == "standby" and (spec.get("volumes") or spec.get("snapshots"))))
+    return bool(vm["placement"] or (vm["phase"] == "standby" and (vm["spec"]["volumes"] or vm["spec"]["snapshots"])))
 
 
 def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout_s: float, is_restart: bool = False) -> int:
@@ -283,20 +280,21 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
     # No replica of a service that never ran is placed, so wait for its minimum number of replicas.
     is_new = all(is_standby(vm) for vm in found)
 
-    def change_one(vm: dict[str, Any]) -> int:
-        spec = vm.get("spec") or {}
-        if is_standby(vm) and (phase == "paused" or spec.get("desired") == phase):
+    def change_one(vm: ShownVm) -> int:
+        spec = vm["spec"]
+        if is_standby(vm) and (phase == "paused" or spec["desired"] == phase):
             cli.out.remark(f"{label_of(vm)} is on standby")
             return 0
-        if shown_phase(vm) == SLEEPING and spec.get("desired") == phase == "running" and not is_restart:
+        if shown_phase(vm) == SLEEPING and spec["desired"] == phase == "running" and not is_restart:
             _sleep_or_wake(cli, vm, "wake")
             return 0
-        if vm.get("phase") == phase and spec.get("desired") == phase and not is_restart:
+        if vm["phase"] == phase and spec["desired"] == phase and not is_restart:
             cli.out.remark(f"{label_of(vm)} is already {phase}")
             if cli.out.quiet or not cli.out.is_for_people:
                 cli.out.record(vm, VM_FIELDS, name="vm_id")
             return 0
-        is_waited_for = not is_standby(vm) or (is_new and phase == "running" and replica_number(vm) <= min_replica_count(vm))
+        is_needed = spec["scaling"] is not None and spec["replica"] <= spec["scaling"]["replicas_min"]
+        is_waited_for = not is_standby(vm) or (is_new and phase == "running" and is_needed)
         done = change_vm(cli, vm, phase, no_wait=no_wait or not is_waited_for, timeout_s=timeout_s, is_restart=is_restart)
         return done if is_waited_for else 0
 
@@ -308,7 +306,7 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
 
 def change_vm(
     cli: Cli,
-    vm: dict[str, Any],
+    vm: ShownVm,
     phase: str,
     *,
     no_wait: bool,
@@ -324,54 +322,20 @@ def change_vm(
       restore: the snapshot that the new process starts from; empty for none.
       is_silent: print no result, because this is one step of another command.
     """
-    from formation.cli.actions.tracker import Goal
     from formation.client.vm_request import desire_of
 
     event = desire_of(vm, phase, is_restart=is_restart, restore=restore)
-    return _submit(cli, vm, event, Goal(phase), event.generation, no_wait=no_wait, timeout_s=timeout_s, is_silent=is_silent)
+    state = phase if phase != "running" or not vm["spec"].get("job") else "scheduled" if schedule_of(vm) else ""
+    return _submit(cli, vm, event, state, no_wait=no_wait, timeout_s=timeout_s, is_silent=is_silent)
 
 
 def _submit(
-    cli: Cli,
-    vm: dict[str, Any],
-    event: Any,
-    goal: Any,
-    generation: int,
-    *,
-    no_wait: bool,
-    timeout_s: float,
-    is_silent: bool = False,
+    cli: Cli, vm: ShownVm, event: VmDesired | VmDeleted, state: str, *, no_wait: bool, timeout_s: float, is_silent: bool = False
 ) -> int:
-    from formation.cli.actions.follow import follow_intent
-    from formation.cli.actions.progress import Progress
-    from formation.cli.actions.signing import make_intent, node_names
-    from formation.cli.actions.tracker import IntentTracker
-    from formation.client.intents import submit_with_retry
+    from formation.cli.actions.follow import follow_change
 
-    vm_id = str(vm["vm_id"])
-    made = make_intent(cli, event, object_id=vm_id)
-    watch = IntentTracker(
-        goal=goal,
-        vm_id=vm_id,
-        label=label_of(vm),
-        generation=generation,
-        started_s=time.monotonic(),
-        node_names=node_names(cli),
-        is_placed=bool(vm.get("placement")),
-    )
-    with Progress(cli.out) as progress:
-        if no_wait:
-            submit_with_retry(cli.client, made.intent)
-        else:
-            follow_intent(cli.client, made.intent, watch, progress, timeout_s=timeout_s)
+    changed = follow_change(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
     if is_silent:
         return 0
-    shown = {**(watch.vm or vm), "phase": watch.vm.get("phase", goal.value) if not no_wait else vm.get("phase")}
-    if cli.out.is_for_people:
-        state = f"is {goal.value}"
-        if (job := job_of(vm)) and goal.value == "running":
-            state = "is scheduled" if job.get("schedule") else "has started"
-        cli.out.line(f"{label_of(vm)} {'accepted' if no_wait else state}")
-    else:
-        cli.out.record(shown, VM_FIELDS, name="vm_id")
+    print_vm(cli, changed, f"{label_of(vm)} {'accepted' if no_wait else f'is {state}' if state else 'has started'}")
     return EXIT_PENDING if no_wait else 0

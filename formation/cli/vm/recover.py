@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.flags import NoWait, Timeout
-from formation.cli.actions.lookup import find_vm, label_of
-from formation.cli.actions.vm_columns import VM_FIELDS
+from formation.cli.actions.lookup import find_node_id, find_vm
+from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
-from formation.cli.vm.inspect import wait_for_phase
+from formation.cli.vm.inspect import wait_until
 from formation.cli.vm.lifecycle import change_vm
+from formation.client.vms.condition import label_of
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, UsageError
 from formation.core.units import format_duration, parse_duration_s
 
@@ -80,7 +82,7 @@ def recover_vm(
         raise UsageError("--disk and --to exclude each other", hint="a VM starts on the node that has the retained disks")
     if bool(disk) + bool(point) + empty > 1:
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
-    node_id, disk_id = _retained(cli, found, disk) if disk else (_target(cli, to), "")
+    node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
     if not (disk or to or point):
         check_needs_recovery(cli.client, found)
     source = None if disk or empty else find_point(cli.client, found, point)
@@ -99,7 +101,7 @@ def recover_vm(
     if not point:
         # A guest that still runs may have produced a newer point, and the retention rule may drop this one.
         _stop(cli, found, timeout_s=timeout_s)
-        found = find_vm(cli, str(found["vm_id"]))
+        found = find_vm(cli, found["vm_id"])
         if (newest := find_point(cli.client, found)) is not None and newest[1].number != source[1].number:
             source, event = newest, prepare_recovery(cli.client, found, newest[0], newest[1].number, key, to=event.node_id)
     cli.out.remark(f"{label} starts {_from_point(*source)}.")
@@ -108,7 +110,7 @@ def recover_vm(
 
 def recover_from_point(
     cli: Cli,
-    vm: dict[str, Any],
+    vm: ShownVm,
     backup_set: BackupSet,
     number: int,
     *,
@@ -120,38 +122,34 @@ def recover_from_point(
     """Start a VM from a point without asking, and return the exit status. Its current disks are retained.
 
     Args:
-      to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a holder of the point.
+      to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a copy holder of the point.
       key: opens the set's keys; by default the account's.
     """
     from formation.client.vms.recovery import prepare_recovery
 
-    event = prepare_recovery(cli.client, vm, backup_set, number, key or cli.signer().key, to=_target(cli, to))
+    event = prepare_recovery(cli.client, vm, backup_set, number, key or cli.signer().key, to=find_node_id(cli, to))
     return _recover(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
 
 
-def _recover(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeout_s: float) -> int:
-    from formation.cli.actions.signing import submit_event
+def _recover(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:
 
-    vm_id = str(vm["vm_id"])
+    vm_id = vm["vm_id"]
     _stop(cli, vm, timeout_s=timeout_s)
-    submit_event(cli, event, vm_id)
+    cli.account.submit(event, vm_id)
     vm = find_vm(cli, vm_id)
     if vm["spec"]["desired"] != "running":
         return change_vm(cli, vm, "running", no_wait=no_wait, timeout_s=timeout_s)
     # A node may have claimed the VM already, and a start would then be rejected.
     if not no_wait:
-        wait_for_phase(cli, vm, "ready", deadline_s=time.monotonic() + timeout_s, timeout_s=timeout_s)
-    if cli.out.is_for_people:
-        cli.out.line(f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
-    else:
-        cli.out.record(find_vm(cli, vm_id), VM_FIELDS, name="vm_id")
+        wait_until(cli, vm, "ready", timeout_s=timeout_s)
+    print_vm(cli, find_vm(cli, vm_id), f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
     return EXIT_PENDING if no_wait else 0
 
 
-def _stop(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> None:
+def _stop(cli: Cli, vm: ShownVm, *, timeout_s: float) -> None:
     from formation.client.vms.recovery import is_reachable
 
-    if vm.get("phase") in ("running", "paused") and is_reachable(cli.client, vm):
+    if vm["phase"] in ("running", "paused") and is_reachable(cli.client, vm):
         change_vm(cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
 
 
@@ -161,7 +159,7 @@ def _from_point(backup_set: BackupSet, point: Point) -> str:
     return f"from point {point.number}, which is {age} old" + (f" (the newest is {newest})" if newest != point.number else "")
 
 
-def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
+def _retained(cli: Cli, vm: ShownVm, wanted: str) -> tuple[str, str]:
     from formation.cli.vm.disk import find_disks
 
     row = find_disks(cli, wanted)
@@ -181,16 +179,9 @@ def _retained(cli: Cli, vm: dict[str, Any], wanted: str) -> tuple[str, str]:
     return row["node_id"], row["id"]
 
 
-def _warn_of_absent(cli: Cli, vm: dict[str, Any], disks: Collection[str], *, source: str) -> None:
+def _warn_of_absent(cli: Cli, vm: ShownVm, disks: Collection[str], *, source: str) -> None:
     for name in ("root", *(volume["name"] for volume in vm["spec"]["volumes"])):
         if name not in disks:
             is_named = name in vm["spec"].get("named_volumes", ())
             effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
             cli.out.warn(f"disk {name} is not in {source}, so it {effect}")
-
-
-def _target(cli: Cli, to: str) -> str:
-    from formation.cli.actions.signing import node_names
-    from formation.core.ids import pick_by_name_or_prefix
-
-    return pick_by_name_or_prefix(to, candidates=node_names(cli).items(), what="node") if to else ""

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.records import VolumeSpecJson
+from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib, size_in_units, vcpu_count
-from formation.cli.actions.lookup import find_vm, label_of
+from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.named_volumes import named_volumes, volumes_of
 from formation.cli.actions.usage_columns import size_cell
-from formation.cli.actions.vm_columns import VM_FIELDS
+from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
-from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
-from formation.core.units import MIB, format_duration, parse_duration_s
+from formation.client.vms.condition import is_change_applied, label_of
+from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
+from formation.core.units import MIB, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.core.event import Event
@@ -26,21 +28,17 @@ if TYPE_CHECKING:
 volume_group = new_group("Manage a VM's volumes.")
 group.add_typer(volume_group, name="volume")
 
-# The VM's node responds within a second, and faster polling would not be noticed.
-_POLL_INTERVAL_S = 0.1
-# In these phases no node can apply a change. It takes effect when the VM next starts or resumes.
-_AT_REST = ("pending", "placing", "paused", "unknown")
 
 VolumeName = Annotated[str, typer.Argument(metavar="NAME", help="The volume's name.")]
 VolumeSize = Annotated[str, typer.Argument(metavar="SIZE", help="Size, such as 10GiB, or auto to grow as it fills.")]
 MountPath = Annotated[str, typer.Option("--path", metavar="PATH", help="Mount point in the guest. Default: /mnt/NAME.")]
 ReadOnly = Annotated[bool, typer.Option("--read-only", help="Mount the volume read-only.")]
 
-VOLUME_COLUMNS = (
-    Column("NAME", lambda row: str(row.get("name", ""))),
+VOLUME_COLUMNS: tuple[Column[VolumeSpecJson], ...] = (
+    Column("NAME", lambda row: row["name"]),
     Column("SIZE", size_cell),
-    Column("PATH", lambda row: str(row.get("path", ""))),
-    Column("ACCESS", lambda row: "read-only" if row.get("is_read_only") else "read-write"),
+    Column("PATH", lambda row: row["path"]),
+    Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "read-write"),
 )
 
 
@@ -134,7 +132,7 @@ def add_volume(
         found, volumes = find_vm(cli, vm), volumes_of(cli)
         named = volumes.get(name)
         event = VolumeAttached(volume=named.mounted_at(path, is_read_only=read_only))
-        if found.get("placement") and not named.vm_id and not no_wait:
+        if found["placement"] and not named.vm_id and not no_wait:
             volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
         return _change(cli, found, event, no_wait=no_wait, timeout=timeout)
     volume = VolumeSpec(name=name, **size_fields(volume_size_gib(size)), path=path or f"/mnt/{name}", is_read_only=read_only)
@@ -147,7 +145,7 @@ def list_volumes(cli: Cli, vm: Name) -> None:
     """List a VM's volumes."""
     found = find_vm(cli, vm)
     hint = f"{label_of(found)} has no volumes. Add one: formation vm volume add {label_of(found)} data 10GiB"
-    cli.out.rows(list((found.get("spec") or {}).get("volumes") or ()), VOLUME_COLUMNS, name="name", empty=hint)
+    cli.out.rows(found["spec"]["volumes"], VOLUME_COLUMNS, name="name", empty=hint)
 
 
 @command(volume_group, "grow", examples=("formation vm volume grow web data 20GiB",))
@@ -162,7 +160,7 @@ def grow_volume(
     from formation.core.event import VolumeGrown
 
     size_gib, found = volume_size_gib(size), find_vm(cli, vm)
-    has_gib = next((one["size_gib"] for one in found["spec"].get("volumes") or () if one["name"] == name), 1)
+    has_gib = next((one["size_gib"] for one in found["spec"]["volumes"] if one["name"] == name), 1)
     return _change(
         cli, found, VolumeGrown(name=name, **size_fields(size_gib, has_gib=has_gib)), no_wait=no_wait, timeout=timeout
     )
@@ -203,53 +201,29 @@ def volume_size_gib(text: str) -> int | None:
     return disk_size_gib(text, "SIZE")
 
 
-def _change(cli: Cli, vm: dict[str, Any], event: Event, *, no_wait: bool, timeout: str) -> int:
+def _change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str) -> int:
     """Submit a change, wait until the VM's node has applied what it can, and report what is deferred."""
-    timeout_s, vm_id = parse_duration_s(timeout, what="--timeout"), str(vm["vm_id"])
-    send_change(cli, vm_id, event)
-    changed = find_vm(cli, vm_id) if no_wait else await_change(cli, vm_id, timeout_s=timeout_s)
-    if not cli.out.is_for_people:
-        cli.out.record(changed, VM_FIELDS, name="vm_id")
-        return EXIT_PENDING if no_wait else 0
-    cli.out.line(f"{label_of(changed)} {'accepted' if no_wait else 'is updated'}")
+    changed = apply_change(cli, vm, event, no_wait=no_wait, timeout=timeout)
+    print_vm(cli, changed, f"{label_of(changed)} {'accepted' if no_wait else 'is updated'}")
     if no_wait:
         return EXIT_PENDING
-    if later := _deferred_text(changed):
+    if cli.out.is_for_people and (later := _deferred_text(changed)):
         cli.out.remark(later)
     return 0
 
 
-def send_change(cli: Cli, vm_id: str, event: Event) -> None:
-    """Sign and submit a change, and return once the cluster has decided it."""
-    from formation.cli.actions.signing import make_intent
-    from formation.client.intents import submit_with_retry
+def apply_change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str) -> ShownVm:
+    """Submit a change, and return the VM once its node has processed it, or at once if no node can."""
+    from formation.client.vms.waiting import await_change
 
-    submit_with_retry(cli.client, make_intent(cli, event, object_id=vm_id).intent)
-
-
-def await_change(cli: Cli, vm_id: str, *, timeout_s: float) -> dict[str, Any]:
-    """Return the VM once its node has processed the latest change, or immediately if no node can."""
-    deadline_s = time.monotonic() + timeout_s
-    while True:
-        vm = find_vm(cli, vm_id)
-        if is_change_applied(vm) or vm.get("phase") in _AT_REST:
-            return vm
-        if time.monotonic() > deadline_s:
-            raise QuorumError(
-                f"the node of {label_of(vm)} did not apply the change within {format_duration(timeout_s)}",
-                hint=f"the change is accepted and still pending: formation vm show {label_of(vm)}",
-            )
-        time.sleep(_POLL_INTERVAL_S)
+    timeout_s = parse_duration_s(timeout, what="--timeout")
+    cli.account.submit(event, vm["vm_id"])
+    return find_vm(cli, vm["vm_id"]) if no_wait else await_change(cli.client, vm["vm_id"], timeout_s=timeout_s)
 
 
-def is_change_applied(vm: dict[str, Any]) -> bool:
-    """Whether the VM's node has processed the latest change."""
-    return int((vm.get("status") or {}).get("revision", 0)) >= int((vm.get("spec") or {}).get("revision", 0))
-
-
-def _deferred_text(vm: dict[str, Any]) -> str:
-    rest, name = str((vm.get("status") or {}).get("rest") or ""), label_of(vm)
+def _deferred_text(vm: ShownVm) -> str:
+    rest, name = vm["status"]["rest"], label_of(vm)
     if not is_change_applied(vm):
-        when = "when the VM resumes" if vm.get("phase") == "paused" else "when the VM starts"
+        when = "when the VM resumes" if vm["phase"] == "paused" else "when the VM starts"
         return f"The change takes effect {when}."
     return f"Deferred until the next start: {rest}. To apply now: formation vm restart {name}" if rest else ""

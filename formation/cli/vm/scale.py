@@ -6,37 +6,29 @@ governs the service, so a change always goes to that replica first. Repeating an
 
 from __future__ import annotations
 
-import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from formation.cli.actions.lookup import label_of, with_image
-from formation.cli.actions.tracker import reason_of
+from formation.api.vms import LIST_VMS, ShownVm
+from formation.cli.actions.lookup import find_replicas, own_id, with_image
 from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.vm.failure import with_log_tail
 from formation.cli.vm.group import group
-from formation.cli.vm.service import SERVICE_FIELDS, find_replicas, replica_number, service_record
-from formation.client.vms.condition import start_failure
+from formation.cli.vm.service import SERVICE_FIELDS, ShownService, service_record, service_rollout
+from formation.client.vms.condition import label_of, reason_of, start_failure
 from formation.core.errors import (
     EXIT_PENDING,
     ConflictError,
     DeniedError,
     FormationError,
     NotFoundError,
-    QuorumError,
     UsageError,
 )
-from formation.core.units import format_duration, parse_duration_s
-
-# A guest takes seconds to boot, so half a second more is not noticed.
-_POLL_INTERVAL_S = 0.5
+from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.cli.actions.progress import Progress
-    from formation.cli.actions.signing import PreparedIntent
     from formation.core.event import VmRequested
     from formation.core.scaling import Scaling
 
@@ -103,27 +95,27 @@ def create_service(
 ) -> int:
     """Request all replicas of a service, and wait until the minimum number is running."""
     from formation.cli.actions.aliases import put_aliases
-    from formation.cli.actions.progress import Progress
-    from formation.cli.actions.signing import make_intent
+    from formation.cli.vm.launch import with_log_tail
     from formation.cli.vm.placement import print_placement
 
     if find_replicas(cli, scaling.service):
         raise ConflictError(
             f"service {scaling.service} already exists", hint=f"to change its replicas: formation vm scale {scaling.service}"
         )
-    if any((vm.get("spec") or {}).get("name") == scaling.service for vm in cli.client.rows("/v1/vms", "vms")):
+    if any(label_of(vm) == scaling.service for vm in cli.client.fetch(LIST_VMS)):
         raise ConflictError(f"a VM named {scaling.service} already exists", hint="choose another name for the service")
     if request.volumes:
         cli.out.remark("Each replica has its own volumes. They stay on its node while the replica is not needed.")
-    started_s = time.monotonic()
-    made = [make_intent(cli, replica_of(request, scaling, number)) for number in range(1, scaling.replicas_max + 1)]
+    requests = [replica_of(request, scaling, number) for number in range(1, scaling.replicas_max + 1)]
     if dry_run:
-        return print_placement(cli, cli.client.ask_placement(made[0].intent.signed.raw))
+        return print_placement(cli, cli.client.ask_placement(cli.account.sign(requests[0]).signed.raw))
     put_aliases(cli, scaling.service, aliases, networks=request.networks)
-    with Progress(cli.out) as progress:
-        _send_all(cli, made)
-        if not (no_wait or no_start):
-            _wait_running(cli, scaling, progress, started_s=started_s, timeout_s=timeout_s)
+    for each in requests:
+        cli.account.submit(each)
+    with service_rollout(cli, timeout_s=timeout_s) as rollout:
+        if not (no_wait or no_start) and (failed := rollout.await_minimum(scaling)):
+            message = start_failure(failed) or f"{label_of(failed)} failed: {reason_of(failed)}"
+            raise with_log_tail(cli, failed["vm_id"], FormationError(message, hint=f"formation vm logs {label_of(failed)}"))
     _print_service(cli, scaling.service)
     if no_start:
         cli.out.hint(f"\nStart it: formation vm start {scaling.service}")
@@ -163,7 +155,6 @@ def scale_service(
     """
     import msgspec
 
-    from formation.cli.actions.signing import make_intent
     from formation.core.event import VmDeleted, VmScaled
     from formation.core.scaling import Scaling
 
@@ -175,7 +166,7 @@ def scale_service(
     before = msgspec.convert(known[0]["spec"]["scaling"], Scaling)
     flags = {"replicas": replicas, "target_cpu": target_cpu, "cooldown_out": cooldown_out, "cooldown_in": cooldown_in}
     scaling = make_scaling(service, **flags, before=before)  # type: ignore[arg-type] # of several types, each as it is named
-    staying = [vm for vm in known if replica_number(vm) <= scaling.replicas_max]
+    staying = [vm for vm in known if vm["spec"]["replica"] <= scaling.replicas_max]
     with_data = [vm for vm in known if vm not in staying and (vm["spec"].get("volumes") or vm["spec"].get("snapshots"))]
     if with_data and not yes:
         names = ", ".join(map(label_of, with_data))
@@ -185,28 +176,29 @@ def scale_service(
         if not is_confirmed(cli, f"Delete {names} with all data?", refusal=refusal):
             return 1
     missing = _missing(cli, known, scaling)
-    _send_all(cli, [make_intent(cli, VmScaled(scaling=scaling), object_id=str(vm["vm_id"])) for vm in staying])
-    _send_all(cli, [make_intent(cli, request) for request in missing])
+    for vm in staying:
+        cli.account.submit(VmScaled(scaling=scaling), vm["vm_id"])
+    for request in missing:
+        cli.account.submit(request)
     for vm in reversed(known):
         if vm not in staying:
-            _send_all(cli, [make_intent(cli, VmDeleted(), object_id=str(vm["vm_id"]))])
+            cli.account.submit(VmDeleted(), vm["vm_id"])
             cli.out.remark(f"{label_of(vm)} is deleted")
     _print_service(cli, service)
     return 0
 
 
-def _missing(cli: Cli, known: list[dict[str, Any]], scaling: Scaling) -> list[VmRequested]:
+def _missing(cli: Cli, known: list[ShownVm], scaling: Scaling) -> list[VmRequested]:
     """Build requests for the replicas that do not exist yet, modelled on the first one."""
     import msgspec
 
-    from formation.cli.actions.lookup import own_id
     from formation.client.vm_request import request_like
     from formation.core.spec import VmSpec
 
-    numbers = set(range(1, scaling.replicas_max + 1)) - {replica_number(vm) for vm in known}
+    numbers = set(range(1, scaling.replicas_max + 1)) - {vm["spec"]["replica"] for vm in known}
     if not numbers:
         return []
-    if own_id(cli) != known[0].get("owner"):
+    if own_id(cli) != known[0]["owner"]:
         raise DeniedError(
             f"only the owner of {scaling.service} can add replicas", hint=f"you can scale it up to {len(known)} replicas"
         )
@@ -215,47 +207,8 @@ def _missing(cli: Cli, known: list[dict[str, Any]], scaling: Scaling) -> list[Vm
     return [replica_of(like, scaling, number) for number in sorted(numbers)]
 
 
-def _send_all(cli: Cli, made: list[PreparedIntent]) -> None:
-    from formation.client.intents import submit_with_retry
-
-    for one in made:
-        submit_with_retry(cli.client, one.intent)
-
-
-def _wait_running(cli: Cli, scaling: Scaling, progress: Progress, *, started_s: float, timeout_s: float) -> None:
-    """Wait until any `replicas_min` replicas are running. A standby replica replaces one that fails."""
-    reported: set[str] = set()
-    service, count = scaling.service, scaling.replicas_min
-    while True:
-        replicas = find_replicas(cli, service)
-        running = [vm for vm in replicas if vm.get("phase") == "running"]
-        for vm in running:
-            if label_of(vm) not in reported:
-                reported.add(label_of(vm))
-                progress.print_message(f"{label_of(vm)} is running on {vm.get('node')}")
-        if len(running) >= count:
-            return
-        failed = [vm for vm in replicas if vm.get("phase") == "failed"]
-        # No standby replica replaces one that its node keeps trying.
-        retried = [vm for vm in replicas if start_failure(vm)]
-        if retried or len(replicas) - len(failed) < count:
-            name = label_of(first := (retried or failed)[0])
-            error = FormationError(
-                start_failure(first) or f"{name} failed: {reason_of(first)}", hint=f"formation vm logs {name}"
-            )
-            raise with_log_tail(cli, str(first["vm_id"]), error)
-        if time.monotonic() - started_s > timeout_s:
-            waiting = next((reason_of(vm) for vm in replicas if vm not in running and reason_of(vm)), "they are not ready")
-            raise QuorumError(
-                f"{len(running)} of {count} replicas of {service} are running after {format_duration(timeout_s)}: {waiting}",
-                hint=f"the cluster keeps trying: formation vm show {service}",
-            )
-        progress.tick(f"{count} replicas ({len(running)} running)", started_s)
-        time.sleep(_POLL_INTERVAL_S)
-
-
 def _print_service(cli: Cli, service: str) -> None:
     replicas = find_replicas(cli, service)
     if replicas:
         origin = {key: value for key, value in with_image(cli, replicas[0]).items() if key == "image"}
-        cli.out.record(origin | service_record(replicas), SERVICE_FIELDS, name="name")
+        cli.out.record(cast("ShownService", {**origin, **service_record(replicas)}), SERVICE_FIELDS, name="name")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.vms import ShownVm
 from formation.core.errors import UsageError
 from formation.core.files.text_file import decode_secret
 from formation.core.files.user_file import read_user_bytes
@@ -62,9 +63,7 @@ def upload_secrets(cli: Cli, given: tuple[Secret, ...], request: VmRequested) ->
     return msgspec.structs.replace(request, secrets=upload_named(cli.own_client, cli.signer(), given, request.spec.only_on))
 
 
-def with_secrets(
-    cli: Cli, vm: Mapping[str, Any], definition: Definition, *, put: tuple[Secret, ...], unset: Sequence[str]
-) -> Definition:
+def with_secrets(cli: Cli, vm: ShownVm, definition: Definition, *, put: tuple[Secret, ...], unset: Sequence[str]) -> Definition:
     """Store a VM's secrets with these changes, if there are any, and return the definition with a reference to them."""
     import msgspec
 

@@ -1,59 +1,35 @@
-"""Looks up and displays services: groups of replica VMs with a common name.
-
-A service name stands for all its replicas wherever a VM is expected, unless a VM has that name. The order in which replicas are
-changed matters, because a standby replica replaces the first one that stops.
-"""
+"""Displays and restarts services: groups of replica VMs with a common name."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, cast
 
-from formation.cli.actions.tracker import port_texts, reason_of
+from formation.api.records import ScalingJson
+from formation.api.vms import Service, ShownVm
+from formation.cli.actions.lookup import find_replicas, find_vm
+from formation.cli.actions.tracker import port_texts
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column, Row
-from formation.client.vms.condition import shown_state
-from formation.core.errors import ConflictError, NotFoundError
+from formation.cli.framework.output import Column
+from formation.client.vms.condition import label_of, reason_of, shown_state
+from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import format_duration
 
-Vm = dict[str, Any]
+if TYPE_CHECKING:
+    from formation.client.vms.rollout import ServiceRollout
 
 
-def find_replicas(cli: Cli, service: str) -> list[Vm]:
-    """Return a service's replicas by number, if any. Raises ConflictError if the name matches only several other accounts."""
-    vms = [vm for vm in cli.client.rows("/v1/vms", "vms") if _scaling(vm).get("service") == service]
-    owners = {str(vm.get("owner", "")) for vm in vms}
-    if len(owners) > 1:
-        from formation.cli.actions.lookup import own_id
+class ShownService(Service):
+    """What commands print for a service. The fields of `Service` are missing until the node has counted the replicas."""
 
-        owner = own_id(cli)
-        if owner not in owners:
-            raise ConflictError(f"{len(owners)} accounts have a service named {service}", hint="give the ids of its VMs")
-        vms = [vm for vm in vms if vm.get("owner") == owner]
-    return sorted(vms, key=lambda vm: (replica_number(vm), str(vm.get("vm_id", ""))))
+    policy: ScalingJson
+    replicas: list[ShownVm]
 
 
-def find_vms(cli: Cli, wanted: Sequence[str]) -> list[Vm]:
-    """Look up VMs by name, id or id prefix. A service expands to all its replicas, unplaced ones first."""
-    from formation.cli.actions.lookup import find_vm
-
-    found: dict[str, Vm] = {}
-    for name in wanted:
-        try:
-            vms = [find_vm(cli, name)]
-        except NotFoundError:
-            vms = sorted(find_replicas(cli, name), key=lambda vm: bool(vm.get("placement")))
-            if not vms:
-                raise
-        found |= {str(vm["vm_id"]): vm for vm in vms}
-    return list(found.values())
-
-
-def find_service(cli: Cli, wanted: str) -> dict[str, Any] | None:
+def find_service(cli: Cli, wanted: str) -> ShownService | None:
     """Look up a service and its replicas. Return None if there is none, or if a VM has this name."""
-    from formation.cli.actions.lookup import find_vm
-
     try:
         find_vm(cli, wanted)
     except NotFoundError:
@@ -62,74 +38,64 @@ def find_service(cli: Cli, wanted: str) -> dict[str, Any] | None:
     return None
 
 
-def min_replica_count(vm: Vm) -> int:
-    """Return the minimum number of replicas of the VM's service."""
-    return int(_scaling(vm).get("replicas_min", 0))
-
-
-def replica_number(vm: Vm) -> int:
-    """Return the VM's replica number, or 0 if it is not a replica."""
-    number = (vm.get("spec") or {}).get("replica")
-    return number if isinstance(number, int) else 0
-
-
-def is_standby(vm: Vm) -> bool:
-    """Whether the VM is an unplaced replica, for which there is nothing to wait for."""
-    return replica_number(vm) > 0 and not vm.get("placement")
-
-
-def service_record(replicas: Sequence[Vm]) -> dict[str, Any]:
+def service_record(replicas: list[ShownVm]) -> ShownService:
     """Build the record that commands print for a service."""
     first = replicas[0]
-    return {**(first.get("service") or {}), "policy": _scaling(first), "replicas": list(replicas)}
+    return cast("ShownService", {**(first["service"] or {}), "policy": first["spec"]["scaling"], "replicas": replicas})
 
 
-def _scaling(vm: Vm) -> Mapping[str, Any]:
-    scaling = (vm.get("spec") or {}).get("scaling")
-    return scaling if isinstance(scaling, Mapping) else {}
+@contextmanager
+def service_rollout(cli: Cli, *, timeout_s: float) -> Iterator[ServiceRollout]:
+    """Yield a rollout that shows its progress."""
+    from formation.cli.actions.progress import Progress
+    from formation.client.vms.rollout import ServiceRollout
+
+    with Progress(cli.out) as progress:
+        yield ServiceRollout(
+            account=cli.account, timeout_s=timeout_s, note=progress.print_message, warn=cli.out.warn, tick=progress.ticker()
+        )
 
 
-def _policy(service: Row) -> Mapping[str, Any]:
-    policy = service.get("policy")
-    return policy if isinstance(policy, Mapping) else {}
+def roll(cli: Cli, vms: Sequence[ShownVm], restart: Callable[[ShownVm], int], *, no_wait: bool, timeout_s: float) -> int:
+    """Call `restart` for each VM, and for a service's replicas one at a time. Return the last exit status that is not 0."""
+    with service_rollout(cli, timeout_s=timeout_s) as rollout:
+        return rollout.restart_each(vms, restart, is_waited_for=not no_wait)
 
 
-def range_text(policy: Mapping[str, Any]) -> str:
-    """Format the replica range as `1..5`, or as `3` if it is fixed."""
-    low, high = policy.get("replicas_min"), policy.get("replicas_max")
-    return str(low) if low == high else f"{low}..{high}"
+def _replica_count(service: ShownService) -> str:
+    low, high = service["policy"]["replicas_min"], service["policy"]["replicas_max"]
+    return f"{service.get('held_count', 0)} of {low if low == high else f'{low}..{high}'}"
 
 
-def _target(service: Row) -> str:
-    policy = _policy(service)
-    if policy.get("replicas_min") == policy.get("replicas_max"):
+def _target(service: ShownService) -> str:
+    policy = service["policy"]
+    if policy["replicas_min"] == policy["replicas_max"]:
         return ""
     return (
-        f"at most {policy.get('target_cpu_percent')}% CPU; cooldown {format_duration(policy.get('cooldown_out_s', 0))} "
-        f"to scale out, {format_duration(policy.get('cooldown_in_s', 0))} to scale in"
+        f"at most {policy['target_cpu_percent']}% CPU; cooldown {format_duration(policy['cooldown_out_s'])} "
+        f"to scale out, {format_duration(policy['cooldown_in_s'])} to scale in"
     )
 
 
-def _percent(value: Any) -> str:
-    return f"{value}%" if isinstance(value, int) else ""
+def _percent(value: int | None) -> str:
+    return "" if value is None else f"{value}%"
 
 
-def _replica_line(vm: Vm) -> str:
-    status = vm.get("status") or {}
-    name, phase = str((vm.get("spec") or {}).get("name", "")), shown_state(vm)
-    use = _percent(status.get("cpu_percent")) if phase == "running" else ""
+def _replica_line(vm: ShownVm) -> str:
+    phase = shown_state(vm)
+    use = _percent(vm["status"]["cpu_percent"]) if phase == "running" else ""
     is_up = phase in ("running", SLEEPING)
-    parts = [f"{name:<12} {phase:<8}", str(vm.get("node") or ""), ", ".join(port_texts(vm)) if is_up else ""]
+    parts = [f"{label_of(vm):<12} {phase:<8}", vm["node"], ", ".join(port_texts(vm)) if is_up else ""]
     more = [f"{use} CPU" if use else "", "" if is_up or phase == "standby" else reason_of(vm)]
     return "  ".join(part for part in (*parts, *more) if part)
 
 
-SERVICE_FIELDS = (
-    Column("Service", lambda service: str(service.get("name", ""))),
-    Column("Replicas", lambda service: f"{service.get('held_count')} of {range_text(_policy(service))}"),
+SERVICE_FIELDS: tuple[Column[ShownService], ...] = (
+    Column("Service", lambda service: service["policy"]["service"]),
+    Column("Replicas", _replica_count),
     Column("Needed", lambda service: str(service.get("needed_count", ""))),
-    Column("Why", lambda service: str(service.get("why", ""))),
+    Column("Why", lambda service: service.get("why", "")),
     Column("Used", lambda service: _percent(service.get("cpu_percent"))),
     Column("Target", _target),
-    Column("VMs", lambda service: "\n".join(map(_replica_line, service.get("replicas", ())))),
+    Column("VMs", lambda service: "\n".join(map(_replica_line, service["replicas"]))),
 )

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.records import SnapshotJson
+from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Name, NoWait, Timeout
-from formation.cli.actions.lookup import find_vm, label_of
-from formation.cli.actions.vm_columns import VM_FIELDS, since_text
+from formation.cli.actions.lookup import find_vm
+from formation.cli.actions.vm_columns import print_vm, since_text
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
-from formation.cli.vm.resize import await_change, is_change_applied, send_change
+from formation.cli.vm.resize import apply_change
+from formation.client.vms.condition import is_change_applied, label_of
 from formation.core.errors import EXIT_PENDING, ConflictError, HostError, UsageError
 from formation.core.units import format_size, parse_duration_s
 
@@ -31,11 +33,11 @@ group.add_typer(snapshot_group, name="snapshot")
 SnapshotName = Annotated[str, typer.Argument(metavar="SNAPSHOT", help="The snapshot's name.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
-SNAPSHOT_COLUMNS = (
-    Column("NAME", lambda row: str(row.get("name", ""))),
-    Column("AGE", lambda row: since_text(row.get("taken_ms"))),
-    Column("SIZE", lambda row: format_size(int(row.get("size_bytes", 0)))),
-    Column("CONTENTS", lambda row: "disks and memory" if row.get("has_memory") else "disks", released="KEEPS"),
+SNAPSHOT_COLUMNS: tuple[Column[SnapshotJson], ...] = (
+    Column("NAME", lambda row: row["name"]),
+    Column("AGE", lambda row: since_text(row["taken_ms"])),
+    Column("SIZE", lambda row: format_size(row["size_bytes"])),
+    Column("CONTENTS", lambda row: "disks and memory" if row["has_memory"] else "disks", released="KEEPS"),
 )
 
 
@@ -62,16 +64,16 @@ def create_snapshot(
     from formation.core.ids import check_label
 
     name = check_label(time.strftime("at-%Y%m%d-%H%M%S") if name is None else name, what="SNAPSHOT")
-    changed = _change(cli, vm, SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
+    changed = apply_change(cli, find_vm(cli, vm), SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
     taken = None if no_wait else _taken(cli, changed, name)
     if taken is None:
         cli.out.remark(
             f"The snapshot will be taken when {label_of(changed)} "
-            f"{'resumes' if changed.get('phase') == 'paused' else 'is available'}."
+            f"{'resumes' if changed['phase'] == 'paused' else 'is available'}."
         )
         return EXIT_PENDING
     if cli.out.is_for_people:
-        cli.out.line(f"{name} is saved: {format_size(int(taken['size_bytes']))}")
+        cli.out.line(f"{name} is saved: {format_size(taken['size_bytes'])}")
     else:
         cli.out.record(taken, SNAPSHOT_COLUMNS, name="name")
     return 0
@@ -82,17 +84,14 @@ def list_snapshots(cli: Cli, vm: Name) -> None:
     """List a VM's snapshots."""
     found = find_vm(cli, vm)
     hint = f"{label_of(found)} has no snapshots. Take one: formation vm snapshot create {label_of(found)}"
-    cli.out.rows(list(_snapshots(found)), SNAPSHOT_COLUMNS, name="name", empty=hint)
+    cli.out.rows(found["status"]["snapshots"], SNAPSHOT_COLUMNS, name="name", empty=hint)
 
 
 @command(snapshot_group, "remove", examples=("formation vm snapshot remove web before-upgrade",), aliases=("rm", "delete"))
 def remove_snapshot(cli: Cli, vm: Name, name: SnapshotName, no_wait: NoWait = False, timeout: Timeout = "1m") -> int:
     """Remove a snapshot."""
-    changed = _change(cli, vm, _removal(name), no_wait=no_wait, timeout=timeout)
-    if cli.out.is_for_people:
-        cli.out.line(f"{name} {'will be' if no_wait else 'is'} removed")
-    else:
-        cli.out.record(changed, VM_FIELDS, name="vm_id")
+    changed = apply_change(cli, find_vm(cli, vm), _removal(name), no_wait=no_wait, timeout=timeout)
+    print_vm(cli, changed, f"{name} {'will be' if no_wait else 'is'} removed")
     return EXIT_PENDING if no_wait else 0
 
 
@@ -142,13 +141,14 @@ def clone_vm(
 
     started_s, timeout_s = time.monotonic(), parse_duration_s(timeout, what="--timeout")
     check_label(name, what="NEW_NAME")
-    vm_id = str(find_vm(cli, vm)["vm_id"])
+    found = find_vm(cli, vm)
+    vm_id = found["vm_id"]
     taken = snapshot or f"clone-{secrets.token_hex(4)}"
     if not snapshot:
-        changed = _change(cli, vm_id, SnapshotWished(name=taken), no_wait=False, timeout=timeout)
+        changed = apply_change(cli, found, SnapshotWished(name=taken), no_wait=False, timeout=timeout)
         if _taken(cli, changed, taken) is None:
-            send_change(cli, vm_id, _removal(taken))
-            raise ConflictError(f"cannot clone {vm} while it is {changed.get('phase')}", hint=f"formation vm show {vm}")
+            cli.account.submit(_removal(taken), vm_id)
+            raise ConflictError(f"cannot clone {vm} while it is {changed['phase']}", hint=f"formation vm show {vm}")
     try:
         source = msgspec.convert(find_vm(cli, vm_id)["spec"], VmSpec)
         overrides = {
@@ -163,18 +163,18 @@ def clone_vm(
         return launch_vm(cli, choose_copies(cli, request_like(source, **overrides)), started_s=started_s, timeout_s=timeout_s)
     finally:
         if not snapshot:
-            send_change(cli, vm_id, _removal(taken))
+            cli.account.submit(_removal(taken), vm_id)
 
 
-def _taken(cli: Cli, vm: dict[str, Any], name: str) -> dict[str, Any] | None:
+def _taken(cli: Cli, vm: ShownVm, name: str) -> SnapshotJson | None:
     """Return the requested snapshot, or None while it is pending. If it failed, release its name and raise HostError."""
     if not is_change_applied(vm):
         return None
-    for snapshot in _snapshots(vm):
+    for snapshot in vm["status"]["snapshots"]:
         if snapshot.get("name") == name:
             return snapshot
-    send_change(cli, str(vm["vm_id"]), _removal(name))
-    why = str((vm.get("status") or {}).get("unkept") or f"snapshot {name} was not taken")
+    cli.account.submit(_removal(name), vm["vm_id"])
+    why = vm["status"]["unkept"] or f"snapshot {name} was not taken"
     raise HostError(why, hint=f"formation vm show {label_of(vm)}")
 
 
@@ -182,13 +182,3 @@ def _removal(name: str) -> VmChange:
     from formation.core.event import SnapshotRemoved
 
     return SnapshotRemoved(name=name)
-
-
-def _change(cli: Cli, vm: str, event: VmChange, *, no_wait: bool, timeout: str) -> dict[str, Any]:
-    timeout_s, vm_id = parse_duration_s(timeout, what="--timeout"), str(find_vm(cli, vm)["vm_id"])
-    send_change(cli, vm_id, event)
-    return find_vm(cli, vm_id) if no_wait else await_change(cli, vm_id, timeout_s=timeout_s)
-
-
-def _snapshots(vm: Mapping[str, Any]) -> tuple[dict[str, Any], ...]:
-    return tuple((vm.get("status") or {}).get("snapshots") or ())

@@ -13,36 +13,38 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from formation.api.node import LIST_NODES
+from formation.api.vms import ShownVm
 from formation.cli.actions.copy_columns import copy_policy_text
 from formation.cli.actions.copy_flags import Copies, CopyEvery, KeepDaily, KeepDeleted, KeepHourly, parse_copy_flags
 from formation.cli.actions.environment import parse_env
 from formation.cli.actions.flags import Name, NoWait, SleepAfter, Timeout, parse_ports, parse_sleep_after_s
 from formation.cli.actions.job_flags import JobTimeout, Schedule, TimeZone, changed_job
-from formation.cli.actions.lookup import find_vm, label_of, look_up_image, with_image
+from formation.cli.actions.lookup import (
+    find_vm,
+    find_vms,
+    with_image,
+)
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
-from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, only_on_text, sleep_text
+from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, only_on_text, print_vm, sleep_text
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
+from formation.cli.image.lookup import look_up_image
 from formation.cli.image.resolve import resolve_update_image
 from formation.cli.image.show import Platform
 from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, changed_policy
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag, restrict_vms
-from formation.cli.vm.resize import is_change_applied, send_change
-from formation.cli.vm.rollout import roll
 from formation.cli.vm.secrets import read_secrets, with_secrets
-from formation.cli.vm.service import find_vms, is_standby
+from formation.cli.vm.service import roll
+from formation.client.vms.condition import has_ended, is_change_applied, is_standby, label_of
 from formation.core.errors import EXIT_PENDING, FormationError, NotFoundError, UsageError
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
+    from formation.core.event import Event
     from formation.core.spec import Definition, PortMap
-
-# A guest takes seconds to boot, so a quarter of a second more is not noticed.
-_POLL_INTERVAL_S = 0.25
-# A VM stays in these phases until another intent starts it.
-_AT_REST = ("stopped", "failed")
 
 FreshRoot = Annotated[bool, typer.Option("--fresh-root", help="Discard the files that the guest changed outside its volumes.")]
 NoRevert = Annotated[bool, typer.Option("--no-revert", help="Keep the change even if the VM does not work with it.")]
@@ -149,19 +151,21 @@ def update_vm(
     ports = parse_ports(publish or ()) if publish or no_publish else None
     variables = parse_env(env or [], env_file or [], warn=cli.out.warn)
     vms = find_vms(cli, [vm])
-    found_image = resolve_update_image(cli, image, vms[0], platform) if image else None  # type: ignore[arg-type]
+    found_image = resolve_update_image(cli, image, vms[0], platform) if image else None
 
     trial_timeout_s = _trial_timeout_s(cli, revert_after, no_revert=no_revert) if is_restart else 0
     if is_restart:
         _warn_about_app(cli, vms[0])
 
-    def update_one(one: dict[str, Any]) -> int:
+    def update_one(one: ShownVm) -> int:
         from msgspec.structs import replace
 
+        from formation.client.vms.copy_policy import changed_copy_policy
         from formation.client.vms.updates import update
+        from formation.core.event import VmCopiesSet, VmSleepSet
 
         # The earlier replicas may have taken minutes.
-        status, one = 0, find_vm(cli, str(one["vm_id"]))
+        status, one = 0, find_vm(cli, one["vm_id"])
         definition = _definition_for(
             cli, one, image=found_image, env=variables, unset=unset or [], ports=ports, options=options
         )
@@ -169,12 +173,18 @@ def update_vm(
         job = changed_job(definition.job, schedule=schedule, time_zone=time_zone, timeout=job_timeout)
         definition = replace(definition, job=job)
         if sleep_after_s is not None:
-            one = _set_sleep(cli, one, sleep_after_s, is_last_step=not (is_restart or has_policy or copy_fields))
+            one = _changed(cli, one, VmSleepSet(sleep_after_s=sleep_after_s))
+            is_last_step = not (is_restart or has_policy or copy_fields)
+            print_vm(cli, one, f"{label_of(one)}: sleep {sleep_text(one) or 'off'}", is_last_step=is_last_step)
         if copy_fields:
-            one = _set_copies(cli, one, copy_fields, is_last_step=not (is_restart or has_policy))
+            one = _changed(cli, one, VmCopiesSet(policy=changed_copy_policy(one["spec"].get("copies"), **copy_fields)))
+            print_vm(cli, one, f"{label_of(one)}: copies {copy_policy_text(one)}", is_last_step=not (is_restart or has_policy))
+            if one.get("copies", {}).get("state") == "alone":
+                cli.out.warn(f"{label_of(one)} has no copy until the cluster has another node; its backups stay on this one")
         if has_policy:
             changed = _set_policy(cli, one, failover, when_cut_off, wait_s=0.0 if no_wait else timeout_s)
-            status = _print_policy(cli, changed, is_last_step=not is_restart)
+            print_vm(cli, changed, f"{label_of(changed)}: failover {failover_text(changed)}", is_last_step=not is_restart)
+            status = EXIT_PENDING if changed["spec"].get("next_failover") and changed["placement"] else 0
         if is_restart:
             update(cli.client, cli.signer(), one, definition, fresh_root=fresh_root, trial_timeout_s=trial_timeout_s)
             status = _follow(cli, one, "updated", no_wait=no_wait, timeout_s=timeout_s) or status
@@ -183,72 +193,34 @@ def update_vm(
     if only_on or anywhere:
         restrict_vms(cli, vms, resolve_only_on_flag(cli, only_on or []))
         vms = find_vms(cli, [vm])
+        is_only_step = not (is_restart or has_policy or copy_fields) and sleep_after_s is None
         for one in vms:
-            if cli.out.is_for_people:
-                cli.out.line(f"{label_of(one)} may run on {', '.join(only_on_text(one).splitlines()) or 'any node'}")
-            elif not (is_restart or has_policy or copy_fields) and sleep_after_s is None:
-                cli.out.record(one, VM_FIELDS, name="vm_id")
+            nodes = ", ".join(only_on_text(one).splitlines()) or "any node"
+            print_vm(cli, one, f"{label_of(one)} may run on {nodes}", is_last_step=is_only_step)
     return roll(cli, vms, update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
 
 
-def _set_sleep(cli: Cli, vm: Mapping[str, Any], sleep_after_s: int, *, is_last_step: bool) -> dict[str, Any]:
-    from formation.core.event import VmSleepSet
-
-    send_change(cli, str(vm["vm_id"]), VmSleepSet(sleep_after_s=sleep_after_s))
-    changed = find_vm(cli, str(vm["vm_id"]))
-    if cli.out.is_for_people:
-        cli.out.line(f"{label_of(changed)}: sleep {sleep_text(changed) or 'off'}")
-    elif is_last_step:
-        cli.out.record(changed, VM_FIELDS, name="vm_id")
-    return changed
+def _changed(cli: Cli, vm: ShownVm, event: Event) -> ShownVm:
+    cli.account.submit(event, vm["vm_id"])
+    return find_vm(cli, vm["vm_id"])
 
 
-def _set_copies(cli: Cli, vm: Mapping[str, Any], fields: Mapping[str, int], *, is_last_step: bool) -> dict[str, Any]:
-    from formation.client.vms.copy_policy import changed_copy_policy
-    from formation.core.event import VmCopiesSet
-
-    send_change(cli, str(vm["vm_id"]), VmCopiesSet(policy=changed_copy_policy(vm["spec"].get("copies"), **fields)))
-    changed = find_vm(cli, str(vm["vm_id"]))
-    if cli.out.is_for_people:
-        cli.out.line(f"{label_of(changed)}: copies {copy_policy_text(changed)}")
-    elif is_last_step:
-        cli.out.record(changed, VM_FIELDS, name="vm_id")
-    if (changed.get("copies") or {}).get("state") == "alone":
-        cli.out.warn(f"{label_of(changed)} has no copy until the cluster has another node; its backups stay on this one")
-    return changed
-
-
-def _set_policy(
-    cli: Cli, vm: Mapping[str, Any], failover: str | None, when_cut_off: str | None, *, wait_s: float
-) -> dict[str, Any]:
+def _set_policy(cli: Cli, vm: ShownVm, failover: str | None, when_cut_off: str | None, *, wait_s: float) -> ShownVm:
     """Request the policy, and return the VM once its node has confirmed it or cannot."""
-    import msgspec
-
+    from formation.client.vms.updates import spec_of
+    from formation.client.vms.waiting import watch_vm
     from formation.core.event import VmFailoverSet
-    from formation.core.spec import VmSpec
 
-    vm_id, deadline_s = str(vm["vm_id"]), time.monotonic() + wait_s
-    send_change(cli, vm_id, VmFailoverSet(policy=changed_policy(msgspec.convert(vm["spec"], VmSpec), failover, when_cut_off)))
-    while True:
-        shown = find_vm(cli, vm_id)
-        can_confirm = shown.get("placement") and shown.get("phase") != "unknown"
-        if not (shown["spec"].get("next_failover") and can_confirm) or time.monotonic() > deadline_s:
-            return shown
-        time.sleep(_POLL_INTERVAL_S)
-
-
-def _print_policy(cli: Cli, vm: dict[str, Any], *, is_last_step: bool) -> int:
-    is_pending = bool(vm["spec"].get("next_failover") and vm.get("placement"))
-    if cli.out.is_for_people:
-        cli.out.line(f"{label_of(vm)}: failover {failover_text(vm)}")
-    elif is_last_step:
-        cli.out.record(vm, VM_FIELDS, name="vm_id")
-    return EXIT_PENDING if is_pending else 0
+    cli.account.submit(VmFailoverSet(policy=changed_policy(spec_of(vm), failover, when_cut_off)), vm["vm_id"])
+    for shown in watch_vm(cli.client, vm["vm_id"], timeout_s=wait_s):
+        if not (shown["spec"].get("next_failover") and shown["placement"] and shown["phase"] != "unknown"):
+            break
+    return shown
 
 
 def _definition_for(
     cli: Cli,
-    vm: Mapping[str, Any],
+    vm: ShownVm,
     *,
     image: Mapping[str, Any] | None,
     env: Mapping[str, str],
@@ -278,7 +250,7 @@ def _definition_for(
     if image is None:
         return definition
     try:
-        old_image = look_up_image(cli, definition.image)
+        old_image: Mapping[str, Any] = look_up_image(cli, definition.image)
     except NotFoundError:
         old_image = {}
     return with_image(definition, image, old_image=old_image, keeps_data=keeps_data(spec_of(vm)))
@@ -310,15 +282,15 @@ def roll_back_vm(
     vms = find_vms(cli, [vm])
     _warn_about_app(cli, vms[0])
 
-    def roll_back_one(one: dict[str, Any]) -> int:
-        one = find_vm(cli, str(one["vm_id"]))
+    def roll_back_one(one: ShownVm) -> int:
+        one = find_vm(cli, one["vm_id"])
         rollback(cli.client, cli.signer(), one, fresh_root=fresh_root or None, trial_timeout_s=0 if no_revert else None)
         return _follow(cli, one, "rolled back", no_wait=no_wait, timeout_s=timeout_s)
 
     return roll(cli, replicas_to_roll_back(vms) or vms[:1], roll_back_one, no_wait=no_wait, timeout_s=timeout_s)
 
 
-def _warn_about_app(cli: Cli, vm: dict[str, Any]) -> None:
+def _warn_about_app(cli: Cli, vm: ShownVm) -> None:
     if app := vm["spec"].get("app"):
         cli.out.warn(
             f"{label_of(vm)} belongs to the app {app['app']}: the next formation up undoes this change unless its "
@@ -338,18 +310,17 @@ def _trial_timeout_s(cli: Cli, revert_after: str | None, *, no_revert: bool) -> 
     timeout_s = None if revert_after is None else parse_duration_s(revert_after, what="--revert-after")
     if timeout_s is not None and not 1 <= timeout_s <= TRIAL_TIMEOUT_S_MAX:
         raise UsageError(f"--revert-after: {revert_after} is out of range", hint="give 1s to 24h, or use --no-revert")
-    if older := nodes_without_trials(cli.client.rows("/v1/nodes", "nodes")):
+    if older := nodes_without_trials(cli.client.fetch(LIST_NODES)):
         cli.out.warn(f"this update is not reverted if it fails; that needs version 0.2.0 on {', '.join(older)}")
     return None if timeout_s is None else int(timeout_s)
 
 
-def _follow(cli: Cli, vm: dict[str, Any], done: str, *, no_wait: bool, timeout_s: float) -> int:
+def _follow(cli: Cli, vm: ShownVm, done: str, *, no_wait: bool, timeout_s: float) -> int:
     """Report the outcome of an update that was just submitted. If the VM should run, wait for the end of its trial."""
-    name, vm = label_of(vm), find_vm(cli, str(vm["vm_id"]))
+    name, vm = label_of(vm), find_vm(cli, vm["vm_id"])
     spec = vm["spec"]
-    is_to_run = spec.get("desired") == "running" and not is_standby(vm)
-    is_down = vm.get("phase") in _AT_REST and vm["status"].get("generation", 0) >= spec.get("generation", 0)
-    if is_to_run and is_down and not spec.get("job"):
+    is_to_run = spec["desired"] == "running" and not is_standby(vm)
+    if is_to_run and has_ended(vm) and not spec.get("job"):
         # An update without a trial leaves a VM down.
         return change_vm(cli, vm, "running", no_wait=no_wait, timeout_s=timeout_s, is_restart=True)
     if is_to_run and not no_wait:
@@ -359,31 +330,31 @@ def _follow(cli: Cli, vm: dict[str, Any], done: str, *, no_wait: bool, timeout_s
     elif is_to_run and no_wait:
         cli.out.line(f"{name} accepted")
     else:
-        cli.out.line(f"{name} is {done}" + (" and running" if is_to_run and vm.get("phase") == "running" else ""))
+        cli.out.line(f"{name} is {done}" + (" and running" if is_to_run and vm["phase"] == "running" else ""))
         if not is_to_run:
-            cli.out.remark(f"The change takes effect when the VM {'resumes' if vm.get('phase') == 'paused' else 'starts'}.")
+            cli.out.remark(f"The change takes effect when the VM {'resumes' if vm['phase'] == 'paused' else 'starts'}.")
     return EXIT_PENDING if is_to_run and no_wait else 0
 
 
-def _await_outcome(cli: Cli, vm: dict[str, Any], *, timeout_s: float) -> dict[str, Any]:
+def _await_outcome(cli: Cli, vm: ShownVm, *, timeout_s: float) -> ShownVm:
     from formation.cli.actions.progress import Progress
     from formation.client.vms.updates import await_update
 
     name, started_s = label_of(vm), time.monotonic()
     with Progress(cli.out) as progress:
 
-        def tick(now: dict[str, Any]) -> None:
-            is_up = now.get("phase") == "running" and is_change_applied(now)
-            progress.tick(f"{name} to stay healthy" if is_up else f"{name} to restart ({now.get('phase')})", started_s)
+        def tick(now: ShownVm) -> None:
+            is_up = now["phase"] == "running" and is_change_applied(now)
+            progress.tick(f"{name} to stay healthy" if is_up else f"{name} to restart ({now['phase']})", started_s)
 
-        result = await_update(cli.client, str(vm["vm_id"]), timeout_s=timeout_s, on_tick=tick, signer=cli.signer())
+        result = await_update(cli.client, vm["vm_id"], timeout_s=timeout_s, on_tick=tick, signer=cli.signer())
     if not result.is_reverted:
         return result.vm
     if result.log_tail:
         cli.out.remark("Last log lines of the version that failed:")
         for line in result.log_tail.split("\n"):
             cli.out.remark(f"  {line}")
-    phase = result.vm.get("phase")
+    phase = result.vm["phase"]
     now = "the previous version is running" if phase == "running" else f"the previous version is {phase}"
     others = "; the remaining replicas were not changed" if vm["spec"].get("scaling") else ""
     raise FormationError(f"the update of {name} was reverted: {result.reason}", hint=f"{now}{others}: formation vm logs {name}")

@@ -11,11 +11,12 @@ import os
 import re
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.images import FoundImage
 from formation.client.images.names import unique_name
 from formation.client.images.operations import build_formfile
 from formation.client.intents import network_id_of, sign_permit
@@ -156,7 +157,7 @@ def write_archives(prepared: PreparedCopies, directory: Path) -> None:
                 raise _changed(part.tree.copied.source)
 
 
-def add_layer(images: ImageSession, image: Mapping[str, Any], prepared: PreparedCopies, *, on_line: OnLine) -> dict[str, Any]:
+def add_layer(images: ImageSession, image: FoundImage, prepared: PreparedCopies, *, on_line: OnLine) -> FoundImage:
     """Build an image that adds the large files and the NFS modules to another, and return its record."""
     name = unique_name(image["name"], "files")
     with tempfile.TemporaryDirectory(prefix="formation-copied-") as scratch:
@@ -167,7 +168,7 @@ def add_layer(images: ImageSession, image: Mapping[str, Any], prepared: Prepared
         lines += [f"COPY --chmod=700 archives {archive.ARCHIVE_DIRECTORY}"] if prepared.layer_parts else []
         lines += [f"ENV {NFS_VARIABLE}=1"] if prepared.needs_nfs else []
         (directory / "Formfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
-        return build_formfile(images, directory, name=name, on_line=on_line)  # type: ignore[return-value]
+        return build_formfile(images, directory, name=name, on_line=on_line)
 
 
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:

@@ -26,7 +26,7 @@ from formation.client.apps.records import get_app
 from formation.client.apps.session import Session
 from formation.client.apps.waiting import LateError, ServiceError, Wait, Waiter
 from formation.client.backups.api import Backups
-from formation.client.connections import CURRENT_TRACKER
+from formation.client.polling import POLL_INTERVAL_S, poll
 from formation.client.vm_request import desire_of
 from formation.client.vms.updates import redefine
 from formation.client.volumes import RELEASE_TIMEOUT_S
@@ -41,10 +41,6 @@ from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX
 from formation.core.spec import Desired, VmPhase, definition_of
 
-# The node responds from memory.
-POLL_INTERVAL_S = 0.25
-# How long the node may be away, as for its restart or upgrade.
-ABSENCE_S_MAX = 60.0
 POINT_PREFIX = "before-release-"
 _POINT_NAME = re.compile(f"{POINT_PREFIX}([0-9]+)")
 # A point can fail because its guest is just ending or restarting.
@@ -178,18 +174,14 @@ class Deployer:
             self._report("warning", service.name, f"{cause}; no service requires it, so the release goes on")
 
     def _poll(self, *, is_checked: bool = False) -> None:
-        deadline_s = time.monotonic() + ABSENCE_S_MAX
-        while True:
-            try:
-                self._waiter.poll()
-                # After the poll, so that what another release did is never mistaken for a failure of this one.
-                if is_checked:
-                    self.check_is_newest()
-                return self._beat()
-            except UnavailableError:
-                if time.monotonic() > deadline_s or _is_cancelled():
-                    raise
-                time.sleep(POLL_INTERVAL_S)
+        def read() -> None:
+            self._waiter.poll()
+            # After the poll, so that what another release did is never mistaken for a failure of this one.
+            if is_checked:
+                self.check_is_newest()
+            self._beat()
+
+        next(poll(read))
 
     def _each(self, all_steps: Iterable[Step], *, is_patient: bool = False) -> Wait:
         for step in all_steps:
@@ -393,8 +385,3 @@ class Deployer:
         with self._report.task("", f"deleted network {name}"):
             for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
                 self._session.put(key, None)
-
-
-def _is_cancelled() -> bool:
-    tracker = CURRENT_TRACKER.get()
-    return tracker is not None and tracker.is_over

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from formation.api.accounts import GET_VALUE
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError
 from formation.core.model.activity import Activity, parse_activity, release_key
@@ -55,7 +56,7 @@ def resume_command(api: Client, app: AppRecord) -> str:
         return ""
     activity = Activity()
     with suppress(NotFoundError):
-        found = api.get("/v1/values", {"account": app.owner, "key": release_key(app.name)})
+        found = api.fetch(GET_VALUE, query={"account": app.owner, "key": release_key(app.name)})
         activity = parse_activity((found["text"] or "").encode())
     if activity.is_live(now_ms()):
         return ""

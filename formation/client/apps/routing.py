@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 from formation.api.apps import GET_ROUTING
 from formation.client.node import Client
-
-POLL_INTERVAL_S = 0.25
+from formation.client.polling import poll
 
 
 def await_routed(api: Client, vm_id: str, *, timeout_s: float) -> tuple[str, ...]:
@@ -19,9 +16,7 @@ def await_routed(api: Client, vm_id: str, *, timeout_s: float) -> tuple[str, ...
     Raises:
       FormationError: the VM does not exist, or the node is unreachable.
     """
-    deadline_s = time.monotonic() + timeout_s
-    while True:
-        pending = tuple(api.fetch(GET_ROUTING, vm_id)["pending"])
-        if not pending or time.monotonic() >= deadline_s:
-            return pending
-        time.sleep(POLL_INTERVAL_S)
+    for routing in poll(lambda: api.fetch(GET_ROUTING, vm_id), timeout_s=timeout_s):
+        if not routing["pending"]:
+            break
+    return tuple(routing["pending"])

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from formation.api.accounts import LIST_CLAIMS
 from formation.api.backups import GET_BACKUPS
+from formation.api.network import LIST_NETWORKS, ShownNetwork
 from formation.api.node import LIST_NODES, ShownNode
 from formation.api.vms import LIST_VMS, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
@@ -18,11 +19,10 @@ from formation.client.apps.planning.observed import Observed, ObservedRoute, Obs
 from formation.client.apps.records import get_app
 from formation.client.apps.urls import node_ports
 from formation.client.images.platforms import labels_of
-from formation.client.intents import build_signed_intent, network_id_of, put_value, sign_and_submit, sign_permit
-from formation.client.vms.copy_policy import nodes_older_than
+from formation.client.intents import Account
+from formation.client.vm_request import nodes_older_than
 from formation.client.volumes import TRANSFER_NAME
 from formation.core.errors import NotFoundError
-from formation.core.event import Event, event_body
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
 from formation.core.model.workload.sizing import SIZING_SINCE
@@ -31,41 +31,20 @@ from formation.core.spec import VmPhase, VmRecord
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.client.node import Client
-    from formation.core.ids import NetworkId
 
 
-class Session:
+class Session(Account):
     """Reads what an app's plans depend on, and signs its intents."""
 
     def __init__(self, api: Client, find_signer: Callable[[], Signer], name: str) -> None:
-        self.api, self.name = api, name
-        self.signer = find_signer()
-        self.owner = self.signer.account_id
-
-    @cached_property
-    def _network_id(self) -> NetworkId:
-        return network_id_of(self.api)
-
-    def submit(self, event: Event, object_id: str = "") -> str:
-        """Sign and submit an event, wait until it takes effect, and return its object's id."""
-        return sign_and_submit(self.api, self.signer, self._network_id, event, object_id)
-
-    def put(self, key: str, value: bytes | None) -> None:
-        """Write one of the account's values, or remove it."""
-        put_value(self.api, self.signer, self._network_id, key, value)
-
-    def sign(self, event: Event) -> bytes:
-        """Sign an event without submitting it."""
-        return build_signed_intent(self.signer, self._network_id, verb=event.verb, body=event_body(event)).signed.raw
-
-    def permit(self, verb: str, object_id: str) -> bytes:
-        """Sign a permit for another node."""
-        return sign_permit(self.signer, self._network_id, verb, object_id)
+        signer = find_signer()
+        super().__init__(api, lambda: signer)
+        self.name, self.owner = name, signer.account_id
 
     def observe(self) -> Observed:
         """Read everything that the planner needs."""
         app = get_app(self.api, self.owner, self.name)
-        claims = self.api.rows("/v1/claims", "claims", {"space": "ingress"})
+        claims = self.api.fetch(LIST_CLAIMS, query={"space": "ingress"})
         nodes, ports = self.nodes(), node_ports(self.api)
         return Observed(
             name=self.name,
@@ -101,9 +80,9 @@ class Session:
             return self.api.fetch(GET_BACKUPS, volume["copy"]["set_id"])["name"] == f"{TRANSFER_NAME}-{volume['name']}"
         return False
 
-    def networks(self) -> list[dict[str, Any]]:
+    def networks(self) -> list[ShownNetwork]:
         """Return the API's records of the account's networks."""
-        return self.api.rows("/v1/networks", "networks", {"account": self.owner})
+        return self.api.fetch(LIST_NETWORKS, query={"account": self.owner})
 
     def nodes(self) -> list[ShownNode]:
         """Return the API's records of the nodes."""

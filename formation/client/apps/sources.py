@@ -12,10 +12,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from msgspec.structs import replace
 
+from formation.api.images import GET_IMAGE, FoundImage
 from formation.client.apps.copied import PreparedCopies, add_layer, prepare_copied
 from formation.client.apps.planning.architectures import needs_of_service
 from formation.client.apps.planning.observed import Observed, has_failed
@@ -29,7 +30,6 @@ from formation.client.images.platforms import Choice, architecture_in, choose, i
 from formation.client.images.session import ImageSession, ProgressLine
 from formation.client.images.source import source_digest, source_salt
 from formation.client.images.staged import StagedImages
-from formation.client.node import segment
 from formation.client.vms.private import encode_private, private_digest
 from formation.client.vms.restriction import resolve_only_on
 from formation.core.app import ServiceRelease, release_in_use
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition, Build, ServiceDefinition
 
 Pull = Literal["missing", "always", "never"]
-Image = Mapping[str, Any]
+Image = FoundImage
 # A VM has these once, whichever of its images runs.
 _SHARED_KEYS = ("volumes", "expose", "health", "resources")
 
@@ -102,7 +102,7 @@ class Source:
         """Return what the release needs. An image that does not exist yet has a placeholder as its digest."""
         # Each architecture needs a placeholder of its own.
         unknown = {name: f"{UNKNOWN_IMAGE[:-1]}{index}" for index, name in enumerate(self._architectures())}
-        bases = {architecture_in(each): str(each["digest"]) for each in self.bases} or unknown  # type: ignore[arg-type]
+        bases = {architecture_in(each): each["digest"] for each in self.bases} or unknown
         layered = {name: self.layered.get(digest, unknown[name]) for name, digest in bases.items()}
         (architecture, digest), *others = (layered if self.copies.needs_layer else bases).items()
         own = {"digest": digest, "architecture": architecture, "other_images": dict(others)}
@@ -124,7 +124,7 @@ class Source:
 
     def _architectures(self) -> Iterable[str]:
         expected = (self.choice.architectures[0], *(self.choice.offered if self.wants_all else ()))
-        return map(architecture_in, self.bases) if self.bases else dict.fromkeys(expected)  # type: ignore[arg-type]
+        return map(architecture_in, self.bases) if self.bases else dict.fromkeys(expected)
 
 
 class Sources:
@@ -174,7 +174,7 @@ class Sources:
         def note(line: ProgressLine) -> None:
             reporter("note", name, line.text)
 
-        return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])  # type: ignore[arg-type, return-value]
+        return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])
 
     def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> Image:
         service, architecture = source.service, session.choice().architectures[0]
@@ -199,11 +199,11 @@ class Sources:
             "copied its files into its image" if source.copies.layer_parts else "added NFS to its image",
         )
         for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
-            architecture, is_other = architecture_in(base), base is not source.base  # type: ignore[arg-type]
+            architecture, is_other = architecture_in(base), base is not source.base
             try:
                 with reporter.task(name, done + f" for {architecture}" * is_other, awaited=f"the files of {name}") as on_line:
                     layered = add_layer(self._images.only(architecture), base, source.copies, on_line=on_line)
-                source.layered[base["digest"]] = str(layered["digest"])
+                source.layered[base["digest"]] = layered["digest"]
             except UnavailableError as exc:
                 if not is_other:
                     raise
@@ -271,9 +271,7 @@ class Sources:
         """Return the newest images of this source that suit. They do not if only nodes of another architecture are up."""
         choice = source.choice
         staged = {
-            architecture_in(each): each["digest"]  # type: ignore[arg-type]
-            for each in map(self._describe, self._staged.get(source.digest, ()))
-            if each
+            architecture_in(each): each["digest"] for each in map(self._describe, self._staged.get(source.digest, ())) if each
         }
         for digests in (staged, *(each.bases for each in self._earlier(source.service.name) if each.source == source.digest)):
             names = [name for name in choice.architectures if name in digests]
@@ -296,7 +294,7 @@ class Sources:
 
     def _find_layers(self, source: Source) -> None:
         for base in source.bases if source.copies.needs_layer else ():
-            name, key = architecture_in(base), (base["digest"], source.copies.layer_digest)  # type: ignore[arg-type]
+            name, key = architecture_in(base), (base["digest"], source.copies.layer_digest)
             earlier = (each for each in self._earlier(source.service.name) if (each.bases.get(name), each.copied) == key)
             for digest in () if base["digest"] in source.layered else (images_of(each.spec)[name] for each in earlier):
                 if self._is_stored(digest, must_be_readable=base is source.base):
@@ -315,7 +313,7 @@ class Sources:
         service, choice = source.service, source.choice
         if (found := self.own_image(service.image)) is None:
             return []
-        variants, what = variants_in(found), f"service {service.name}: image {service.image}"  # type: ignore[arg-type]
+        variants, what = variants_in(found), f"service {service.name}: image {service.image}"
         running = {digest for each in islice(self._earlier(service.name), 1) for digest in each.bases.values()}
         try:
             names = choice.among(what, variants)
@@ -332,10 +330,10 @@ class Sources:
         if "/" in reference or "@" in reference:
             return None
         with suppress(NotFoundError, UsageError, ConflictError):
-            found = self._session.api.get(f"/v1/images/{segment(reference)}", {"account": self._session.owner})
+            found = self._session.api.fetch(GET_IMAGE, reference, query={"account": self._session.owner})
             if found.get("is_own") and not found["digest"].removeprefix("sha256:").startswith(reference):
                 is_stored = found["holders"] or len(variants_in(found)) > 1
-                return dict(found) if is_stored else None
+                return found if is_stored else None
         return None
 
     def _describe(self, digest: str) -> Image | None:

@@ -106,7 +106,7 @@ def find_app(api: Client, owner: str, name: str) -> AppRecord:
 
 def app_vms(api: Client, owner: str, name: str) -> list[ShownVm]:
     """Return the API records of an app's VMs, including stand-ins, by name."""
-    return _members(api.fetch(LIST_VMS), owner, name)  # type: ignore[arg-type]
+    return _members(api.fetch(LIST_VMS), owner, name)
 
 
 def app_summaries(api: Client, owner: str) -> list[AppSummary]:

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from formation.api.apps import GET_NODE_PORTS, NodePorts
+from formation.api.cluster import LIST_PEERS
+from formation.api.dns import GET_INGRESS
 from formation.api.vms import ShownVm
 from formation.client.apps import app_of, service_of
 from formation.core.errors import NotFoundError
@@ -55,9 +57,9 @@ def app_urls(api: Client, owner: str, members: Sequence[ShownVm]) -> tuple[Endpo
     services = {
         scaling["service"] if (scaling := vm["spec"].get("scaling")) else vm["spec"]["name"]: service_of(vm) for vm in vms
     }
-    ingress = api.get("/v1/net/ingress")
+    ingress = api.fetch(GET_INGRESS)
     routes = [each for each in ingress["published"] if each["owner"] == owner and each["to"] in services]
-    missing = "" if not routes or ingress["is_ingress"] or api.rows("/v1/peers", "peers", {"role": "ingress"}) else _NO_INGRESS
+    missing = "" if not routes or ingress["is_ingress"] or api.fetch(LIST_PEERS, query={"role": "ingress"}) else _NO_INGRESS
     found = [Endpoint(services[each["to"]], _route_url(each, ingress), missing or each["lack"]) for each in routes]
     routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
     node = node_ports(api)

@@ -15,6 +15,7 @@ from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
 from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
+from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.core.errors import FormationError
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching
 from formation.core.spec import Desired, VmPhase, VmSpec
@@ -33,10 +34,6 @@ PORT_WAIT_S = 60.0
 ROUTED_WAIT_S = 30.0
 # A trial's clock starts only when the VM boots.
 VERDICT_WAIT_S = 60.0
-# Half a screen.
-LOG_LINE_COUNT = 20
-_LOG_LINE_LENGTH_MAX = 500
-_LOG_SIZE_MAX_BYTES = 64 * 1024
 _LOG_TIMEOUT_S = 20.0
 _POWER_DOWN = re.compile(r"\[ *[0-9.]+\] reboot: Power down")
 
@@ -242,22 +239,22 @@ class Waiter:
         return kind("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)
 
     def _log_tail(self, vm: ObservedVm) -> list[str]:
-        data, vm_id = b"", vm.record.vm_id
+        session, vm_id = self._session, vm.record.vm_id
         if not vm.node_id:
             return []
         try:
-            query, permit = {"tail": str(LOG_LINE_COUNT)}, self._session.permit("vm.attach", vm_id)
-            for chunk in self._session.api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S):
-                data = (data + chunk)[-_LOG_SIZE_MAX_BYTES:]
+            return _lines_of(
+                read_log_tail(session.api, vm_id, permit=session.permit("vm.attach", vm_id), timeout_s=_LOG_TIMEOUT_S)
+            )
         except FormationError as exc:
             self._report("warning", service_of(vm.spec), f"cannot read its log: {exc.message}")
-        return _lines_of(data.decode(errors="replace"))
+            return []
 
 
 def _lines_of(log: str) -> list[str]:
     """Return the last lines of the newest boot that logged any, indented."""
     newest = next((boot for boot in reversed(_POWER_DOWN.split(log)) if boot.strip()), "")
-    return [f"  {line.rstrip()[:_LOG_LINE_LENGTH_MAX]}" for line in newest.split("\n") if line.strip()][-LOG_LINE_COUNT:]
+    return [f"  {line}" for line in last_lines(newest)]
 
 
 def _state_of(vm: ObservedVm) -> str:

@@ -15,7 +15,9 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, TypedDict
 
+from formation.api.accounts import GET_ACCOUNT
 from formation.api.backups import GET_BACKUPS, GET_POINT_ROOT, IMPORT_POINT, LIST_BACKUPS, TAKE_POINT, ShownBackups, ShownPoint
+from formation.api.network import LIST_NETWORKS
 from formation.api.node import LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS
 from formation.client.backups.jobs import await_line, checked_lines, start_job
@@ -80,12 +82,12 @@ class Backups:
     def own_keys(self) -> tuple[bytes, ...]:
         """Return the public keys for which this account's backups are encrypted."""
         signer = self._find_signer()
-        recovery_key = bytes.fromhex(self._api.get(f"/v1/accounts/{segment(signer.account_id)}")["recovery_key"])
+        recovery_key = bytes.fromhex(self._api.fetch(GET_ACCOUNT, signer.account_id)["recovery_key"])
         return tuple(filter(None, (signer.key.public_key, recovery_key)))
 
     def list(self) -> tuple[ShownBackups, ...]:
         """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
-        return tuple(self._api.fetch(LIST_BACKUPS))  # type: ignore[arg-type]
+        return tuple(self._api.fetch(LIST_BACKUPS))
 
     def get(self, vm: str) -> ShownBackups:
         """Find a set. A name means this account's existing VM, or else its only other set of that name.
@@ -97,7 +99,7 @@ class Backups:
             account = self._find_signer().account_id
         except (NotFoundError, UsageError):
             account = ""
-        return pick_set(vm, sets=self.list(), vms=self._api.fetch(LIST_VMS), account=account)  # type: ignore[arg-type]
+        return pick_set(vm, sets=self.list(), vms=self._api.fetch(LIST_VMS), account=account)
 
     def get_own(self, vm: str) -> ShownBackups:
         """Like `get`, but raise DeniedError for another account's set."""
@@ -205,9 +207,9 @@ class Backups:
 
         _, attachment = self.contents(backups, point, key=key)
         around = Surroundings(
-            nodes=self._api.fetch(LIST_NODES),  # type: ignore[arg-type]
-            vms=self._api.fetch(LIST_VMS),  # type: ignore[arg-type]
-            networks={each["name"] for each in self._api.rows("/v1/networks", "networks", {"account": backups["owner"]})},
+            nodes=self._api.fetch(LIST_NODES),
+            vms=self._api.fetch(LIST_VMS),
+            networks={each["name"] for each in self._api.fetch(LIST_NETWORKS, query={"account": backups["owner"]})},
         )
         return plan_new_vm(
             attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around, to=to
@@ -248,7 +250,7 @@ class Backups:
         for change in plan.changes:
             logging.getLogger("formation.client").warning("%s: %s", name, ascii(change)[1:-1])
         vm_id = self.create_vm(plan, backups, key=key)
-        return self._submit(desire_of(self._api.fetch(GET_VM, vm_id), "running"), vm_id)  # type: ignore[arg-type]
+        return self._submit(desire_of(self._api.fetch(GET_VM, vm_id), "running"), vm_id)
 
     @contextmanager
     def keeping(self, backups: ShownBackups, point: ShownPoint) -> Iterator[None]:

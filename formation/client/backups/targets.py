@@ -14,10 +14,10 @@ from formation.api.backups import AddedTarget, CheckedBackups, SentBackup, Shown
 from formation.api.node import GET_STATUS
 from formation.backup.target.entries import APP_VERB, TARGETS_VERB, target_key
 from formation.client.backups.jobs import Line, await_line, start_job
-from formation.client.intents import network_id_of, put_value, sign_permit
+from formation.client.intents import Account
 from formation.client.node import Client
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.ids import NetworkId, check_label
+from formation.core.ids import check_label
 from formation.core.model.activity import restore_key
 
 if TYPE_CHECKING:
@@ -38,20 +38,16 @@ class Targets:
     """A target belongs to the node through which it was added."""
 
     def __init__(self, api: Client, find_signer: Callable[[], Signer]) -> None:
-        self._api, self._find_signer = api, find_signer
+        self._api, self._find_signer, self._account = api, find_signer, Account(api, find_signer)
 
     @cached_property
     def node_id(self) -> str:
         """The id of the connected node."""
         return self._api.fetch(GET_STATUS)["node"]["id"]
 
-    @cached_property
-    def _network_id(self) -> NetworkId:
-        return network_id_of(self._api)
-
     def list(self) -> tuple[ShownTarget, ...]:
         """List the targets on all nodes. Only those of the connected node have a `location`, a `schedule` and `apps`."""
-        return tuple(self._api.fetch(backups.LIST_TARGETS, permit=self._permit(TARGETS_VERB, self.node_id))["targets"])
+        return tuple(self._api.fetch(backups.LIST_TARGETS, permit=self._account.permit(TARGETS_VERB, self.node_id))["targets"])
 
     def add(self, /, name: str, location: str | Access, **schedule: int) -> NewTarget:
         """Add a target, or change its credentials or schedule.
@@ -102,8 +98,8 @@ class Targets:
     def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""
         # The next restore means this backup, even if an earlier restore was left unfinished.
-        put_value(self._api, self._find_signer(), self._network_id, restore_key(app), None)
-        lines = start_job(self._api, backups.BACK_UP_APP, app, permit=self._permit(APP_VERB, app))
+        self._account.put(restore_key(app), None)
+        lines = start_job(self._api, backups.BACK_UP_APP, app, permit=self._account.permit(APP_VERB, app))
         return tuple(await_line(lines, "result", on_progress)["result"])
 
     def read(self, source: str | Access, backup: str = "") -> bytes:
@@ -113,11 +109,8 @@ class Targets:
 
     def start(self, operation: Operation[Line], *arguments: str, body: object) -> Iterator[Line]:
         """Start a job that needs a `backup.targets` permit."""
-        permit = self._permit(TARGETS_VERB, self.node_id)
+        permit = self._account.permit(TARGETS_VERB, self.node_id)
         return start_job(self._api, operation, *arguments, body=[msgspec.json.encode(body)], permit=permit)
 
     def _put(self, node_id: str, name: str, value: bytes | None) -> None:
-        put_value(self._api, self._find_signer(), self._network_id, target_key(node_id, name), value)
-
-    def _permit(self, verb: str, object_id: str) -> bytes:
-        return sign_permit(self._find_signer(), self._network_id, verb, object_id)
+        self._account.put(target_key(node_id, name), value)

@@ -8,14 +8,13 @@ from dataclasses import replace
 import msgspec
 
 from formation.api import Operation
-from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL, ImageJob, KernelChanges
+from formation.api.image_jobs import ImageJob, KernelChanges
 from formation.api.node import GET_STATUS, ShownNode
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.base import release_of
 from formation.core.model.images.kernel import KernelChange, NodeKernel
 
-UPDATE, ROLLBACK = UPDATE_KERNEL, ROLLBACK_KERNEL
 _KernelJob = Operation[ImageJob[KernelChanges]]
 _SINCE = "0.3.0"
 
@@ -23,7 +22,7 @@ _SINCE = "0.3.0"
 def change_kernels(
     session: ImageSession, job: _KernelJob, *, nodes: Sequence[str], on_line: OnLine = ignore_line
 ) -> Iterator[NodeKernel]:
-    """Run `UPDATE` or `ROLLBACK` on the nodes with these names or ids, or on all that run VMs. One failure stops no other.
+    """Run a kernel job on the nodes with these names or ids, or on all that run VMs. One failure stops no other.
 
     Raises:
       NotFoundError: a node does not exist or runs no VMs.

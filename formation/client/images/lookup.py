@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from formation.api.accounts import GET_VALUE
 from formation.api.images import GET_IMAGE, FoundImage
 from formation.api.vms import ShownVm
+from formation.api.volumes import LIST_VOLUMES
 from formation.client.images.platforms import Needs, Variants, architecture_in, outdated_text, variants_in
 from formation.client.images.session import ImageSession
 from formation.core.errors import NotFoundError
@@ -78,7 +80,7 @@ def image_to_run(session: ImageSession, image: FoundImage, reference: str, *, wa
 def needs_of_new_vm(session: ImageSession, fields: Mapping[str, Any]) -> Needs:
     """Return the session's needs with those of a VM that has these fields of `VmSubmitted`."""
     wanted = {(session.find_signer().account_id, name) for name in fields.get("named_volumes") or ()}
-    rows = session.api.rows("/v1/volumes", "volumes") if wanted else ()
+    rows = session.api.fetch(LIST_VOLUMES) if wanted else ()
     volumes = [row for row in rows if row["is_named"] and (row["owner"], row["name"]) in wanted]
     return replace(
         session.needs,
@@ -123,7 +125,7 @@ def untag(session: ImageSession, name: TagName, architectures: Collection[str] =
 def read_value(session: ImageSession, key: str) -> bytes:
     """Return one of the account's values; empty if it has none."""
     with suppress(NotFoundError):
-        return b64decode(session.api.get("/v1/values", session.account_query() | {"key": key}).get("value_base64") or "")
+        return b64decode(session.api.fetch(GET_VALUE, query=session.account_query() | {"key": key})["value_base64"] or "")
     return b""
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 from formation.api import Operation
 from formation.api.image_jobs import BUILD_IMAGE, DESCRIBE_IMAGE, IMPORT_IMAGE, BuildLine
@@ -277,7 +278,7 @@ def _platform_query(session: ImageSession) -> dict[str, str]:
     """A node of version 0.2.0 rejects the parameter, and makes only amd64 images."""
     (architecture,), nodes = session.needs.allowed, session.nodes()
     node = next((each for each in nodes if each["node_id"] == session.node_id), None) or session.api.fetch(GET_STATUS)["node"]
-    if not nodes_older_than(ARCHITECTURES_SINCE, [node]):
+    if not nodes_older_than(ARCHITECTURES_SINCE, [cast("ShownNode", node)]):
         return {"platform": f"linux/{architecture}"}
     if architecture != AMD64.name:
         raise UsageError(

@@ -10,6 +10,7 @@ from formation.api import Operation, Response
 from formation.api.image_jobs import ImageJob, Result
 from formation.api.node import GET_STATUS, LIST_NODES, ShownNode
 from formation.client.images.platforms import Choice, Needs, choose, offer_of
+from formation.client.intents import optional_permit
 from formation.client.node import Client, segment
 from formation.core.errors import NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.units import format_size
@@ -84,7 +85,10 @@ class ImageSession:
         """Run an image operation, yielding its messages and raising its error."""
         path, permit = f"/v1/images/{verb}", b""
         if self.node_id:
-            path, permit = f"/v1/nodes/{segment(self.node_id)}/images/{verb}", self._permit()
+            path, permit = (
+                f"/v1/nodes/{segment(self.node_id)}/images/{verb}",
+                optional_permit(self.api, self.find_signer, _PERMIT_VERB, self.node_id),
+            )
         for line in self.api.post_stream(path, query, body, permit=permit):
             if isinstance(error := line.get("error"), dict):
                 raise error_from_code(str(error.get("code", "")), str(error.get("message", "")), str(error.get("hint", "")))
@@ -111,16 +115,6 @@ class ImageSession:
             return {"account": self.account_id or self.find_signer().account_id}
         except (NotFoundError, UsageError):
             return {}
-
-    def _permit(self) -> bytes:
-        """Without a usable key the permit is empty, and the other node gives the error."""
-        from formation.client.intents import network_id_of, sign_permit
-
-        try:
-            signer = self.find_signer()
-        except (NotFoundError, UsageError):
-            return b""
-        return sign_permit(signer, network_id_of(self.api), _PERMIT_VERB, self.node_id)
 
 
 def verb_of(operation: Operation[Response]) -> str:

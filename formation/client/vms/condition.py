@@ -1,13 +1,77 @@
-"""What a VM's phase and reason say together. A node keeps trying to start a service, so `failed` is not the only failure."""
+"""What a VM's API record says. A node keeps trying to start a service, so `failed` is not the only failure.
+
+`ps` imports this module, so anything slow to import is imported late.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
-from formation.core.model.workload.sleep import shown_phase
+from formation.api.records import VmSpecJson
+from formation.api.vms import ShownVm
+from formation.core.errors import ConflictError
+from formation.core.model.workload.sleep import SLEEPING
 
 STARTING_PHASES = ("pending", "placing", "fetching", "attaching", "booting")
+ENDED_PHASES = ("stopped", "failed")
+
+
+def label_of(vm: ShownVm) -> str:
+    """Return the VM's name."""
+    return vm["spec"]["name"]
+
+
+def app_of(vm: ShownVm) -> str:
+    """Return the name of the app that a VM belongs to; empty: none."""
+    return member["app"] if (member := vm["spec"].get("app")) else ""
+
+
+def service_name(vm: ShownVm) -> str:
+    """Return the name of the service of which a VM is a replica; empty: none."""
+    return scaling["service"] if (scaling := vm["spec"].get("scaling")) else ""
+
+
+def node_id_of(vm: ShownVm) -> str:
+    """Return the id of the VM's node; empty: it is not placed."""
+    return vm["placement"]["node_id"] if vm["placement"] else ""
+
+
+def schedule_of(vm: ShownVm) -> str:
+    """Return a job's schedule; empty if it has none, or the VM is no job."""
+    return job.get("schedule", "") if (job := vm["spec"].get("job")) else ""
+
+
+def copy_count(vm: ShownVm) -> int:
+    """Return how many other nodes are to keep a copy of the VM's disks."""
+    return policy["count"] if (policy := vm["spec"].get("copies")) else 0
+
+
+def reason_of(vm: ShownVm) -> str:
+    """Return the reported reason for a VM's phase, or an empty string."""
+    return vm["reason"] or vm["status"]["reason"]
+
+
+def running_digest(spec: VmSpecJson) -> str:
+    """Like `running_image`, for the spec in an API record."""
+    return spec.get("other_images", {}).get(spec.get("placed_architecture", ""), spec["image"])
+
+
+def is_standby(vm: ShownVm) -> bool:
+    """Whether the VM is an unplaced replica, for which there is nothing to wait."""
+    return vm["spec"]["replica"] > 0 and not vm["placement"]
+
+
+def is_request_applied(vm: ShownVm) -> bool:
+    """Whether the status refers to the newest start, stop or pause."""
+    return vm["status"]["generation"] >= vm["spec"]["generation"]
+
+
+def is_change_applied(vm: ShownVm) -> bool:
+    """Whether the VM's node has processed the newest change of its definition, size, volumes or snapshots."""
+    return vm["status"]["revision"] >= vm["spec"]["revision"]
+
+
+def has_ended(vm: ShownVm) -> bool:
+    """Whether the guest is off, and stays off until it is started."""
+    return vm["phase"] in ENDED_PHASES and is_request_applied(vm)
 
 
 def is_failing(phase: str, reason: str) -> bool:
@@ -18,17 +82,16 @@ def is_failing(phase: str, reason: str) -> bool:
     return phase in (*STARTING_PHASES, "running") and (kind.is_failing or kind is Reason.RESTARTING)
 
 
-def running_digest(spec: Mapping[str, Any]) -> str:
-    """Like `running_image`, for the spec in an API record."""
-    return str((spec.get("other_images") or {}).get(spec.get("placed_architecture")) or spec.get("image", ""))
+def shown_phase(vm: ShownVm) -> str:
+    """Return the VM's phase, or `sleeping` for a running VM that is asleep."""
+    return SLEEPING if vm["phase"] == "running" and vm["status"].get("is_asleep") else vm["phase"]
 
 
-def shown_state(vm: Mapping[str, Any]) -> str:
-    """Return the phase to show for a VM's API record, or a word that says more, such as `unhealthy` or `maintenance`."""
-    phase, reason = shown_phase(vm), vm.get("reason")
+def shown_state(vm: ShownVm) -> str:
+    """Return the phase to show for a VM, or a word that says more, such as `unhealthy` or `maintenance`."""
+    phase, reason = shown_phase(vm), vm["reason"]
     if not reason or phase not in (*STARTING_PHASES, "running"):
         return phase
-    # Imported late, to keep the start of `ps` and of `--help` fast.
     from formation.core.model.workload.reasons import Reason, parse_reason
 
     if (kind := parse_reason(reason)) is Reason.UNHEALTHY:
@@ -40,13 +103,28 @@ def shown_state(vm: Mapping[str, Any]) -> str:
     return "starting" if kind is Reason.STARTING else "restarting" if is_failing(phase, reason) else phase
 
 
-def start_failure(vm: Mapping[str, Any]) -> str:
+def start_failure(vm: ShownVm) -> str:
     """Describe why a VM's newest start has gone wrong, although its node keeps trying; empty if it has not.
 
     During a trial, only the node's verdict counts.
     """
-    spec, status, phase, reason = vm.get("spec") or {}, vm.get("status") or {}, vm.get("phase"), vm.get("reason") or ""
-    is_current = all(status.get(key, 0) >= spec.get(key, 0) for key in ("generation", "revision"))
-    if phase not in STARTING_PHASES or not is_current or spec.get("trial") or not is_failing(phase, reason):
+    is_current = is_request_applied(vm) and is_change_applied(vm) and not vm["spec"].get("trial")
+    if vm["phase"] not in STARTING_PHASES or not is_current or not is_failing(vm["phase"], vm["reason"]):
         return ""
-    return f"{spec.get('name')} is {shown_state(vm)}: {reason}; the VM was left running, and may still become ready"
+    return f"{label_of(vm)} is {shown_state(vm)}: {vm['reason']}; the VM was left running, and may still become ready"
+
+
+def has_reached(vm: ShownVm, phase: str) -> bool:
+    """Whether a VM is in a phase, which may be `sleeping`. A phase from before the newest start, stop or pause does not count.
+
+    Raises:
+      ConflictError: the VM failed instead.
+    """
+    if vm["phase"] in ("running", "paused", *ENDED_PHASES) and not is_request_applied(vm):
+        return False
+    if phase in (vm["phase"], shown_phase(vm)):
+        return True
+    failure = f"{label_of(vm)} failed: {reason_of(vm)}" if vm["phase"] == "failed" else phase == "running" and start_failure(vm)
+    if failure:
+        raise ConflictError(failure, hint=f"formation vm logs {label_of(vm)}")
+    return False

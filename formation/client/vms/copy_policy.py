@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 import msgspec
 
-from formation.client.vm_request import nodes_older_than as nodes_older_than
-from formation.client.vm_request import request_event
+from formation.api.node import ShownNode
+from formation.api.records import CopyPolicyJson
+from formation.client.vm_request import nodes_older_than, request_event
 from formation.core.errors import UsageError
 from formation.core.event import VmCopiesSet, VmRequested
 from formation.core.model.copies import (
@@ -33,7 +33,7 @@ RANGES = {
 _ARGUMENTS = {"count": "copies", "every_s": "copy_every_s", "hourly": "keep_hourly", "daily": "keep_daily"}
 
 
-def changed_copy_policy(before: CopyPolicy | Mapping[str, Any] | None, **changes: int | None) -> CopyPolicy:
+def changed_copy_policy(before: CopyPolicy | CopyPolicyJson | None, **changes: int | None) -> CopyPolicy:
     """Return a policy with these fields changed. None keeps a field, or its default if there was no policy.
 
     Raises:
@@ -47,18 +47,14 @@ def changed_copy_policy(before: CopyPolicy | Mapping[str, Any] | None, **changes
     return msgspec.structs.replace(msgspec.convert(before or {}, CopyPolicy), **given)
 
 
-def with_default_copies(request: VmRequested, nodes: Iterable[Mapping[str, Any]]) -> VmRequested:
-    """Add the default policy to the request for a VM that has a volume and no policy, unless a member is too old for it.
-
-    Args:
-      nodes: the API's records of the members.
-    """
+def with_default_copies(request: VmRequested, nodes: Iterable[ShownNode]) -> VmRequested:
+    """Add the default policy to the request for a VM that has a volume and no policy, unless a member is too old for it."""
     spec = request.spec
     if spec.copies is not None or not spec.volumes or nodes_without_copies(nodes):
         return request
     return request_event(**msgspec.structs.asdict(request) | {"copies": CopyPolicy()})
 
 
-def nodes_without_copies(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
+def nodes_without_copies(nodes: Iterable[ShownNode]) -> list[str]:
     """Return the names of the members whose version does not know copies."""
     return nodes_older_than(VmCopiesSet.since, nodes)

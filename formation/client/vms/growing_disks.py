@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from formation.client.vms.copy_policy import nodes_older_than
+from formation.api.node import ShownNode
+from formation.client.vm_request import nodes_older_than
 from formation.core.event import VmRequested
 from formation.core.model.workload.sizing import SIZING_SINCE
 
@@ -15,11 +15,7 @@ UNSTATED_DISK_GIB = 1
 """An image records this if it has no `DISK`."""
 
 
-def with_growing_root(request: VmRequested, nodes: Iterable[Mapping[str, Any]]) -> VmRequested:
-    """Return a request whose root disk grows, unless its image states a size. Call it if the user has stated none.
-
-    Args:
-      nodes: the API's records of the members.
-    """
+def with_growing_root(request: VmRequested, nodes: Iterable[ShownNode]) -> VmRequested:
+    """Return a request whose root disk grows, unless its image states a size. Call it if the user has stated none."""
     is_fixed = request.disk_gib != UNSTATED_DISK_GIB or nodes_older_than(SIZING_SINCE, nodes)
     return request if is_fixed else replace(request, is_root_growing=True)

@@ -7,54 +7,51 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
 
 import msgspec
 
+from formation.api.vms import READ_RUN_LOG, ShownVm
+from formation.client.polling import ABSENCE_S_MAX
 from formation.client.vm_request import desire_of
-from formation.core.errors import ConflictError, NotFoundError, QuorumError, UnavailableError
+from formation.client.vms.condition import has_ended, schedule_of
+from formation.client.vms.waiting import OnTick, await_vm, late_error, watch_vm
+from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.event.jobs import JobRequested
 from formation.core.model.workload.runs import JobRun, JobStatus, RunLogChunk, RunOutcome
-from formation.core.units import format_duration
 
 if TYPE_CHECKING:
     from formation.client.node import Client
     from formation.core.event import Event
 
-Record = Mapping[str, Any]
-"""A VM as the API shows it."""
-
-POLL_INTERVAL_S = 0.2
-# Long enough for the upgrade of a node, during which its jobs keep running.
-ABSENCE_S_MAX = 120.0
 # Well within the lifetime of an intent.
 _PERMIT_AGE_S_MAX = 60.0
 
 
-def job_status(vm: Record) -> JobStatus:
+def job_status(vm: ShownVm) -> JobStatus:
     """Return a job's history; an empty one for any other VM."""
     try:
-        return msgspec.convert((vm.get("status") or {}).get("job") or {}, JobStatus)
+        return msgspec.convert(vm["status"].get("job", {}), JobStatus)
     except msgspec.ValidationError as exc:
         raise UnavailableError(
             f"the node returned a malformed job: {exc}", hint="check that the node runs the same version of Formation"
         ) from exc
 
 
-def check_is_job(vm: Record) -> None:
+def check_is_job(vm: ShownVm) -> None:
     """Raise `ConflictError` unless the VM is a job."""
     if not vm["spec"].get("job"):
         raise ConflictError(f"{vm['spec']['name']} is not a job", hint="formation job list")
 
 
-def run_request(vm: Record) -> tuple[Event, int]:
+def run_request(vm: ShownVm) -> tuple[Event, int]:
     """Return the event that runs a job now, and the number of that run. Raises `ConflictError` if it cannot run now."""
     check_is_job(vm)
     name, job = vm["spec"]["name"], job_status(vm)
     if job.open_run is not None:
         raise ConflictError(f"run {job.open_run.number} of {name} has not ended", hint=f"formation job logs -f {name}")
-    if not vm["spec"]["job"].get("schedule"):
+    if not schedule_of(vm):
         # A restart is valid in every phase, such as while the previous guest powers off.
         return desire_of(vm, "running", is_restart=True), job.next_number
     if vm["spec"]["desired"] != "running":
@@ -62,39 +59,27 @@ def run_request(vm: Record) -> tuple[Event, int]:
     return JobRequested(number=job.next_number), job.next_number
 
 
-def await_job(
-    api: Client, vm_id: str, *, generation: int, timeout_s: float, on_tick: Callable[[Record], object] | None = None
-) -> int:
+def await_job(api: Client, vm_id: str, *, generation: int, timeout_s: float) -> int:
     """Wait until a VM's service has ended in this spec generation or a later one, and return its exit status.
-
-    Args:
-      on_tick: gets the VM's record after each poll.
 
     Raises:
       ConflictError: the VM failed or was stopped, or its run ended without an exit status.
       QuorumError: the timeout expired.
     """
-    deadline_s = time.monotonic() + timeout_s
-    for vm in _polls(api, vm_id, deadline_s=deadline_s):
-        if on_tick is not None:
-            on_tick(vm)
-        status = _exit_status(vm) if vm["spec"]["generation"] >= generation else None
-        if status is not None:
+    for vm in watch_vm(api, vm_id, timeout_s=timeout_s):
+        if vm["spec"]["generation"] >= generation and (status := _exit_status(vm)) is not None:
             return status
-        if time.monotonic() > deadline_s:
-            raise _timeout_error(vm, "ended", timeout_s)
-    raise AssertionError("polls never end")
+    raise late_error(vm, "has not ended", timeout_s)
 
 
-def _exit_status(vm: Record) -> int | None:
-    spec, status, job = vm["spec"], vm["status"], job_status(vm)
-    if status.get("exit_status") is not None:
-        return int(status["exit_status"])
+def _exit_status(vm: ShownVm) -> int | None:
+    spec, job = vm["spec"], job_status(vm)
+    if (status := vm["status"].get("exit_status")) is not None:
+        return status
     run = job.run_of(spec["generation"])
     if spec.get("job") and run is not None and run is not job.open_run:
         return exit_status_of(run, spec["name"])
-    is_down = vm["phase"] in ("stopped", "failed") and status["generation"] >= spec["generation"]
-    if spec["desired"] == "stopped" or (is_down and not (spec.get("job") or {}).get("schedule")):
+    if spec["desired"] == "stopped" or (has_ended(vm) and not schedule_of(vm)):
         what = f"{vm['phase']}: {vm['reason']}" if vm["reason"] else "stopped"
         raise ConflictError(f"{spec['name']} has no exit status: it is {what}", hint=f"formation vm start {spec['name']}")
     return None
@@ -107,24 +92,10 @@ def exit_status_of(run: JobRun, name: str) -> int:
     return run.exit_status
 
 
-def await_start(
-    api: Client, vm_id: str, number: int, *, timeout_s: float, on_tick: Callable[[Record], object] | None = None
-) -> None:
-    """Wait until a job's run has begun. Raises as `await_job`."""
-    deadline_s = time.monotonic() + timeout_s
-    for vm in _polls(api, vm_id, deadline_s=deadline_s):
-        if job_status(vm).next_number > number:
-            return
-        if on_tick is not None:
-            on_tick(vm)
-        if time.monotonic() > deadline_s:
-            raise _timeout_error(vm, "started", timeout_s)
-
-
-def _timeout_error(vm: Record, what: str, timeout_s: float) -> QuorumError:
-    name, state = vm["spec"]["name"], ": ".join(filter(None, (vm["phase"], vm["reason"])))
-    return QuorumError(
-        f"{name} has not {what} after {format_duration(timeout_s)}; it is {state}", hint=f"formation vm why {name}"
+def await_start(api: Client, vm_id: str, number: int, *, timeout_s: float, on_tick: OnTick | None = None) -> None:
+    """Wait until a job's run has begun. Raises QuorumError at the timeout."""
+    await_vm(
+        api, vm_id, lambda vm: job_status(vm).next_number > number, what="has not started", timeout_s=timeout_s, on_tick=on_tick
     )
 
 
@@ -158,7 +129,7 @@ class RunOutput:
     def __iter__(self) -> Iterator[bytes]:
         """Raises `NotFoundError` for an unknown run, and `UnavailableError` if the node with its log does not respond."""
         read_s = time.monotonic()
-        for vm in _polls(self._api, self._vm_id):
+        for vm in watch_vm(self._api, self._vm_id):
             # The run is read before its output, so the output of a run that has ended is complete.
             self.run = run = self._find_run(vm)
             try:
@@ -171,7 +142,7 @@ class RunOutput:
                 return
             read_s = time.monotonic()
 
-    def _find_run(self, vm: Record) -> JobRun:
+    def _find_run(self, vm: ShownVm) -> JobRun:
         name, runs = vm["spec"]["name"], job_status(vm).runs
         for run in reversed(runs):
             if self._number in (None, run.number):
@@ -188,25 +159,10 @@ class RunOutput:
             if time.monotonic() - self._signed_s > _PERMIT_AGE_S_MAX:
                 self._permit, self._signed_s = self._make_permit(), time.monotonic()
             query = {"run": str(run.number), "offset": str(self._offset)}
-            chunk = msgspec.convert(self._api.get(f"/v1/vms/{self._vm_id}/run-log", query, permit=self._permit), RunLogChunk)
+            chunk = msgspec.convert(self._api.fetch(READ_RUN_LOG, self._vm_id, query=query, permit=self._permit), RunLogChunk)
             if not chunk.data:
                 return
             if chunk.offset > self._offset:
                 self._on_gap(chunk.offset - self._offset)
             self._offset = chunk.offset + len(chunk.data)
             yield chunk.data
-
-
-def _polls(api: Client, vm_id: str, *, deadline_s: float = math.inf) -> Iterator[Record]:
-    """Yield a VM's record again and again. A node that has responded may then be unreachable for a while."""
-    give_up_s = -math.inf
-    while True:
-        try:
-            vm = api.get(f"/v1/vms/{vm_id}")
-        except UnavailableError:
-            if time.monotonic() > min(give_up_s, deadline_s):
-                raise
-        else:
-            yield vm
-            give_up_s = time.monotonic() + ABSENCE_S_MAX
-        time.sleep(POLL_INTERVAL_S)

@@ -7,24 +7,24 @@ dependency. Any start, stop, restart or update ends the maintenance, and its nod
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 import msgspec
 
+from formation.api.vms import GET_VM, LIST_VMS, ShownVm
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
-from formation.client.node import Client, segment
+from formation.client.node import Client
+from formation.client.polling import SHORT_INTERVAL_S
 from formation.client.vms.updates import Vm, spec_of
-from formation.core.errors import ConflictError, FormationError, QuorumError
+from formation.client.vms.waiting import OnTick, await_vm
+from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmDesired
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmStatus
-from formation.core.units import format_duration
 
-POLL_INTERVAL_S = 0.1
 # A first boot may have to fetch its image, for which its node allows ten minutes.
 OPEN_TIMEOUT_S = 900.0
 # A guest without a service stops within seconds, unless it has much to write to a slow disk.
@@ -80,9 +80,9 @@ def opened(
     vm_id: str,
     *,
     timeout_s: float = OPEN_TIMEOUT_S,
-    on_tick: Callable[[dict[str, Any]], None] | None = None,
+    on_tick: OnTick | None = None,
     is_in_use: Callable[[], bool] | None = None,
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[ShownVm]:
     """Yield a VM's API record once it runs commands.
 
     A guest that runs, or is about to, is used as it is. Otherwise the VM boots in maintenance, and stops again afterwards, also
@@ -98,7 +98,8 @@ def opened(
       QuorumError: the timeout expired.
     """
     deadline_s = time.monotonic() + timeout_s
-    vm = _wait(api, vm_id, lambda each: not _is_about_to_run(each), deadline_s, on_tick)
+    wait = partial(await_vm, api, vm_id, on_tick=on_tick, interval_s=SHORT_INTERVAL_S)
+    vm = wait(lambda each: not _is_about_to_run(each), what="has not booted", timeout_s=timeout_s)
     spec = spec_of(vm)
     if spec.desired is Desired.PAUSED and not _is_resting(vm):
         raise ConflictError(f"cannot open {spec.name}: it is paused", hint=f"formation vm resume {spec.name}")
@@ -113,17 +114,19 @@ def opened(
         for server in servers:
             submit(close_event(server, Desired.RUNNING), server["vm_id"])
         submit(event, vm_id)
-        vm = _wait(api, vm_id, lambda each: _has_outcome(each, event), deadline_s, on_tick)
+        vm = wait(
+            lambda each: _has_outcome(each, event), what="has not booted", timeout_s=max(0, deadline_s - time.monotonic())
+        )
         if not is_open(vm):
             raise FormationError(f"cannot open {spec.name}: {open_failure(vm)}", hint=f"formation vm logs {spec.name}")
         yield vm
     finally:
-        vm = _read(api, vm_id)
+        vm = api.fetch(GET_VM, vm_id)
         is_ours = spec_of(vm).is_in_maintenance and spec_of(vm).generation == event.generation
         if is_ours and not (is_in_use is not None and is_open(vm) and is_in_use()):
             submit(close_event(vm, Desired.RUNNING if goes_on else Desired.STOPPED), vm_id)
-            if not goes_on and vm.get("placement"):
-                _wait(api, vm_id, lambda each: _has_stopped(each, event), time.monotonic() + CLOSE_TIMEOUT_S, None)
+            if not goes_on and vm["placement"]:
+                wait(lambda each: _has_stopped(each, event), what="has not stopped", timeout_s=CLOSE_TIMEOUT_S, on_tick=None)
         for server in servers:
             if (unused := _if_unused(api, server)) is not None:
                 submit(close_event(unused), server["vm_id"])
@@ -134,18 +137,18 @@ def _servers_of(vm: Vm) -> set[str]:
     return {mount.server for mount in (options.shared if options is not None else ())}
 
 
-def _own_vms(api: Client, vm: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [each for each in api.rows("/v1/vms", "vms") if each["owner"] == vm["owner"]]
+def _own_vms(api: Client, vm: ShownVm) -> list[ShownVm]:
+    return [each for each in api.fetch(LIST_VMS) if each["owner"] == vm["owner"]]
 
 
-def _stopped_servers(api: Client, vm: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _stopped_servers(api: Client, vm: ShownVm) -> list[ShownVm]:
     """Return the file servers that must start before a VM can mount its shared volumes."""
     names = _servers_of(vm)
     servers = [each for each in _own_vms(api, vm) if each["spec"]["name"] in names] if names else []
     return [each for each in servers if spec_of(each).desired is Desired.STOPPED or _is_resting(each)]
 
 
-def _if_unused(api: Client, server: Mapping[str, Any]) -> dict[str, Any] | None:
+def _if_unused(api: Client, server: ShownVm) -> ShownVm | None:
     """Return the record of a server that was started once since `server` was read, unless a VM needs it."""
     vms, before = _own_vms(api, server), spec_of(server)
     if any(before.name in _servers_of(each) and spec_of(each).desired is not Desired.STOPPED for each in vms):
@@ -164,41 +167,17 @@ def _is_resting(vm: Vm) -> bool:
     return status.generation == spec_of(vm).generation and status.phase in _RESTING
 
 
-def _is_about_to_run(vm: Mapping[str, Any]) -> bool:
+def _is_about_to_run(vm: ShownVm) -> bool:
     """Whether a boot is under way that nothing holds up."""
     is_held_up = parse_reason(_status_of(vm).reason) in (Reason.RESTARTING, Reason.WAITING)
     is_wanted = spec_of(vm).desired is Desired.RUNNING and vm["phase"] != VmPhase.STANDBY
     return is_wanted and not (is_held_up or _is_resting(vm) or runs_commands(vm))
 
 
-def _has_outcome(vm: Mapping[str, Any], event: VmDesired) -> bool:
+def _has_outcome(vm: ShownVm, event: VmDesired) -> bool:
     return spec_of(vm).generation >= event.generation and (is_open(vm) or bool(open_failure(vm)))
 
 
-def _has_stopped(vm: Mapping[str, Any], event: VmDesired) -> bool:
+def _has_stopped(vm: ShownVm, event: VmDesired) -> bool:
     spec = spec_of(vm)
     return spec.generation > event.generation and (_is_resting(vm) or spec.desired is not Desired.STOPPED)
-
-
-def _read(api: Client, vm_id: str) -> dict[str, Any]:
-    return dict(api.get(f"/v1/vms/{segment(vm_id)}"))
-
-
-def _wait(
-    api: Client,
-    vm_id: str,
-    is_done: Callable[[dict[str, Any]], bool],
-    deadline_s: float,
-    on_tick: Callable[[dict[str, Any]], None] | None,
-) -> dict[str, Any]:
-    began_s = time.monotonic()
-    while not is_done(vm := _read(api, vm_id)):
-        if time.monotonic() > deadline_s:
-            name, state = spec_of(vm).name, ": ".join(filter(None, (vm["phase"], vm.get("reason"))))
-            raise QuorumError(
-                f"{name} is still {state} after {format_duration(time.monotonic() - began_s)}", hint=f"formation vm why {name}"
-            )
-        if on_tick is not None:
-            on_tick(vm)
-        time.sleep(POLL_INTERVAL_S)
-    return vm

@@ -5,10 +5,13 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.node import LIST_NODES
+from formation.api.vms import ShownVm
 from formation.client.intents import build_signed_intent, network_id_of
 from formation.client.vms import restriction
+from formation.client.vms.condition import node_id_of
 from formation.core.codec import encode, sha256
 from formation.core.crypto.sealed_box import seal
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError, UsageError
@@ -82,15 +85,10 @@ def upload_named(api: Client, signer: Signer, given: tuple[Secret, ...], only_on
     return restriction.send_secrets(api, _encode_named(signer, given), only_on)
 
 
-def change_secrets(
-    api: Client, signer: Signer, vm: Mapping[str, Any], *, put: tuple[Secret, ...] = (), unset: Iterable[str] = ()
-) -> str:
+def change_secrets(api: Client, signer: Signer, vm: ShownVm, *, put: tuple[Secret, ...] = (), unset: Iterable[str] = ()) -> str:
     """Store a VM's secrets with some added, replaced or removed, and return their digest. The VM itself is not changed.
 
     A node that has the current secrets merges them with the change, which is encrypted for that node.
-
-    Args:
-      vm: the VM's API record.
 
     Raises:
       UsageError: a secret is invalid.
@@ -128,17 +126,16 @@ def _encode_named(signer: Signer, given: tuple[Secret, ...]) -> bytes:
     return encode_secrets(Secrets(account=signer.account_id, salt=secrets.token_bytes(SALT_SIZE_BYTES), secrets=given))
 
 
-def _candidates(api: Client, vm: Mapping[str, Any]) -> list[str]:
+def _candidates(api: Client, vm: ShownVm) -> list[str]:
     """Return the nodes that may have a VM's secrets, with its own node first."""
-    permitted = vm["spec"].get("only_on") or [str(node["node_id"]) for node in api.rows("/v1/nodes", "nodes")]
-    holder = (vm.get("placement") or {}).get("node_id")
-    return sorted(permitted, key=lambda node_id: node_id != holder)[:ASKED_COUNT_MAX]
+    permitted = vm["spec"].get("only_on") or [node["node_id"] for node in api.fetch(LIST_NODES)]
+    return sorted(permitted, key=lambda node_id: node_id != node_id_of(vm))[:ASKED_COUNT_MAX]
 
 
 def _request_change(
-    api: Client, signer: Signer, vm: Mapping[str, Any], node_id: str, *, put: tuple[Secret, ...], unset: tuple[str, ...]
+    api: Client, signer: Signer, vm: ShownVm, node_id: str, *, put: tuple[Secret, ...], unset: tuple[str, ...]
 ) -> str:
-    vm_id, base = str(vm["vm_id"]), str(vm["spec"]["secrets"])
+    vm_id, base = vm["vm_id"], vm["spec"]["secrets"]
     # Without the VM's id, so that replicas which share their secrets still do so afterwards.
     key = _derive(signer, "secrets change", base, put, unset)
     change = SecretsChange(vm_id=vm_id, base=base, key=key, put=put, unset=unset)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
+from formation.api.node import LIST_NODES
+from formation.api.vms import EXPLAIN_PLACEMENT, ShownVm
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.node import Client
+from formation.client.vms.condition import node_id_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
@@ -16,15 +18,15 @@ from formation.core.model.restore_choice import start_points
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 
 
-def is_reachable(api: Client, vm: Mapping[str, Any]) -> bool:
+def is_reachable(api: Client, vm: ShownVm) -> bool:
     """Whether the VM is placed on a reachable node."""
-    return bool(_nodes(api).get((vm.get("placement") or {}).get("node_id", ""), {}).get("live"))
+    return node_id_of(vm) in _live_nodes(api)
 
 
-def check_needs_recovery(api: Client, vm: Mapping[str, Any]) -> None:
+def check_needs_recovery(api: Client, vm: ShownVm) -> None:
     """Raise `ConflictError` if the VM's node is reachable, unless that node cannot restore or use the VM's disks."""
-    name, problem = vm["spec"]["name"], ((vm.get("status") or {}).get("copy") or {}).get("problem", "")
-    if reports_unusable_disk(problem) or reports_unusable_disk((vm.get("status") or {}).get("reason", "")):
+    name, problem = vm["spec"]["name"], vm["status"].get("copy", {}).get("problem", "")
+    if reports_unusable_disk(problem) or reports_unusable_disk(vm["status"]["reason"]):
         return
     if is_reachable(api, vm) and parse_reason(problem) is not Reason.CANNOT_RESTORE:
         raise ConflictError(
@@ -33,7 +35,7 @@ def check_needs_recovery(api: Client, vm: Mapping[str, Any]) -> None:
         )
 
 
-def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[BackupSet, Point] | None:
+def find_point(api: Client, vm: ShownVm, wanted: str = "") -> tuple[BackupSet, Point] | None:
     """Return the point of a VM with this number or name, or by default its newest one that a reachable node holds.
 
     Returns:
@@ -43,7 +45,7 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
       NotFoundError: the VM has no such point.
       ConflictError: no reachable node holds the point.
     """
-    vm_id, name = str(vm["vm_id"]), str(vm["spec"]["name"])
+    vm_id, name = vm["vm_id"], vm["spec"]["name"]
     try:
         source = get_set(api, vm_id)
     except NotFoundError:
@@ -61,11 +63,12 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
         head = source.head
         source = source if head.set_id == vm_id else get_set(api, head.set_id)
         points = start_points(head, source, vm_id=vm_id)
-    nodes = _nodes(api)
+    live = _live_nodes(api)
     for point in points:
-        if any(nodes.get(node_id, {}).get("live") for node_id in point.holders):
+        if live.intersection(point.holders):
             return source, point
-    holders = sorted({str(nodes.get(one, {}).get("name", one)) for point in points for one in point.holders})
+    names = {node["node_id"]: node["name"] for node in api.fetch(LIST_NODES)}
+    holders = sorted({names.get(one, one) for point in points for one in point.holders})
     raise ConflictError(
         f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
         hint=(f"start {' or '.join(holders)}, or " if holders else "")
@@ -74,7 +77,7 @@ def find_point(api: Client, vm: Mapping[str, Any], wanted: str = "") -> tuple[Ba
 
 
 def prepare_recovery(
-    api: Client, vm: Mapping[str, Any], backup_set: BackupSet, number: int, key: KeyPair, *, to: str = ""
+    api: Client, vm: ShownVm, backup_set: BackupSet, number: int, key: KeyPair, *, to: str = ""
 ) -> VmRecoveredFromPoint:
     """Choose a node, give it the keys, and return the event that starts the VM there from a point.
 
@@ -86,10 +89,9 @@ def prepare_recovery(
       ConflictError: the VM fits on no such node, or no reachable node holds the point.
       DeniedError: `key` does not open the set's keys.
     """
-    point, nodes = backup_set.point(number), _nodes(api)
-    if point is None:
+    if (point := backup_set.point(number)) is None:
         raise NotFoundError(f"{backup_set.name} has no point {number}", hint=f"formation backup list {backup_set.name}")
-    if not any(nodes.get(node_id, {}).get("live") for node_id in point.holders):
+    if not _live_nodes(api).intersection(point.holders):
         raise ConflictError(
             f"no reachable node holds point {number}; nothing was changed", hint=f"formation backup list {backup_set.name}"
         )
@@ -99,8 +101,7 @@ def prepare_recovery(
             f"cannot recover {vm['spec']['name']} there: the backups of {backup_set.name} are restricted to other nodes",
             hint=f"formation backup list {backup_set.name}",
         )
-    current = (vm.get("placement") or {}).get("node_id")
-    node_id = max(fitting, key=lambda one: (one == current, one in point.holders))
+    node_id = max(fitting, key=lambda one: (one == node_id_of(vm), one in point.holders))
     try:
         send_keys(api, backup_set, node_id, key)
     except DeniedError:
@@ -110,16 +111,16 @@ def prepare_recovery(
     return VmRecoveredFromPoint(node_id=node_id, point=PointRef(backup_set.set_id, number))
 
 
-def fitting_nodes(api: Client, vm: Mapping[str, Any], *, to: str = "", disk_id: str = "") -> Sequence[str]:
+def fitting_nodes(api: Client, vm: ShownVm, *, to: str = "", disk_id: str = "") -> Sequence[str]:
     """Return the nodes that can take a VM. Raises `ConflictError` if none can, so that it keeps its placement."""
     name = vm["spec"]["name"]
-    explained = api.get(f"/v1/vms/{vm['vm_id']}/why", {"disk": disk_id} if disk_id else None)
+    explained = api.fetch(EXPLAIN_PLACEMENT, vm["vm_id"], query={"disk": disk_id} if disk_id else None)
     verdicts = [one for one in explained["nodes"] if to in ("", one["node_id"])]
-    if fitting := [str(one["node_id"]) for one in verdicts if one["fits"]]:
+    if fitting := [one["node_id"] for one in verdicts if one["fits"]]:
         return fitting
     why = "; ".join(f"{one['name']}: {one['why']}" for one in verdicts) or "that node is unreachable"
     raise ConflictError(f"cannot recover {name}: {why}", hint=f"formation vm why {name}")
 
 
-def _nodes(api: Client) -> dict[str, Any]:
-    return {str(node["node_id"]): node for node in api.rows("/v1/nodes", "nodes")}
+def _live_nodes(api: Client) -> set[str]:
+    return {node["node_id"] for node in api.fetch(LIST_NODES) if node["live"]}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from formation.api.node import LIST_NODES
 from formation.client.node import Client
 from formation.core.errors import UnavailableError, UsageError
 from formation.core.ids import digest_of
@@ -20,8 +21,8 @@ def resolve_only_on(api: Client, nodes: Iterable[str]) -> tuple[str, ...]:
     if isinstance(nodes, str):
         raise UsageError("only_on: expected a list of nodes, found a string", hint=f"write [{nodes!r}]")
     wanted = tuple(nodes)
-    rows = api.rows("/v1/nodes", "nodes") if wanted else ()
-    return resolve_nodes(wanted, ((str(node["node_id"]), str(node["name"])) for node in rows))
+    rows = api.fetch(LIST_NODES) if wanted else ()
+    return resolve_nodes(wanted, ((node["node_id"], node["name"]) for node in rows))
 
 
 def send_secrets(api: Client, data: bytes, only_on: Sequence[str] = ()) -> str:

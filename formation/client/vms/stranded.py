@@ -6,15 +6,18 @@ the others up. The nodes start the VMs in the order of their dependencies.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from functools import partial
+from typing import Literal
 
+from formation.api.node import GET_STATUS, LIST_NODES
+from formation.api.vms import GET_VM, LIST_VMS, ShownVm
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client
-from formation.client.vms.condition import is_failing
+from formation.client.polling import poll
+from formation.client.vms.condition import app_of, copy_count, is_failing
 from formation.client.vms.recovery import find_point, fitting_nodes, prepare_recovery
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
@@ -25,8 +28,6 @@ from formation.core.model.copies import BackupSet, Point
 POLL_S = 0.5
 # `cluster recover` returns as soon as its node responds again, which may be just before that has a quorum.
 QUORUM_WAIT_S = 10.0
-
-Row = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +72,7 @@ class StrandedRecovery:
                 "FORMATION_ACCOUNT_KEY set to the file that it names",
             )
         found += [
-            Stranded(kind="vm", id=vm["vm_id"], name=vm["spec"]["name"], node=lost[vm["vm_id"]], app=_app_of(vm))
+            Stranded(kind="vm", id=vm["vm_id"], name=vm["spec"]["name"], node=lost[vm["vm_id"]], app=app_of(vm))
             for vm in sorted(vms, key=lambda vm: vm["spec"]["name"])
             if vm["vm_id"] in lost
         ]
@@ -88,28 +89,27 @@ class StrandedRecovery:
         """
         ids, apps = {item.id for item in items if not item.problem}, {item.app for item in items}
         apps -= {"", *(item.app for item in items if item.problem)}
-        while True:
-            late = [vm for vm in self._vms() if (vm["vm_id"] in ids or _app_of(vm) in apps) and not _is_back(vm)]
+        for vms in poll(self._vms, interval_s=POLL_S):
+            late = [vm for vm in vms if (vm["vm_id"] in ids or app_of(vm) in apps) and not _is_back(vm)]
             yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
             if all(vm["phase"] in ("failed", "stopped") for vm in late):
                 return
-            time.sleep(POLL_S)
 
     def _stranded(self) -> Mapping[str, str]:
-        deadline_s = time.monotonic() + QUORUM_WAIT_S
-        while not (status := self._api.get("/v1/status"))["state"]["has_quorum"]:
-            if time.monotonic() > deadline_s:
-                raise QuorumError(
-                    "cannot recover VMs without a quorum",
-                    hint="start the voters, or if they are lost for good, first run: formation cluster recover",
-                )
-            time.sleep(POLL_S)
+        for status in poll(partial(self._api.fetch, GET_STATUS), timeout_s=QUORUM_WAIT_S, interval_s=POLL_S):
+            if status["state"]["has_quorum"]:
+                break
+        else:
+            raise QuorumError(
+                "cannot recover VMs without a quorum",
+                hint="start the voters, or if they are lost for good, first run: formation cluster recover",
+            )
         if "stranded_vms" not in status:
             raise ConflictError("--all needs version 0.3.0 on this node", hint="upgrade it, or run formation vm recover VM")
         return dict(status["stranded_vms"])
 
-    def _vms(self) -> list[dict[str, Any]]:
-        return [vm for vm in self._api.rows("/v1/vms", "vms") if vm["owner"] == self._signer.account_id]
+    def _vms(self) -> list[ShownVm]:
+        return [vm for vm in self._api.fetch(LIST_VMS) if vm["owner"] == self._signer.account_id]
 
     def _own_volumes(self) -> list[Volume]:
         return [volume for volume in self._volumes.list() if volume.owner == self._signer.account_id]
@@ -117,12 +117,12 @@ class StrandedRecovery:
     def _disks_of(self, vm_id: str) -> list[Volume]:
         return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
 
-    def _point_of(self, vm: Row) -> tuple[BackupSet, Point] | None:
+    def _point_of(self, vm: ShownVm) -> tuple[BackupSet, Point] | None:
         """A move leaves a point even of a VM without data, which must not then depend on that point."""
         try:
             return find_point(self._api, vm)
         except ConflictError:
-            if vm["spec"]["volumes"] or _keeps_root_disk(vm["spec"]):
+            if vm["spec"]["volumes"] or _keeps_root_disk(vm):
                 raise
             return None
 
@@ -132,14 +132,14 @@ class StrandedRecovery:
         if item.kind == "volume":
             volumes = [self._volumes.get(item.id)]
         else:
-            vm, volumes = self._api.get(f"/v1/vms/{item.id}"), self._disks_of(item.id)
+            vm, volumes = self._api.fetch(GET_VM, item.id), self._disks_of(item.id)
             if source := self._point_of(vm):
                 point_times_ms = [source[1].taken_ms]
-                volumes = [volume for volume in volumes if (volume.record["copy"] or {}).get("set_id") != item.id]  # type: ignore[call-overload]
+                volumes = [volume for volume in volumes if _set_of(volume) != item.id]
             else:
-                has_uncopied_data = _keeps_root_disk(vm["spec"]) or _has_untracked_volumes(vm)
+                has_uncopied_data = _keeps_root_disk(vm) or _has_untracked_volumes(vm)
         copies = [volume.record["copy"] if volume.is_named else None for volume in volumes]
-        live = {node["name"] for node in self._api.rows("/v1/nodes", "nodes") if node["live"]}
+        live = {node["name"] for node in self._api.fetch(LIST_NODES) if node["live"]}
         times_ms = [copy["taken_ms"] for copy in copies if copy and live.intersection(copy["holders"])]
         if has_uncopied_data or len(times_ms) < len(volumes):
             raise ConflictError(
@@ -156,13 +156,12 @@ class StrandedRecovery:
                 self._volumes.recover(item.id, self._volumes.recovery_node(volume))
         elif item.id in self._stranded():
             item = self._with_copy(item)
-            self._recover_vm(self._api.get(f"/v1/vms/{item.id}"))
+            self._recover_vm(self._api.fetch(GET_VM, item.id))
         return item
 
-    def _recover_vm(self, vm: Row) -> None:
+    def _recover_vm(self, vm: ShownVm) -> None:
         # A volume that is newer in the VM than the VM's point comes from the copy that an earlier VM made.
-        copied = (volume for volume in self._disks_of(vm["vm_id"]) if volume.record["copy"])
-        inherited = [volume for volume in copied if volume.record["copy"]["set_id"] != vm["vm_id"]]  # type: ignore[index]
+        inherited = [volume for volume in self._disks_of(vm["vm_id"]) if _set_of(volume) not in ("", vm["vm_id"])]
         event: VmRecovered | VmRecoveredFromPoint
         if source := self._point_of(vm):
             event = prepare_recovery(self._api, vm, source[0], source[1].number, self._signer.key)
@@ -181,28 +180,29 @@ def _attempt(step: Callable[[Stranded], Stranded], item: Stranded) -> Stranded:
         return replace(item, problem=error.message, hint=error.hint)
 
 
-def _app_of(vm: Row) -> str:
-    return str((vm["spec"].get("app") or {}).get("app", ""))
+def _set_of(volume: Volume) -> str:
+    return copy["set_id"] if (copy := volume.record["copy"]) else ""
 
 
-def _keeps_root_disk(spec: Row) -> bool:
+def _keeps_root_disk(vm: ShownVm) -> bool:
     """Whether a VM's root disk is data: neither an update, a run nor a failover would replace it with an empty one."""
+    spec = vm["spec"]
     if spec.get("app") or spec.get("job") or spec.get("scaling"):
         return bool(spec.get("snapshots"))
-    return not spec["failover_s"] or spec["desired"] != "running" or bool((spec.get("copies") or {}).get("count"))
+    return not spec["failover_s"] or spec["desired"] != "running" or copy_count(vm) > 0
 
 
-def _has_untracked_volumes(vm: Row) -> bool:
+def _has_untracked_volumes(vm: ShownVm) -> bool:
     """If a recovered cluster lacks a VM's placement, it cannot tell whether the VM has written to its volumes."""
-    fence = tuple((vm["spec"].get("recovery") or {}).get("fence", ()))
+    fence = tuple(recovery["fence"]) if (recovery := vm["spec"].get("recovery")) else ()
     return bool(vm["spec"]["volumes"]) and not vm["placement"] and fence == UNKNOWN_PLACEMENT.fence
 
 
-def _is_back(vm: Row) -> bool:
+def _is_back(vm: ShownVm) -> bool:
     if vm["spec"]["desired"] != "running" or vm["phase"] == "standby":
         return True
     if vm["spec"].get("job"):
         return vm["phase"] in ("running", "stopped", "failed")
     if vm["phase"] == "stopped":
-        return bool(vm["status"].get("exit_status") == 0)
+        return vm["status"].get("exit_status") == 0
     return vm["phase"] == "running" and (vm["serving"] or not is_failing(vm["phase"], vm["reason"]))

@@ -5,37 +5,33 @@ The VM's node decides whether an update stays, so nothing depends on the client 
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
 
+from formation.api.node import LIST_NODES, ShownNode
+from formation.api.vms import ShownVm
 from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client, segment
-from formation.client.vm_request import image_fields_of, update_event
-from formation.client.vms.condition import start_failure
-from formation.client.vms.copy_policy import nodes_older_than
-from formation.core.errors import ConflictError, FormationError, QuorumError, UnavailableError
+from formation.client.vm_request import image_fields_of, nodes_older_than, update_event
+from formation.client.vms.condition import is_change_applied, is_request_applied, start_failure
+from formation.client.vms.waiting import LOG_LINE_COUNT, OnTick, late_error, watch_vm
+from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmRedefined, VmTrialRequested, VmUpdated
 from formation.core.health import HealthCheck
 from formation.core.model.workload.trial import default_trial_timeout_s
 from formation.core.spec import Definition, VmRecord, VmSpec, check_vm_spec, definition_of, repeats_guest_port, with_definition
-from formation.core.units import format_duration
 
-POLL_INTERVAL_S = 0.25
-# Longer than the restart of a node.
-ABSENCE_S_MAX = 30.0
-LOG_TAIL_LINE_COUNT = 20
 # The previous version may have logged a lot since the revert.
 _LOG_READ_LINE_COUNT = 2000
 _LOG_TIMEOUT_S = 10.0
 _IMAGE_FIELDS = frozenset({"image", "image_name", "health", "expose"})
 
-Vm = VmRecord | Mapping[str, Any]
+Vm = VmRecord | ShownVm
 """A VM's record, typed or as the API returns it."""
 
 
@@ -48,7 +44,7 @@ class UpdateResult:
     """Why it was reverted."""
     log_tail: str
     """The last console lines of the reverted version; empty if it never booted, or its log cannot be read."""
-    vm: dict[str, Any]
+    vm: ShownVm
     """The VM's API record afterwards."""
 
 
@@ -57,7 +53,7 @@ def spec_of(vm: Vm) -> VmSpec:
     return vm.spec if isinstance(vm, VmRecord) else msgspec.convert(vm["spec"], VmSpec)
 
 
-def nodes_without_trials(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
+def nodes_without_trials(nodes: Iterable[ShownNode]) -> list[str]:
     """Return the names of the members whose version cannot revert an update."""
     return nodes_older_than(VmRedefined.since, nodes)
 
@@ -116,7 +112,7 @@ def update(
         return
     check_vm_spec(with_definition(spec, definition))
     network_id = network_id_of(api)
-    if not nodes_without_trials(api.rows("/v1/nodes", "nodes")):
+    if not nodes_without_trials(api.fetch(LIST_NODES)):
         timeout_s = default_trial_timeout_s(definition.health) if trial_timeout_s is None else trial_timeout_s
         sign_and_submit(api, signer, network_id, VmTrialRequested(trial_timeout_s=timeout_s), _id_of(vm))
     sign_and_submit(api, signer, network_id, event, _id_of(vm))
@@ -153,7 +149,7 @@ def rollback(
     redefine(api, signer, vm, spec.previous, fresh_root=fresh_root, trial_timeout_s=trial_timeout_s)
 
 
-def replicas_to_roll_back(replicas: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def replicas_to_roll_back(replicas: Sequence[ShownVm]) -> list[ShownVm]:
     """Return the replicas that a service's last update changed. After a partial update, the others must stay as they are."""
     specs = [spec_of(vm) for vm in replicas]
     current = [definition_of(spec) for spec in specs]
@@ -164,59 +160,40 @@ def replicas_to_roll_back(replicas: Sequence[dict[str, Any]]) -> list[dict[str, 
 
 
 def await_update(
-    api: Client,
-    vm_id: str,
-    *,
-    timeout_s: float,
-    on_tick: Callable[[dict[str, Any]], None] | None = None,
-    signer: Signer | None = None,
+    api: Client, vm_id: str, *, timeout_s: float, on_tick: OnTick | None = None, signer: Signer | None = None
 ) -> UpdateResult:
     """Wait until a VM runs its confirmed definition, or its previous one again. Returns at once if it is not meant to run.
 
     Args:
-      on_tick: called with the VM's API record while waiting.
       signer: needed to read the log of a VM on another node.
 
     Raises:
       FormationError: the VM failed, and there was no trial.
       QuorumError: the timeout expired. The VM's node still decides the trial.
     """
-    seen_s = started_s = time.monotonic()
-    while True:
-        try:
-            vm, seen_s = dict(api.get(f"/v1/vms/{segment(vm_id)}")), time.monotonic()
-        except UnavailableError:
-            if time.monotonic() - seen_s > ABSENCE_S_MAX:
-                raise
-            time.sleep(POLL_INTERVAL_S)
-            continue
-        spec, is_late = spec_of(vm), time.monotonic() - started_s > timeout_s
-        is_settled, failure = _is_settled(vm, spec), start_failure(vm)
-        if spec.reverted is not None and (is_settled or is_late or failure):
-            return UpdateResult(is_reverted=True, reason=spec.reverted.reason, log_tail=reverted_log(api, vm, signer), vm=vm)
-        if is_settled and vm["phase"] == "failed" and spec.desired == "running" and spec.job is None:
-            raise FormationError(f"{spec.name} failed: {vm.get('reason')}", hint=f"formation vm logs {spec.name}")
-        if is_settled:
-            return UpdateResult(is_reverted=False, reason="", log_tail="", vm=vm)
-        if failure:
-            raise FormationError(failure, hint=f"formation vm logs {spec.name}")
-        if is_late:
-            what = "has not restarted with the update" if spec.trial is None else "is still on trial"
-            raise QuorumError(
-                f"{spec.name} {what} after {format_duration(timeout_s)}; it is {vm['phase']}",
-                hint=f"the cluster keeps trying: formation vm show {spec.name}",
-            )
+    for vm in watch_vm(api, vm_id, timeout_s=timeout_s):
+        if _is_settled(vm) or start_failure(vm):
+            break
         if on_tick is not None:
             on_tick(vm)
-        time.sleep(POLL_INTERVAL_S)
+    spec = spec_of(vm)
+    if spec.reverted is not None:
+        return UpdateResult(is_reverted=True, reason=spec.reverted.reason, log_tail=reverted_log(api, vm, signer), vm=vm)
+    if not _is_settled(vm):
+        if failure := start_failure(vm):
+            raise FormationError(failure, hint=f"formation vm logs {spec.name}")
+        raise late_error(vm, "has not restarted with the update" if spec.trial is None else "is still on trial", timeout_s)
+    if vm["phase"] == "failed" and spec.desired == "running" and spec.job is None:
+        raise FormationError(f"{spec.name} failed: {vm['reason']}", hint=f"formation vm logs {spec.name}")
+    return UpdateResult(is_reverted=False, reason="", log_tail="", vm=vm)
 
 
-def _is_settled(vm: Mapping[str, Any], spec: VmSpec) -> bool:
-    if spec.desired != "running" or vm["phase"] == "standby" or spec.job is not None:
+def _is_settled(vm: ShownVm) -> bool:
+    spec = vm["spec"]
+    if spec["desired"] != "running" or vm["phase"] == "standby" or spec.get("job"):
         return True
-    status = vm["status"]
-    is_current = status["revision"] >= spec.revision and status["generation"] >= spec.generation
-    return spec.trial is None and is_current and vm["phase"] in ("running", "stopped", "failed")
+    is_current = is_change_applied(vm) and is_request_applied(vm) and not spec.get("trial")
+    return is_current and vm["phase"] in ("running", "stopped", "failed")
 
 
 def reverted_log(api: Client, vm: Vm, signer: Signer | None = None) -> str:
@@ -234,7 +211,7 @@ def reverted_log(api: Client, vm: Vm, signer: Signer | None = None) -> str:
     except (FormationError, OverflowError):
         return ""
     lines = (line.rstrip("\r").partition(" ") for line in log.decode(errors="replace").split("\n"))
-    return "\n".join([text for stamp, _, text in lines if first <= stamp <= last][-LOG_TAIL_LINE_COUNT:])
+    return "\n".join([text for stamp, _, text in lines if first <= stamp <= last][-LOG_LINE_COUNT:])
 
 
 def _stamp(at_ms: int) -> str:
@@ -243,4 +220,4 @@ def _stamp(at_ms: int) -> str:
 
 
 def _id_of(vm: Vm) -> str:
-    return vm.vm_id if isinstance(vm, VmRecord) else str(vm["vm_id"])
+    return vm.vm_id if isinstance(vm, VmRecord) else vm["vm_id"]

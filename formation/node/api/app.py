@@ -334,7 +334,7 @@ def _json_line(value: Mapping[str, Any]) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode() + b"\n"
 
 
-async def _run_job(job: Job, send: SendBytes) -> None:
+async def _run_job(job: Job[Any], send: SendBytes) -> None:
     async def send_line(value: Mapping[str, Any]) -> None:
         await send(_json_line(value))
 

@@ -12,18 +12,19 @@ from __future__ import annotations
 
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import structlog
 import trio
 
+from formation.api.disks import LIST_DISKS, REMOVE_DISKS, DiskList, RemovedDisks, RetainedDisks
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, UsageError
 from formation.core.grants import Role
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.intent import SignedIntent
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
 from formation.node.proxy.permit import (
     OWNER_HINT,
     PERMIT_SIZE_MAX_BYTES,
@@ -98,12 +99,12 @@ class DiskApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/disks", self.get_disks, query=("orphans_of",)),
+            json_route(LIST_DISKS, self.get_disks, query=("orphans_of",)),
             ApiRoute("GET", "/v1/disks/{id}/export", self.get_export, answer=TAR, into_guest=True),
-            ApiRoute("POST", "/v1/disks/{id}/remove", self.post_remove, body=DiskRemoval),
+            json_route(REMOVE_DISKS, self.post_remove, body=DiskRemoval),
         )
 
-    async def get_disks(self, request: RouteRequest) -> RouteResponse:
+    async def get_disks(self, request: RouteRequest) -> DiskList:
         """List the retained disks of all nodes. `unreachable` names the nodes that did not respond.
 
         With an account in `orphans_of`, only live nodes are asked, for that account's data whose records the cluster has lost.
@@ -121,8 +122,8 @@ class DiskApi:
             for node in reads.state.view.nodes():
                 if node.node_id != reads.node_id and reads.state.view.may_write(node.node_id):
                     nursery.start_soon(query, NodeId(node.node_id))
-        rows: list[dict[str, Any]] = [
-            {**msgspec.to_builtins(one), "node_id": node_id, "node": reads.node_name(node_id)}
+        rows: list[RetainedDisks] = [
+            msgspec.to_builtins(one) | {"node_id": node_id, "node": reads.node_name(node_id)}
             for node_id, sets in sorted(found.items())
             for one in sets or ()
             if account is None or (one.owner == account and self._is_orphan(one))
@@ -156,7 +157,7 @@ class DiskApi:
         self._reads.vmm.disks.check_idle(located)
         return StreamedResponse(TAR, partial(self._reads.vmm.disks.export, located))
 
-    async def post_remove(self, request: RouteRequest) -> RouteResponse:
+    async def post_remove(self, request: RouteRequest) -> RemovedDisks:
         """Delete a retained set.
 
         Raises:

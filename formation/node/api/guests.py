@@ -9,12 +9,13 @@ from typing import Literal
 import msgspec
 import trio
 
+from formation.api.records import RunLogChunkJson
+from formation.api.vms import READ_RUN_LOG
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import UsageError
-from formation.core.model.workload.runs import RunLogChunk
 from formation.core.spec import VmRecord
 from formation.node.api.event_query import parse_time_ms
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
 from formation.node.proxy.attach import Attach, AttachKind, AttachRequest, RunLogRequest, TimedRequest
 from formation.node.proxy.log_reader import LOG_TAIL_LINES_MAX
 from formation.node.queries.node import NodeQueries
@@ -43,7 +44,7 @@ class GuestApi:
                 answer="text/plain",
                 into_guest=True,
             ),
-            ApiRoute("GET", f"{run}/run-log", self.get_run_log, query=("run", "offset"), answer=RunLogChunk, into_guest=True),
+            json_route(READ_RUN_LOG, self.get_run_log, query=("run", "offset"), into_guest=True),
             ApiRoute("GET", f"{run}/console", self.get_console, answer=_BYTES, into_guest=True),
             ApiRoute("POST", f"{run}/console/input", self.post_console_input, body=_BYTES, status=204),
             ApiRoute("POST", f"{run}/exec", self.post_exec, takes_stream=True, answer=_BYTES),
@@ -65,7 +66,7 @@ class GuestApi:
             wanted = TimedRequest("logs", tail, follow, request.permit, since_ms, is_timed)
         return await self._attached(request, wanted, "text/plain; charset=utf-8")
 
-    async def get_run_log(self, request: RouteRequest) -> RouteResponse:
+    async def get_run_log(self, request: RouteRequest) -> RunLogChunkJson:
         """Get up to 512 KiB of the output of a job's run, from a byte offset. The default is the start of the newest run.
 
         Raises:
@@ -80,7 +81,7 @@ class GuestApi:
         if number is None or offset is None:
             raise UsageError("run and offset must be whole numbers", hint="for example: ?run=3&offset=0")
         chunk = await self._attach.read_run_log(vm, RunLogRequest(number, offset, request.permit))
-        shown: dict[str, object] = msgspec.to_builtins(chunk)
+        shown: RunLogChunkJson = msgspec.to_builtins(chunk)
         return shown
 
     async def get_console(self, request: RouteRequest) -> RouteResponse:

@@ -97,7 +97,7 @@ class DescriptionApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP route."""
-        return (ApiRoute("GET", "/v1/openapi.json", self.get_description),)
+        return (ApiRoute("GET", "/v1/openapi.json", self.get_description, answer=dict[str, Any]),)
 
     async def get_description(self, _: RouteRequest) -> RouteResponse:
         """Get this OpenAPI document."""
@@ -215,7 +215,7 @@ def _success_response(route: ApiRoute) -> dict[str, Any]:
     shown: dict[str, Any] = {"description": "Success"}
     if route.is_job:
         shown["content"] = {JSON_LINES: {"schema": _schema(route.answer)}}
-    elif route.status != 204:
+    elif route.answer is not None:
         shown["content"] = _content(route.answer)
     return shown
 

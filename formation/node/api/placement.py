@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
+from formation.api.node import SET_CORDON, CordonState
+from formation.api.vms import EXPLAIN_PLACEMENT, PREVIEW_PLACEMENT, PlacementExplanation, PlacementPreview
 from formation.core.errors import DecodeError, UsageError
 from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, check_admin
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
 from formation.node.queries.node import NodeQueries
 
 
@@ -31,12 +31,12 @@ class PlacementApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/v1/vms/{ref}/why", self.get_why, query=("disk",)),
-            ApiRoute("POST", "/v1/placement", self.post_placement, body="application/cose"),
-            ApiRoute("POST", "/v1/cordon", self.post_cordon, body=CordonWish, answer=CordonWish),
+            json_route(EXPLAIN_PLACEMENT, self.get_why, query=("disk",)),
+            json_route(PREVIEW_PLACEMENT, self.post_placement, body="application/cose"),
+            json_route(SET_CORDON, self.post_cordon, body=CordonWish),
         )
 
-    async def get_why(self, request: RouteRequest) -> RouteResponse:
+    async def get_why(self, request: RouteRequest) -> PlacementExplanation:
         """Explain a VM's placement. Includes the node that would be chosen now, and each node's eligibility."""
         vm = self._reads.find_vm(request.path["ref"])
         shown, spec = self._reads.vm(vm), vm.spec
@@ -53,7 +53,7 @@ class PlacementApi:
             **self._explained(vm.vm_id, vm.owner, spec),
         }
 
-    async def post_placement(self, request: RouteRequest) -> RouteResponse:
+    async def post_placement(self, request: RouteRequest) -> PlacementPreview:
         """Preview the placement of a `vm.requested` intent. Nothing is written, and only the intent's format is checked.
 
         Raises:
@@ -67,10 +67,9 @@ class PlacementApi:
         if not isinstance(event, VmRequested):
             raise UsageError(f"cannot preview a placement for a {event.verb} intent", hint="send a vm.requested intent")
         spec = check_vm_spec(event.spec)
-        vm_id = vm_id_of(signed.digest)
-        return {"vm_id": vm_id, "name": spec.name, **self._explained(vm_id, signed.account_id, spec)}
+        return self._explained(vm_id_of(signed.digest), signed.account_id, spec)
 
-    async def post_cordon(self, request: RouteRequest) -> RouteResponse:
+    async def post_cordon(self, request: RouteRequest) -> CordonState:
         """Cordon, drain or reopen this node, and publish the change.
 
         Raises:
@@ -88,10 +87,15 @@ class PlacementApi:
         await publish_change(self._reads, what=f"this node is {cordon}", cordon=cordon)
         return {"cordon": cordon}
 
-    def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> dict[str, Any]:
+    def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> PlacementPreview:
         decision, verdicts = self._reads.vmm.why.explain(vm_id, owner, spec)
         return {
+            "vm_id": vm_id,
+            "name": spec.name,
             "next_node": "" if decision.node_id is None else self._reads.node_name(decision.node_id),
             "next_why": decision.why,
-            "nodes": [{**msgspec.to_builtins(verdict), "name": self._reads.node_name(verdict.node_id)} for verdict in verdicts],
+            "nodes": [
+                {"node_id": each.node_id, "fits": each.fits, "why": each.why, "name": self._reads.node_name(each.node_id)}
+                for each in verdicts
+            ],
         }

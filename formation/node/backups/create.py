@@ -6,8 +6,8 @@ The job on `/formation/backup/1` takes the owner's permit, and returns the point
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
+from formation.api.backups import TakenPointLine
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
@@ -15,7 +15,7 @@ from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.node.backups.access import CREATE_VERB, check_permit
 from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
-from formation.node.http.route import Job, RouteRequest, RouteResponse, SendLine
+from formation.node.http.route import Job, RouteRequest, SendLine
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import NodeQueries
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
@@ -34,7 +34,7 @@ class PointRequests:
         """Register the peer protocol."""
         serve_jobs(self._reads, PROTOCOL, self._serve)
 
-    async def post_point(self, request: RouteRequest) -> RouteResponse:
+    async def post_point(self, request: RouteRequest) -> Job[TakenPointLine]:
         """Take a point of the VM with this id. The last line's `result` identifies it. Requires a `backup.create` permit.
 
         Raises:
@@ -50,7 +50,7 @@ class PointRequests:
                 hint=f"formation vm show {vm.spec.name}",
             )
 
-        async def job(send: SendLine) -> None:
+        async def job(send: SendLine[TakenPointLine]) -> None:
             if claim.node_id == self._reads.node_id:
                 work = partial(self._reads.vmm.copies.copier.copy_now, vm.vm_id)
             else:
@@ -62,7 +62,7 @@ class PointRequests:
 
         return Job(job)
 
-    def _progress(self, vm_id: str) -> dict[str, Any]:
+    def _progress(self, vm_id: str) -> TakenPointLine:
         vm = self._reads.state.view.vm(vm_id)
         copy = None if vm is None else vm.status.copy
         if copy is None or not copy.activity:

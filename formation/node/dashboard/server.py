@@ -27,13 +27,14 @@ import structlog
 import trio
 
 from formation import __version__
+from formation.api.host import OPEN_DASHBOARD, DashboardLink
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
 from formation.node.dashboard.history import UseHistory
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
 from formation.node.http.problem import MEDIA_TYPE, problem_json
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, json_object
+from formation.node.http.route import ApiRoute, RouteRequest, json_object, json_route
 
 log = structlog.get_logger(__name__)
 
@@ -122,9 +123,9 @@ class Dashboard:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the API route that `formation dashboard` calls."""
-        return (ApiRoute("POST", "/v1/dashboard", self.post_ticket, body=dict[str, Any]),)
+        return (json_route(OPEN_DASHBOARD, self.post_ticket, body=dict[str, Any]),)
 
-    async def post_ticket(self, request: RouteRequest) -> RouteResponse:
+    async def post_ticket(self, request: RouteRequest) -> DashboardLink:
         """Create a single-use sign-in link for the dashboard.
 
         Raises:

@@ -13,6 +13,7 @@ from formation.core.model.workload.use import VmUse
 from formation.core.spec import AccountRecord, ImageRecord, NodeRecord, VmRecord
 from formation.p2p.nat.port_mapping import PortMapping
 from formation.pack.manifest import BlobRef, ImageConfig
+from formation.vmm.disks.retained import DiskSet
 
 RECORDS: tuple[type, ...] = (
     AccountRecord,
@@ -21,6 +22,7 @@ RECORDS: tuple[type, ...] = (
     BlobRef,
     CopySummary,
     ImageConfig,
+    DiskSet,
     ImageRecord,
     KernelBuild,
     KernelChange,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any, Generic
 
 import trio
 
@@ -22,8 +22,6 @@ REQUEST_SIZE_MAX_BYTES = 64 * 1024
 
 JSON_LINES = "application/x-ndjson"
 """The media type of a `Job`'s output."""
-ROWS = list[dict[str, Any]]
-"""The schema of a response that is a list of objects."""
 
 SendBytes = Callable[[bytes], Awaitable[None]]
 RouteResponse = Any
@@ -103,23 +101,17 @@ class Download:
     chunks: AsyncIterator[bytes]
 
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    Line = TypeVar("Line", default=Any)
-else:
-    Line = Response
-SendLine = Callable[[Line], Awaitable[None]]
+SendLine = Callable[[Response], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
-class Job(Generic[Line]):
+class Job(Generic[Response]):
     """A task that reports progress as JSON lines. An error becomes the last line, as the status is already sent."""
 
-    run: Callable[[SendLine[Line]], Awaitable[None]]
+    run: Callable[[SendLine[Response]], Awaitable[None]]
 
 
-async def stream_job(job: Job, send: SendLine) -> None:
+async def stream_job(job: Job[Any], send: SendLine[Any]) -> None:
     """Run a job, sending any `FormationError` as its last line."""
     try:
         await job.run(send)
@@ -149,8 +141,8 @@ class ApiRoute:
     body: Any = None
     """The request's JSON type or media type; None if there is no body."""
     body_size_max_bytes: int = REQUEST_SIZE_MAX_BYTES
-    answer: Any = dict[str, Any]
-    """The response's JSON type or media type."""
+    answer: Any = None
+    """The response's JSON type or media type; None if there is no body."""
     is_job: bool = False
     """Whether `answer` is the type of each JSON line."""
     status: int = 200

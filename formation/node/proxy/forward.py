@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import re
 from functools import partial
-from typing import Annotated, Literal, Protocol
+from typing import Annotated, Any, Literal, Protocol
 from urllib.parse import urlencode
 
 import msgspec
@@ -258,7 +258,10 @@ class ForwardApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the GET and POST routes, which share a handler."""
         path = "/v1/nodes/{ref}/api/{path:path}"
-        return tuple(ApiRoute(method, path, partial(self.forward_request, method), query=QUERY) for method in ("GET", "POST"))
+        # The response is that of the forwarded operation.
+        return tuple(
+            ApiRoute(method, path, partial(self.forward_request, method), query=QUERY, answer=Any) for method in ("GET", "POST")
+        )
 
     async def forward_request(self, method: str, request: RouteRequest) -> RouteResponse:
         """Forward a diagnostic request to another node. Requires a permit from one of that node's operators.

@@ -87,7 +87,7 @@ class ImageRelay:
         self._handlers = {route.path.rpartition("/")[2]: route.handle for route in work}
         self.query = tuple(sorted({name for route in work for name in route.query}))
 
-    async def request(self, node_id: NodeId, request: WorkRequest, body: AsyncIterator[bytes], send: SendLine) -> None:
+    async def request(self, node_id: NodeId, request: WorkRequest, body: AsyncIterator[bytes], send: SendLine[Any]) -> None:
         """Run an operation on another node, and pass its output lines to `send`.
 
         Raises:
@@ -112,7 +112,7 @@ class ImageRelay:
             if scope.cancelled_caught:
                 raise UnavailableError("the requesting node stopped reading the response", hint="")
 
-        async def work(send_line: SendLine) -> None:
+        async def work(send_line: SendLine[Any]) -> None:
             with self._slots.take(caller):
                 await self._work(stream, send_line)
 
@@ -120,7 +120,7 @@ class ImageRelay:
         with contextlib.suppress(UnavailableError):
             await stream_job(Job(work), send)
 
-    async def _work(self, stream: ByteStream, send: SendLine) -> None:
+    async def _work(self, stream: ByteStream, send: SendLine[Any]) -> None:
         try:
             with trio.fail_after(RECEIVE_TIMEOUT_S):
                 request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), WorkRequest)
@@ -155,7 +155,7 @@ class ImageRelay:
             )
 
 
-async def _exchange(stream: ByteStream, body: AsyncIterator[bytes], send: SendLine) -> None:
+async def _exchange(stream: ByteStream, body: AsyncIterator[bytes], send: SendLine[Any]) -> None:
     """Upload the body while passing on the response. Raise either side's error without an exception group."""
     failure: Exception | None = None
 

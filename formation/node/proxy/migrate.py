@@ -17,10 +17,11 @@ import msgspec
 import structlog
 import trio
 
+from formation.api.vms import MIGRATE_VM, MigrationTarget
 from formation.core.codec import decode
 from formation.core.errors import ConflictError, FormationError
 from formation.core.ids import NodeId, pick_by_name_or_prefix
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import (
     PERMIT_SIZE_MAX_BYTES,
     read_permit_body,
@@ -78,9 +79,9 @@ class MigrateApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP route."""
-        return (ApiRoute("POST", "/v1/vms/{ref}/migrate", self.post_migrate, body=Move),)
+        return (json_route(MIGRATE_VM, self.post_migrate, body=Move),)
 
-    async def post_migrate(self, request: RouteRequest) -> RouteResponse:
+    async def post_migrate(self, request: RouteRequest) -> MigrationTarget:
         """Migrate a running or stopped VM, and wait until it has moved.
 
         Raises:

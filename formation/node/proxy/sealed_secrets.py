@@ -9,11 +9,9 @@ digest. It needs the owner's permit, because even its errors say something about
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
-from formation.api.vms import ChangedSecrets
+from formation.api.vms import CHANGE_SECRETS, ChangedSecrets
 from formation.core.codec import decode, encode, sha256
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.sealed_box import SEAL_OVERHEAD_BYTES, unseal
@@ -29,7 +27,7 @@ from formation.core.model.secret import (
     changed_secrets,
     encode_secrets,
 )
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, json_route
 from formation.node.proxy.permit import (
     verify_permit,
 )
@@ -64,10 +62,10 @@ class SealedSecretsApi:
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        route = partial(ApiRoute, "POST", body="application/octet-stream", body_size_max_bytes=SEALED_SIZE_MAX_BYTES)
+        body, size_bytes = "application/octet-stream", SEALED_SIZE_MAX_BYTES
         return (
-            route("/v1/secrets/{id}", self.post_sealed, status=204),
-            route("/v1/secrets/{id}/changes", self.post_secrets_change, answer=ChangedSecrets),
+            ApiRoute("POST", "/v1/secrets/{id}", self.post_sealed, body=body, body_size_max_bytes=size_bytes, status=204),
+            json_route(CHANGE_SECRETS, self.post_secrets_change, body=body, body_size_max_bytes=size_bytes),
         )
 
     async def post_sealed(self, request: RouteRequest) -> RouteResponse:
@@ -81,7 +79,7 @@ class SealedSecretsApi:
         await self._deliver(NodeId(request.path["id"]), request.body)
         return None
 
-    async def post_secrets_change(self, request: RouteRequest) -> RouteResponse:
+    async def post_secrets_change(self, request: RouteRequest) -> ChangedSecrets:
         """Have a node store a changed copy of a VM's secrets. The body is a `permitted_change` in a sealed box for its key.
 
         Raises:

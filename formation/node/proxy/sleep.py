@@ -13,13 +13,13 @@ import msgspec
 import structlog
 import trio
 
-from formation.api.vms import ShownVm
+from formation.api.vms import SLEEP_VM, WAKE_VM, ShownVm
 from formation.core.errors import ConflictError, DecodeError, UnavailableError
 from formation.core.event import VmSlept
 from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
+from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import (
     PERMIT_SIZE_MAX_BYTES,
     read_permit_body,
@@ -61,11 +61,11 @@ class SleepApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("POST", "/v1/vms/{ref}/sleep", self.post_sleep, body=SleepRequest, answer=ShownVm),
-            ApiRoute("POST", "/v1/vms/{ref}/wake", self.post_wake, body=SleepRequest, answer=ShownVm),
+            json_route(SLEEP_VM, self.post_sleep, body=SleepRequest),
+            json_route(WAKE_VM, self.post_wake, body=SleepRequest),
         )
 
-    async def post_sleep(self, request: RouteRequest) -> RouteResponse:
+    async def post_sleep(self, request: RouteRequest) -> ShownVm:
         """Save a running VM to disk until the next connection. The permit's verb is `vm.sleep`.
 
         Raises:
@@ -76,7 +76,7 @@ class SleepApi:
         """
         return await self._post(request, SLEEP_VERB)
 
-    async def post_wake(self, request: RouteRequest) -> RouteResponse:
+    async def post_wake(self, request: RouteRequest) -> ShownVm:
         """Wake a sleeping VM, and wait until it runs. The permit's verb is `vm.wake`.
 
         Raises:
@@ -87,7 +87,7 @@ class SleepApi:
         """
         return await self._post(request, WAKE_VERB)
 
-    async def _post(self, request: RouteRequest, verb: str) -> RouteResponse:
+    async def _post(self, request: RouteRequest, verb: str) -> ShownVm:
         reads = self._reads
         _, permit = read_permit_body(request, SleepRequest, what="request", hint='{"permit": "…"}')
         vm, holder = find_holder(reads, request, permit, verb=verb)

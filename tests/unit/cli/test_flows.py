@@ -396,7 +396,7 @@ def test_deleting_a_standby_replica_with_data_needs_yes(
         ({}, "shuts down"),
         ({"when_cut_off": "run"}, "keeps running"),
         ({"scaling": {"service": "web"}}, "keeps running"),
-        ({"scaling": {"service": "web"}, "volumes": [{"name": "data"}]}, "shuts down"),
+        ({"scaling": {"service": "web"}, "volumes": [{"name": "data", "path": "/data"}]}, "shuts down"),
         ({"field_of_a_newer_node": 1}, "shuts down"),
     ],
 )

@@ -53,7 +53,7 @@ def test_a_failed_wait_reports_the_reason(node: FakeNode) -> None:
     with pytest.raises(ConflictError, match=r"hello-\w{4} failed: the hypervisor exited with status 1"):
         cloud.vms.create("hello").wait_ready()
     node.outcome = "silent"
-    with pytest.raises(QuorumError, match="is pending, not running, after 0 s: no node has enough capacity"):
+    with pytest.raises(QuorumError, match="is not running after 0ms; it is pending: no node has enough capacity"):
         cloud.vms.create("hello").wait_ready(timeout_s=0)
 
 

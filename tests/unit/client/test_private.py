@@ -124,6 +124,6 @@ class ForgingNode:
 
 def test_a_forged_digest_is_rejected() -> None:
     spec = {"name": "db", "secrets": "sha256:" + "0" * 64, "only_on": [KEY.node_id]}
-    vm = {"vm_id": "vm-" + "a" * 16, "owner": KEY.account_id, "spec": spec}
+    vm = {"vm_id": "vm-" + "a" * 16, "owner": KEY.account_id, "spec": spec, "placement": None}
     with pytest.raises(DeniedError, match="did not come from"):
         change_secrets(ForgingNode(), SIGNER, vm, put=(Secret("A", b"1"),))  # type: ignore[arg-type]

@@ -12,7 +12,7 @@ SLOW, LOST = UnavailableError("slow", hint=SLOW_HINT), UnavailableError("lost", 
 
 
 def ask(*responses):
-    return request_sleep_action(Mock(post_json=Mock(side_effect=responses)), "vm", "sleep", permit=b"")
+    return request_sleep_action(Mock(post=Mock(side_effect=responses)), "vm", "sleep", permit=b"")
 
 
 def test_only_a_slow_request_is_repeated_and_not_for_ever():

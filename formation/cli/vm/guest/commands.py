@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from formation.api.vms import LIST_VMS
 from formation.cli.actions.flags import Name
 from formation.cli.actions.lookup import find_guest, find_vm
 from formation.cli.framework.command import command, root
@@ -115,7 +116,7 @@ def copy_files(
     here = [source for source in sources if not isinstance(source, GuestPath)]
     started_s, size_bytes, rules = time.monotonic(), 0, CopyRules(follows_link=follow_link)
     if sources and isinstance(target, GuestPath) and len(here) == len(sources):
-        with opened_guest(cli, find_vm(cli, find_guest(cli, target.vm)), user=user) as guest:
+        with opened_guest(cli, find_guest(cli, target.vm), user=user) as guest:
             size_bytes = copy_in(guest, places[:-1], target.path, rules)
     elif sources and not isinstance(target, GuestPath) and not here:
         if len(sources) > 1 and not target.is_dir():
@@ -173,7 +174,7 @@ def watch_use(
     interval_s = parse_duration_s(interval, what="--interval")
     found = [find_vm(cli, vm) for vm in vms or ()]
     if not vms:
-        found = [vm for vm in cli.client.rows("/v1/vms", "vms") if vm.get("phase") == "running"]
+        found = [vm for vm in cli.client.fetch(LIST_VMS) if vm["phase"] == "running"]
     if not found:
         cli.out.rows([], (), name="vm_id", empty="No running VMs. Create one: formation create IMAGE")
         return 0

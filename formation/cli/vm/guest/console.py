@@ -13,10 +13,12 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from formation.api.vms import ShownVm
+from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, UsageError
 
 if TYPE_CHECKING:
@@ -29,21 +31,19 @@ _READ_SIZE_BYTES = 4096
 _POLL_S = 0.2
 
 
-def run_console(cli: Cli, vm: Mapping[str, Any]) -> None:
+def run_console(cli: Cli, vm: ShownVm) -> None:
     """Stay attached until the user detaches, the guest stops or an error occurs.
 
     Raises:
       UsageError: stdin is not a terminal.
       FormationError: the node rejected the request, or the connection broke.
     """
-    from formation.cli.actions.signing import make_exec_permit
-
     if not sys.stdin.isatty():
         raise UsageError("a console needs a terminal", hint="to read only the output: formation vm logs -f VM")
-    name = str((vm.get("spec") or {}).get("name") or vm["vm_id"])
+    name = label_of(vm)
     ended: queue.Queue[FormationError | None] = queue.Queue()
     opened = threading.Event()
-    path, permit = f"/v1/vms/{vm['vm_id']}/console", make_exec_permit(cli, str(vm["vm_id"]))
+    path, permit = f"/v1/vms/{vm['vm_id']}/console", cli.permit("vm.exec", vm["vm_id"])
     reader = threading.Thread(target=_copy_output, args=(cli, path, permit, opened, ended), daemon=True)
     reader.start()
     while not opened.wait(_POLL_S):

@@ -8,11 +8,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from formation.cli.actions.lookup import label_of
+from formation.api.vms import ShownVm
 from formation.cli.actions.progress import Progress
-from formation.cli.actions.signing import run_in_guest
+from formation.cli.vm.guest.exec import run_in_guest
+from formation.client.vms.condition import label_of
 from formation.client.vms.guest import Guest
 
 if TYPE_CHECKING:
@@ -41,9 +42,9 @@ def running_guest(cli: Cli, vm_id: str, *, user: str = "") -> Guest:
 
 
 @contextmanager
-def opened_guest(cli: Cli, vm: dict[str, Any], *, user: str = "") -> Iterator[Guest]:
+def opened_guest(cli: Cli, vm: ShownVm, *, user: str = "") -> Iterator[Guest]:
     """Yield a VM's guest. One that is not running is booted without its service, and stopped afterwards."""
-    vm_id, started_s = str(vm["vm_id"]), time.monotonic()
+    vm_id, started_s = vm["vm_id"], time.monotonic()
     with ExitStack() as stack:
         if vm["phase"] not in ("running", "paused") or vm["spec"].get("job") or vm["spec"].get("desired") == "stopped":
             from formation.client.vms.commands import has_one_off

@@ -15,15 +15,14 @@ import sys
 import termios
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from formation.cli.actions.lookup import find_guest
-from formation.cli.actions.signing import run_in_guest
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.vm.guest.console import raw_terminal
-from formation.client.session import Session
+from formation.client.session import Session, open_session
 from formation.core.errors import FormationError, NotRunError, UsageError
 from formation.core.model.guest_exec import Kind, Program, size_payload
 
@@ -33,6 +32,11 @@ if TYPE_CHECKING:
 _READ_SIZE_BYTES = 64 * 1024
 # The first Ctrl-C goes to the command, and the second ends the CLI.
 _INTERRUPT_COUNT_MAX = 2
+
+
+def run_in_guest(cli: Cli, vm_id: str, program: Program | None) -> AbstractContextManager[Session]:
+    """Open a session that runs `program` in a guest, or the usage reporter of `vm top` if `program` is None."""
+    return open_session(cli.client, vm_id, program, permit=cli.permit("vm.exec" if program else "vm.attach", vm_id))
 
 
 def run_program(cli: Cli, vm: str, program: Program, *, with_input: bool) -> int:
@@ -45,7 +49,7 @@ def run_program(cli: Cli, vm: str, program: Program, *, with_input: bool) -> int
     if program.terminal is not None and not sys.stdin.isatty():
         raise UsageError("--tty needs a terminal", hint="omit -t, and use -i for piped input")
     try:
-        with run_in_guest(cli, find_guest(cli, vm), program) as session, ExitStack() as stack:
+        with run_in_guest(cli, find_guest(cli, vm)["vm_id"], program) as session, ExitStack() as stack:
             if program.terminal is not None:
                 stack.enter_context(raw_terminal(sys.stdin.fileno()))
                 stack.enter_context(

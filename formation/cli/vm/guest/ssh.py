@@ -42,7 +42,7 @@ def run_ssh(cli: Cli, vm: str, arguments: Sequence[str], *, user: str) -> NoRetu
     named, _, name = vm.rpartition("@")
     # Through an SSH host, only the proxy looks the VM up, so that the user logs in there once.
     is_deferred = cli.address.startswith("ssh://") and re.fullmatch(r"\w[\w.-]*", name)
-    vm_id = name if is_deferred else find_guest(cli, name)
+    vm_id = name if is_deferred else find_guest(cli, name)["vm_id"]
     proxy = [sys.executable, "-P", "-m", "formation", "vm", "ssh", "--stdio", "--host", cli.address]
     if cli.config is not None:
         proxy += ["--config", str(cli.config.absolute())]

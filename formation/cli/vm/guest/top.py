@@ -9,14 +9,16 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from formation.api.vms import ShownVm
 from formation.cli.actions.lookup import find_vm
-from formation.cli.actions.signing import run_in_guest
 from formation.cli.framework.output import Column, Format, table_lines
+from formation.cli.vm.guest.exec import run_in_guest
 from formation.cli.vm.guest.usage import Sample, parse_sample, usage_between
 from formation.client.session import Session
+from formation.client.vms.condition import label_of, shown_phase
 from formation.core.errors import FormationError
 from formation.core.model.guest_exec import Kind
-from formation.core.model.workload.sleep import SLEEPING, shown_phase
+from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import format_size
 
 if TYPE_CHECKING:
@@ -29,7 +31,7 @@ _PROCESS_ROWS_MAX = 20
 _SAMPLE_SIZE_MAX_BYTES = 256 * 1024
 _HOME_AND_CLEAR = "\x1b[H\x1b[J"
 
-_GUEST_COLUMNS = (
+_GUEST_COLUMNS: tuple[Column[dict[str, Any]], ...] = (
     Column("NAME", lambda row: str(row["name"])),
     Column("CPU", lambda row: f"{row['cpu_percent']:.1f}% of {row['cpu_count']}" if "cpu_count" in row else ""),
     Column("MEMORY", lambda row: _part(row, "memory")),
@@ -38,7 +40,7 @@ _GUEST_COLUMNS = (
     Column("PROCESSES", lambda row: str(len(row["processes"])) if "processes" in row else ""),
     Column("REASON", lambda row: SLEEPING if row.get("is_asleep") else str(row.get("error", ""))),
 )
-_PROCESS_COLUMNS = (
+_PROCESS_COLUMNS: tuple[Column[dict[str, Any]], ...] = (
     Column("PID", lambda row: str(row["pid"])),
     Column("USER", lambda row: str(row["uid"])),
     Column("STATE", lambda row: str(row["state"])),
@@ -48,7 +50,7 @@ _PROCESS_COLUMNS = (
 )
 
 
-def show_guest_usage(cli: Cli, vms: Sequence[Mapping[str, Any]], *, interval_s: float, once: bool) -> int:
+def show_guest_usage(cli: Cli, vms: Sequence[ShownVm], *, interval_s: float, once: bool) -> int:
     """Print guest usage once or until interrupted. Return 1 if no guest could be queried."""
     updates: queue.Queue[dict[str, Any]] = queue.Queue()
     for vm in vms:
@@ -76,8 +78,8 @@ def _print(cli: Cli, rows: Sequence[dict[str, Any]], *, clears: bool) -> None:
             cli.out.line(line)
 
 
-def _poll_guest(cli: Cli, vm: Mapping[str, Any], interval_s: float, updates: queue.Queue[dict[str, Any]]) -> None:
-    row = {"vm_id": str(vm["vm_id"]), "name": str((vm.get("spec") or {}).get("name") or vm["vm_id"])}
+def _poll_guest(cli: Cli, vm: ShownVm, interval_s: float, updates: queue.Queue[dict[str, Any]]) -> None:
+    row = {"vm_id": vm["vm_id"], "name": label_of(vm)}
     # A session also ends when its VM falls asleep, which only the next attempt reveals.
     may_retry = True
     while True:

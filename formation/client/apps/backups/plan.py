@@ -26,7 +26,7 @@ from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
-from formation.client.vms.copy_policy import nodes_older_than
+from formation.client.vm_request import nodes_older_than
 from formation.core.app import ServiceRelease
 from formation.core.crypto import sealed_box
 from formation.core.crypto.keys import KeyPair

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import msgspec
 
+from formation.api.accounts import GET_VALUE
 from formation.client.apps.session import Session
 from formation.client.intents import now_ms
 from formation.core.errors import NotFoundError
@@ -32,7 +33,7 @@ def remember(session: Session, attempt: Attempt | None) -> None:
 def resumed_ms(session: Session, request: str) -> int | None:
     """Return the time that an unfinished attempt with the same request has chosen."""
     with suppress(NotFoundError, msgspec.DecodeError):
-        found = session.api.get("/v1/values", {"account": session.owner, "key": restore_key(session.name)})
+        found = session.api.fetch(GET_VALUE, query={"account": session.owner, "key": restore_key(session.name)})
         attempt = msgspec.json.decode(found["text"] or "", type=Attempt)
         if attempt.request == request and abs(now_ms() - attempt.started_ms) < LIFETIME_MS:
             return attempt.until_ms

@@ -111,7 +111,9 @@ def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collec
     existing = tuple(name for name in spec.named_volumes if name in observed.volumes)
     # The spec names the node of its host folders, which may be yet to offer them.
     shares = tuple(share for share in spec.shares if not is_folder(share))
-    answer = session.api.ask_placement(session.sign(request_for(replace(spec, named_volumes=existing, shares=shares))))
+    answer = session.api.ask_placement(
+        session.sign(request_for(replace(spec, named_volumes=existing, shares=shares))).signed.raw
+    )
     homes = {observed.volumes[name].node_id for name in existing} - {""}
     verdicts = [each for each in answer["nodes"] if not homes or each["node_id"] in homes]
     nodes = tuple(each["node_id"] for each in verdicts if each["fits"] and each["node_id"] in known)

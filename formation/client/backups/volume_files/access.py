@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -25,8 +24,9 @@ from formation.client.vm_request import desire_of, request_of
 from formation.client.vms import maintenance
 from formation.client.vms.growing_disks import with_growing_root
 from formation.client.vms.updates import spec_of
-from formation.client.volumes import POLL_INTERVAL_S, TRANSFER_NAME, Volume, Volumes
-from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
+from formation.client.vms.waiting import await_vm
+from formation.client.volumes import TRANSFER_NAME, Volume, Volumes
+from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.event import Event, VmDeleted
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmPhase
@@ -89,12 +89,15 @@ class Access:
             spec = spec_of(vm)
             self._meter.begin(f"stopping {spec.name}")
             self._submit(desire_of(self._read(vm["vm_id"]), Desired.STOPPED), vm["vm_id"])
-            deadline_s = time.monotonic() + STOP_TIMEOUT_S + ((spec.process and spec.process.stop_timeout_s) or 0)
-            while not _is_resting(self._read(vm["vm_id"])):
-                if time.monotonic() > deadline_s:
-                    raise QuorumError(f"{spec.name} has not stopped", hint=f"formation vm why {spec.name}")
-                self._meter.tick()
-                time.sleep(POLL_INTERVAL_S)
+            timeout_s = STOP_TIMEOUT_S + ((spec.process and spec.process.stop_timeout_s) or 0)
+            await_vm(
+                self._api,
+                vm["vm_id"],
+                _is_resting,
+                what="has not stopped",
+                timeout_s=timeout_s,
+                on_tick=lambda _: self._meter.tick(),
+            )
 
     def start(self, vms: Sequence[ShownVm]) -> None:
         """Ask for VMs that `stop` has stopped to run again."""

@@ -5,8 +5,7 @@ To the cluster a sleeping VM is running: it keeps its phase, lease, ports, names
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Protocol
 
 from formation.core.errors import UsageError
 
@@ -35,12 +34,6 @@ class _Record(Protocol):
 def is_sleeping(record: _Record) -> bool:
     """Whether the VM's node last reported it as asleep."""
     return record.status.is_asleep and record.status.phase == "running"
-
-
-def shown_phase(vm: Mapping[str, Any]) -> str:
-    """Return the phase to show for a VM's API record: `sleeping` for a running VM that is asleep."""
-    phase, status = str(vm.get("phase", "")), vm.get("status")
-    return SLEEPING if phase == "running" and isinstance(status, Mapping) and status.get("is_asleep") else phase
 
 
 def check_sleep_after(sleep_after_s: int) -> int:

@@ -129,7 +129,7 @@ def test_python_client_has_the_same_default_and_settings(node: FakeNode) -> None
 def test_ps_and_top_show_the_newest_good_copy(run: Any, node: FakeNode, case: str, changes: Any, cell: str) -> None:
     vm = copied_vm(node, case, **changes)
     head, row = run("ps").out.splitlines()
-    assert copy_cell(vm) == cell
+    assert copy_cell(vm.get("copies")) == cell
     assert cell in vm_cells(vm)
     assert row.endswith(cell)
     assert head.split()[-1] == ("COPY" if cell else "REASON")

@@ -43,7 +43,7 @@ def test_a_replica_that_does_not_serve_stops_the_rollout_every_time(
     command: tuple[str, ...], run: Any, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = serve(run, node, monkeypatch, "3", is_broken=True)
-    monkeypatch.setattr("formation.cli.vm.rollout.time", FastTime())
+    monkeypatch.setattr("formation.client.polling.time", FastTime())
     for _ in range(2):
         result = run(*command)
         assert result.status == 1
@@ -67,7 +67,7 @@ def test_a_standby_replica_starts_before_the_only_running_one_is_updated(
     is_broken: bool, expected: list[str], run: Any, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = serve(run, node, monkeypatch, "1..3", is_broken=is_broken)
-    monkeypatch.setattr("formation.cli.vm.rollout.time", FastTime())
+    monkeypatch.setattr("formation.client.polling.time", FastTime())
     assert run(*COMMANDS[0]).status == int(is_broken)
     assert changes == expected
 

@@ -101,5 +101,5 @@ def test_top_keeps_watching_a_vm_that_falls_asleep(monkeypatch):
     monkeypatch.setattr(top, "find_vm", lambda *_: {"phase": "running", "status": {"is_asleep": next(asleep)}})
     monkeypatch.setattr(top, "_REPORT_DELAY_S", 0)
     updates = queue.Queue()
-    top._poll_guest(None, {"vm_id": "vm-a"}, 0, updates)
+    top._poll_guest(None, {"vm_id": "vm-a", "spec": {"name": "a"}}, 0, updates)
     assert [(row.get("is_asleep"), row.get("error")) for row in updates.queue] == [(True, None), (True, None), (None, "gone")]

@@ -12,8 +12,8 @@ from functools import partial
 import httpx
 import trio
 
-from formation.client import intents, node, volumes
-from formation.client.apps import deployer, progress, rollout, routing, waiting
+from formation.client import intents, node, polling
+from formation.client.apps import deployer, progress, rollout, waiting
 from formation.client.cloud import Cloud
 from formation.client.keystore import Signer
 from formation.core.model.activity import KEY_PREFIX
@@ -58,7 +58,7 @@ class Bridge:
         self.cloud = Cloud(node.Client("/unused"), lambda: Signer(USER.account_id, USER))
         self.intent_count = 0
         self._client = nodes.client(0)
-        for module in (intents, volumes, deployer, progress, rollout, routing, waiting):
+        for module in (intents, polling, deployer, progress, rollout, waiting):
             monkeypatch.setattr(module, "time", _VirtualTime)
 
     def handle_request(self, request):

@@ -9,8 +9,7 @@ import pytest
 import trio
 
 from formation.cli.main import run_command_line
-from formation.cli.vm import rollout
-from formation.client.apps import deployer, sources, waiting
+from formation.client.apps import deployer, sources
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
@@ -447,7 +446,6 @@ async def test_a_killed_rolling_update_leaves_the_minimum_and_its_second_replica
     (home / "config" / "formation" / "account.key").unlink()
     write_key_file(home / "config" / "formation" / "account.key", USER)
     async with user() as me:
-        monkeypatch.setattr(rollout, "time", waiting.time)
         await me.up({"web": {"image": "web:1", "x-formation": {"replicas": "1..2"}}})
         handle = me.handle_request
 

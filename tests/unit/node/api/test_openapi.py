@@ -31,6 +31,20 @@ async def test_the_stored_schema_matches_the_served_one(tmp_path: Path, autojump
     assert text == SCHEMA.read_text(encoding="utf-8")
 
 
+def test_every_json_response_has_a_named_schema() -> None:
+    """The exceptions are the document itself, and the responses of other nodes, whose own operations describe them."""
+    unnamed = {
+        path
+        for path, methods in json.loads(SCHEMA.read_text(encoding="utf-8"))["paths"].items()
+        for operation in methods.values()
+        for status, response in operation["responses"].items()
+        if status.startswith("2") and status != "204"
+        for media_type, content in response["content"].items()
+        if media_type.endswith("json") and "$ref" not in json.dumps(content)
+    }
+    assert unnamed == {"/v1/openapi.json", "/v1/nodes/{ref}/api/{path}", "/v1/nodes/{ref}/images/{verb}"}
+
+
 async def test_responses_match_their_declared_types(tmp_path: Path, autojump_clock: Clock) -> None:
     """The tests' client checks every response. This requests each one that needs no arguments."""
     async with running(tmp_path) as nodes:

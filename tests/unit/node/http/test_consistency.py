@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock, memory_stream_pair
 
-from formation.client.consistency import Consistency
+from formation.client.transport.consistency import Consistency
 from formation.core.codec import decode, encode
 from formation.core.event import DelegationGiven, Event, NodeAdmitted, ValuePut, VmDeleted, VmRenamed, event_body
 from formation.node.bulk import _Connection, view_reads
