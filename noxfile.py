@@ -170,7 +170,7 @@ def kvm(session: nox.Session) -> None:
 
 @nox.session
 def arm64(session: nox.Session) -> None:
-    """Run a node in an emulated Raspberry Pi, in a cluster with nodes of this machine. See docs/reference/arm64.md."""
+    """Run a node in an emulated Raspberry Pi, in a cluster with nodes of this machine. See docs/reference/install.md."""
     session.run("python", "-m", "tests.arm64", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
 
 

@@ -1,4 +1,4 @@
-"""The clear part of an object, which is all that a holder without keys can read. See docs/reference/backups.md.
+"""The clear part of an object, which is all that a holder without keys can read. See docs/internals/storage.md.
 
 A point is a tree of fixed height: the root, five levels of index pages for each disk, and blocks. Each page states its position
 and is valid only there. A hostile tree therefore cannot be deeper than an honest one, or reach a page twice within a disk, and

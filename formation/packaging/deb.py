@@ -112,7 +112,7 @@ def _install_files(tree: Path) -> None:
     for name, text in package_texts().items():
         (units / name).write_text(text)
     documents = tree / "usr/share/doc/formation"
-    shutil.copytree(ROOT / "docs", documents)
+    shutil.copytree(ROOT / "docs", documents, symlinks=True)
     shutil.copyfile(ROOT / "LICENSE", documents / "copyright")
     shutil.copyfile(ROOT / "CHANGELOG.md", documents / "CHANGELOG.md")
 

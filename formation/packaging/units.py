@@ -24,7 +24,7 @@ PACKAGE_CONFIG = Path("/etc/formation/config.toml")
 _HERE = Path(__file__).parent
 _PACKAGE_LINES = """
 [Unit]
-Documentation=file:/usr/share/doc/formation/operations.md
+Documentation=file:/usr/share/doc/formation/README.md
 
 [Service]
 # Members of the group "formation" may operate the node, like root.

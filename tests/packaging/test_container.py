@@ -1,4 +1,4 @@
-"""Builds and runs the container of docs/reference/operations.md with podman. It has no systemd or recommended packages."""
+"""Builds and runs the container of docs/reference/install.md with podman. It has no systemd or recommended packages."""
 
 from __future__ import annotations
 

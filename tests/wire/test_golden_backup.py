@@ -38,7 +38,7 @@ CONTENT = {0: b"a" * BLOCK_SIZE_BYTES, 65: b"b" * BLOCK_SIZE_BYTES}
 
 
 def decrypt_as_documented(data: bytes) -> bytes:
-    """Return an object's zstd frame by following docs/reference/backups.md, without Formation's code."""
+    """Return an object's zstd frame by following docs/internals/storage.md, without Formation's code."""
     end = 14 + 32 * struct.unpack_from(">BBIQ", data)[3].bit_count() + 8
     clear, iv, ciphertext = data[:end], data[end : end + 24], data[end + 24 :]
 

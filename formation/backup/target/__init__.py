@@ -1,1 +1,1 @@
-"""Backups of apps outside the cluster. docs/reference/backup-targets.md specifies the format. All functions block."""
+"""Backups of apps outside the cluster. docs/internals/storage.md specifies the format. All functions block."""

@@ -171,7 +171,7 @@ class FolderOffers:
     def _check_present(self, offer: Offer, *, names_paths: bool = False) -> tuple[Owners, Path]:
         """Return the rights that a folder is served with, and the mount point of its file system. Blocks."""
         if why_not := self._why_not():
-            raise HostError(why_not, hint="see the requirements in docs/reference/folders.md")
+            raise HostError(why_not, hint="see the requirements in docs/reference/bind-mounts.md")
         if os.geteuid() not in (0, offer.user):
             raise DeniedError("the node runs as another user than the one who offers it", hint="offer it as the node's user")
         try:
