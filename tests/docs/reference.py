@@ -34,8 +34,8 @@ public_address = "203.0.113.1"
 A node reads its settings when it starts. The default paths below are for root; for other users they are in the home directory.
 """
 _COMMANDS_TEXT = """
-These are the commands of `formation`. `formation COMMAND --help` shows a command's options and examples. Most accept
-`--host` or `--context` to select the node, and `-o json`. All use the same [exit statuses](exit-codes.md).
+`formation COMMAND --help` shows a command's options and examples. Most commands accept `--host` or `--context` to select the
+node, and `-o json`. All use the same [exit statuses](exit-codes.md).
 """
 _ERRORS_TEXT = """
 Each error says what failed, and its hint says how to fix it; `--debug` adds the underlying cause. Scripts can tell the kind of
@@ -48,14 +48,12 @@ Formfile](formfile.md) lists all directives.
 """
 _EVENTS_TEXT = """
 Every change in a cluster is an operation in its log, and each operation is one of these events. `formation events -f` shows
-them, and `-o json` includes their fields under `fields`. [Streams](streams.md) describes the delivery guarantees.
-
-Each entry gives the event with its fields, its class, and who writes it. A class C
+them, and `-o json` includes their fields under `fields`. [Streams](streams.md) describes the delivery guarantees. A class C
 (commutative) event takes effect once a quorum has certified it, and a class O (ordered) event once it is final.
 """
 _WRITERS = {
     Writer.ACCOUNT: "account",
-    Writer.SELF: "that node",
+    Writer.SELF: "node, about itself",
     Writer.NODE: "node",
     Writer.HOLDER: "the VM's node",
     Writer.ANY: "account or node",
@@ -83,12 +81,14 @@ def commands_page() -> str:
     lines = [_MADE, "# Commands", _COMMANDS_TEXT.rstrip()]
     shown = {name: root.get_command(context, name) for name in CONTENTS}
     single = [(name, command) for name, command in shown.items() if not hasattr(command, "list_commands")]
-    lines += ["", *_commands("", single)]
+    lines += ["", *_commands("formation", single)]
     for name, group in shown.items():
         if hasattr(group, "list_commands"):
             inner = typer.Context(group, info_name=name, parent=context)
             lines += ["", f"## {name}", "", str(group.help), ""]
-            lines += _commands(f"{name} ", [(word, group.get_command(inner, word)) for word in group.list_commands(inner)])
+            lines += _commands(
+                f"formation {name}", [(word, group.get_command(inner, word)) for word in group.list_commands(inner)]
+            )
     return "\n".join([*lines, ""])
 
 
@@ -96,7 +96,18 @@ def events_page() -> str:
     """docs/reference/events.md: every event with its writer and fields."""
     lines = [_MADE, "# Events", _EVENTS_TEXT.rstrip()]
     for topic in Topic:
-        lines += ["", f"## {topic.value}", "", *(_event(event) for event in EVENT_TYPES if event.topic is topic)]
+        rows = [
+            (
+                f"`{event.verb}`",
+                _first_sentences(event.__doc__),
+                _WRITERS[event.writer],
+                event.op_class.value,
+                ", ".join(f"`{field}`" for field in event.__struct_fields__),
+            )
+            for event in EVENT_TYPES
+            if event.topic is topic
+        ]
+        lines += ["", f"## {topic.value}", "", *table(("event", "meaning", "written by", "class", "fields"), rows)]
     return "\n".join([*lines, ""])
 
 
@@ -144,13 +155,9 @@ def table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     return [f"| {' | '.join(cells)} |" for cells in (titles, ["---"] * len(titles), *rows)]
 
 
-def _event(event: Any) -> str:
-    form = f"{event.verb}({', '.join(event.__struct_fields__)})"
-    return f"- `{form}`, {event.op_class.value}, by {_WRITERS[event.writer]}: {_first_sentences(event.__doc__)}"
-
-
 def _commands(prefix: str, commands: Sequence[tuple[str, Any]]) -> list[str]:
-    return [f"- `{prefix}{name}`: {_first_sentences(command.help)}" for name, command in commands if not command.hidden]
+    shown = [(f"`{prefix} {name}`", _first_sentences(command.help)) for name, command in commands if not command.hidden]
+    return table(("command", "description"), shown)
 
 
 def _first_sentences(text: str | None) -> str:

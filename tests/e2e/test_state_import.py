@@ -57,7 +57,7 @@ def test_a_newer_volume_and_a_newer_vm_survive_an_import(tmp_path):
         assert inside("web", "cat /proc/sys/kernel/random/boot_id") == boot_id
         formation("vm", "stop", "web")
         formation("disk", "export", "web", str(tmp_path / "web.tar"))
-        assert "--yes" in formation("vm", "delete", "web", status=6).stderr
+        assert "Its disks are retained" in formation("vm", "delete", "web").stderr
 
 
 @pytest.mark.parametrize("is_vm_known", [False, True])

@@ -175,7 +175,7 @@ def _policy(vm: ShownVm, after_s: int, *, keeps_running: bool) -> str:
 
 VM_COLUMNS: tuple[Column[ShownVm], ...] = (
     Column("NAME", label_of),
-    Column("PHASE", shown_state, style=phase_style),
+    Column("PHASE", shown_state, style=phase_style, released_text=shown_phase),
     Column("NODE", lambda vm: vm["node"]),
     Column("PORTS", lambda vm: ", ".join(port_texts(vm))),
     Column("IMAGE", lambda vm: _image(vm["spec"])),
@@ -217,7 +217,7 @@ def _with_copies(vms: Sequence[ShownVm], out: Printer) -> Sequence[Column[ShownV
 VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("Name", label_of),
     Column("Id", lambda vm: vm["vm_id"]),
-    Column("Phase", shown_state, style=phase_style),
+    Column("Phase", shown_state, style=phase_style, released_text=shown_phase),
     Column("Reason", reason_of),
     Column("Since", lambda vm: since_text(vm["status"]["since_ms"])),
     Column("Desired", lambda vm: vm["spec"]["desired"], released="Wanted"),
@@ -235,7 +235,6 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("CPU used", _cpu_used),
     Column("Restart", lambda vm: vm["spec"]["restart"]),
     Column("Failover", failover_text),
-    Column("Standby", lambda vm: "{text}\n{hint}".format_map(vm["no_standby"]) if "no_standby" in vm else ""),
     Column("Address", lambda vm: vm["status"]["address"]),
     Column("Ports", lambda vm: "\n".join(port_texts(vm))),
     Column("Mesh address", lambda vm: vm["mesh_address"]),
@@ -243,7 +242,6 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("Names", lambda vm: "\n".join(vm.get("names") or ())),
     Column("Networks", lambda vm: ", ".join(vm["spec"]["networks"])),
     Column("Image", lambda vm: f"{_image(vm['spec'])} ({running_digest(vm['spec'])})"),
-    Column("Architecture", _architecture),
     Column("Image builder", lambda vm: builders_text(cast("Row", vm).get("image", {}))),
     Column("Entrypoint", lambda vm: process_text(vm, "entrypoint")),
     Column("Arguments", lambda vm: process_text(vm, "args")),
@@ -268,6 +266,8 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("Newest copy", lambda vm: copy_text(vm.get("copies")), style=lambda vm: copy_style(vm.get("copies"))),
     Column("App", _membership),
     Column("Sleep", sleep_text),
+    Column("Architecture", _architecture),
+    Column("Standby", lambda vm: "{text}\n{hint}".format_map(vm["no_standby"]) if "no_standby" in vm else ""),
     Column("Kernel", kernel_text),
     Column("Use", lambda vm: use_text(vm.get("use"))),
     Column("Warnings", lambda vm: "\n".join(f"{one['text']}: {one['hint']}" for one in vm.get("warnings") or ())),

@@ -92,8 +92,8 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", lambda app: _release(app["release"])),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
-    Column("Left over", _left_over),
     Column("URLs", _urls),
+    Column("Left over", _left_over),
 )
 _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("SERVICE", lambda row: row["service"]),

@@ -14,7 +14,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import paint
 from formation.cli.framework.terminal_text import printable_lines, without_sequences
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, UnavailableError
 
 # Red is left out, because it would look like an error.

@@ -13,7 +13,7 @@ from formation.cli.apps.applying import live_progress
 from formation.cli.compose.logs import ROUTINE, LogPrinter
 from formation.cli.compose.project import Project
 from formation.cli.compose.states import exit_status_of, has_ended, is_file_server
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.client.vms.log_lines import format_time
 from formation.core.errors import EXIT_INTERRUPTED, InterruptedByUserError
 

@@ -14,7 +14,7 @@ from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
 from formation.cli.framework.confirm import is_confirmed
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:

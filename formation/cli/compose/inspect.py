@@ -18,8 +18,7 @@ from formation.cli.compose.listing import Format, print_rows
 from formation.cli.compose.project import Index, Project, Service, Services
 from formation.cli.compose.states import STATES, is_file_server, publishers_of, state_of, summary_of
 from formation.cli.framework.output import to_json_line
-from formation.client.apps import app_of, service_of
-from formation.client.vms.condition import running_digest
+from formation.client.vms.condition import app_of, running_digest, service_of
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import format_endpoint, format_size
 

@@ -13,7 +13,7 @@ from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 

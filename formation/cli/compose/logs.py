@@ -16,7 +16,7 @@ from formation.cli.compose.group import verb
 from formation.cli.compose.project import Index, Project, Services, replica_of
 from formation.cli.compose.states import has_ended, is_file_server
 from formation.cli.framework.output import paint
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, format_time
 from formation.core.errors import UsageError
 

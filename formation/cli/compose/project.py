@@ -23,7 +23,7 @@ from formation.cli.apps.options import load_definition
 from formation.cli.apps.project import find_project
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:

@@ -8,8 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
-from formation.client.apps import app_of, health_of, service_of
-from formation.client.vms.condition import is_failing, shown_state
+from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.units import format_duration, format_endpoint

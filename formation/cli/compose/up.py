@@ -19,7 +19,7 @@ from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeo
 from formation.cli.compose.logs import NoColor, NoPrefix
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
-from formation.client.apps import service_of
+from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:

@@ -88,6 +88,12 @@ class Column(Generic[Shown]):
     """Never truncated; for values that users copy."""
     released: str = ""
     """The title in release 0.1.0, if it differs. CSV and piped tables keep it for scripts, and `--columns` accepts both."""
+    released_text: Callable[[Shown], str] | None = None
+    """Replaces `text` in CSV and piped tables, if scripts rely on fewer possible values."""
+
+    def for_scripts(self) -> Column[Shown]:
+        """Return the column as CSV and piped tables show it."""
+        return replace(self, title=self.released or self.title, text=self.released_text or self.text)
 
 
 class Printer:
@@ -151,7 +157,7 @@ class Printer:
             self.remark(empty)
         else:
             shown = [c for c in self._chosen(columns) if self.format is Format.WIDE or not c.wide]
-            shown = shown if self._stdout.isatty() else [replace(c, title=c.released or c.title) for c in shown]
+            shown = shown if self._stdout.isatty() else [c.for_scripts() for c in shown]
             layout = rich_table_lines if self._stdout.isatty() and len(rows) <= RICH_ROW_COUNT_MAX else table_lines
             for line in layout(rows, shown, headers=self.headers, color=self.color_out, crop=self._crops):
                 self.styled_line(line)
@@ -185,10 +191,10 @@ class Printer:
         if not rows and not columns:
             return
         # A result without defined columns uses its JSON keys.
-        shown = self._chosen(columns or [key_column(key) for key in rows[0]])
+        shown = [c.for_scripts() for c in self._chosen(columns or [key_column(key) for key in rows[0]])]
         writer = csv.writer(self._stdout, lineterminator="\n")
         if self.headers:
-            writer.writerow(printable(column.released or column.title) for column in shown)
+            writer.writerow(printable(column.title) for column in shown)
         writer.writerows([printable(column.text(row).replace("\n", "; ")) for column in shown] for row in rows)
         self._stdout.flush()
 

@@ -94,7 +94,6 @@ def print_image(cli: Cli, image: FoundImage) -> None:
         Column("Name", lambda image: image["name"]),
         Column("Tags", partial(_tags, own_account(cli).get("account", ""))),
         Column("Digest", lambda image: image["digest"]),
-        Column("Platform", _platforms),
         Column("Size", lambda image: format_size(image["size_bytes"])),
         Column("From", lambda image: image["config"]["base"] if "config" in image else ""),
         Column("Layers", _layers),
@@ -106,6 +105,7 @@ def print_image(cli: Cli, image: FoundImage) -> None:
         Column("Builder", builders_text),
         Column("Built by", lambda image: image["built_on"]),
         Column("Age", lambda image: since_text(image["built_ms"])),
+        Column("Platform", _platforms),
     )
     cli.out.record(image, fields, name="digest")
 

@@ -43,9 +43,9 @@ FIELDS: tuple[Column[NodeReachability], ...] = (
         lambda net: "\n".join(f"{p['name']}: {p['why']}" for p in net["relayed_peers"]) or "none",
         released="Through relays",
     ),
-    Column("Port mapping", lambda net: _mapping(net)),
     Column("Acts as relay", lambda net: "yes" if net["serves_as_relay"] else "no", released="Is a relay"),
     Column("Kademlia", lambda net: "server" if net["answers_in_kademlia"] else "client"),
+    Column("Port mapping", lambda net: _mapping(net)),
 )
 
 TUNNELS: tuple[Column[MeshTunnel], ...] = (

@@ -35,8 +35,8 @@ COLUMNS: tuple[Column[ShownPublication], ...] = (
         "HEALTHY", lambda each: f"{each['well_count']} of {each['vm_count']}", style=lambda each: _style(each), released="WELL"
     ),
     Column("PROBLEM", lambda each: each["lack"] or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"),
-    Column("REDIRECT", lambda each: "https" if each.get("redirects") else "-", wide=True),
     Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
+    Column("REDIRECT", lambda each: "https" if each.get("redirects") else "-", wide=True),
 )
 
 

@@ -42,8 +42,8 @@ NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
 _ARCHITECTURE: Column[ShownNode] = Column("ARCHITECTURE", lambda node: node.get("architecture", ""))
 NODE_FIELDS: tuple[Column[ShownNode], ...] = (
     *(replace(c, title={"VMS": "VMs", "CPUS": "CPUs", "IS": "State"}.get(c.title, c.title.capitalize())) for c in NODE_COLUMNS),
-    replace(_ARCHITECTURE, title="Architecture"),
     Column("Addresses", lambda node: "\n".join(node["addresses"])),
+    replace(_ARCHITECTURE, title="Architecture"),
 )
 
 

@@ -83,16 +83,15 @@ VOLUME_COLUMNS: tuple[Column[ShownVolume], ...] = (
     Column("VM", lambda row: row["vm"] or "-"),
     Column("NODE", lambda row: _node(row) or "-"),
     Column("COPY", _copy_age),
-    USED_COLUMN,
     Column("PATH", lambda row: row["path"], wide=True),
     Column("ID", lambda row: row["volume_id"], wide=True),
     Column("OWNER", lambda row: row["owner"], wide=True),
+    USED_COLUMN,
 )
 VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("Id", lambda row: row["volume_id"]),
     Column("Size", size_cell),
-    Column("Used", volume_use_cell),
     Column("State", lambda row: _STATE_TEXTS.get(row["state"], row["state"]) if row["is_named"] else "deleted with its VM"),
     Column("VM", _mount),
     Column("Node", _node),
@@ -100,6 +99,7 @@ VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
     Column("Disk", lambda row: row["disk_id"]),
     Column("Only on", lambda row: "\n".join(row["only_on"])),
     Column("Owner", lambda row: row["owner"]),
+    Column("Used", volume_use_cell),
 )
 
 

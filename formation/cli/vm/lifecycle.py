@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 # The log may come from another node. After this long, that node is taken to be unreachable.
 _LOG_TIMEOUT_S = 30.0
+_RETAINING_SINCE = "0.3.0"
+RETAINED_TEXT = "Its disks are retained, because --yes was not given: formation disk list"
 
 LIST_EXAMPLES = (
     "formation ps                       name, phase, node, ports",
@@ -199,9 +201,9 @@ def delete_vm(
 ) -> int:
     """Delete VMs and their disks.
 
-    Waits until the disks are deleted. Without a terminal, a VM that has disks needs --yes or --force. Named volumes and
-    retained disks are not deleted: see formation volume list and formation disk list. Backups stay for the time that
-    --keep-deleted set: see formation backup list.
+    Waits until the disks are deleted. Without a terminal, --yes or --force, a running VM is refused, and the disks of
+    any other are retained. Named volumes and retained disks are not deleted: see formation volume list and formation disk
+    list. Backups stay for the time that --keep-deleted set: see formation backup list.
     """
     from formation.cli.actions.named_volumes import named_volumes, take_last_point
     from formation.core.event import VmDeleted
@@ -214,12 +216,14 @@ def delete_vm(
         if not typer.confirm(f"Delete {names} with all data{kept}?", err=True):
             cli.out.remark("Nothing was deleted.")
             return 1
-    elif not (yes or force):
-        for vm in found:
-            if may_have_disks(vm):
-                raise ConflictError(
-                    f"{label_of(vm)} is {shown_phase(vm)}; nothing was deleted", hint="delete it with its disks: --yes"
-                )
+    event = VmDeleted()
+    if not (yes or force or cli.is_interactive()) and (with_disks := list(filter(may_have_disks, found))):
+        event = VmDeleted(retains_disks=True)
+        running = [vm for vm in with_disks if vm["phase"] in ("running", "paused")]
+        for vm in running or (with_disks if not can_retain_disks(cli) else ()):
+            raise ConflictError(
+                f"{label_of(vm)} is {shown_phase(vm)}; nothing was deleted", hint="delete it with its disks: --yes"
+            )
     status = 0
     for vm in found:
         if not no_wait:
@@ -227,11 +231,13 @@ def delete_vm(
                 cli, vm, stop=partial(change_vm, cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
             )
         is_silent = force and vm["phase"] == "unknown"
-        done = _submit(cli, vm, VmDeleted(), "gone", no_wait=no_wait or is_silent, timeout_s=timeout_s)
+        done = _submit(cli, vm, event, "gone", no_wait=no_wait or is_silent, timeout_s=timeout_s)
         if is_silent and not no_wait:
             cli.out.remark("The VM's node is unreachable and will clean up when it returns.")
         else:
             status = status or done
+        if event.retains_disks and may_have_disks(vm):
+            cli.out.remark(RETAINED_TEXT)
         if named_volumes(vm):
             cli.out.remark(f"Named volumes are kept: {', '.join(named_volumes(vm))}")
         if backups := outliving_text(vm):
@@ -273,6 +279,14 @@ def open_console(cli: Cli, vm: Name) -> None:
 def may_have_disks(vm: ShownVm) -> bool:
     """Whether deleting the VM may delete data: it is placed, or it is a standby replica with volumes or snapshots."""
     return bool(vm["placement"] or (vm["phase"] == "standby" and (vm["spec"]["volumes"] or vm["spec"]["snapshots"])))
+
+
+def can_retain_disks(cli: Cli) -> bool:
+    """Whether every member can retain a deleted VM's disks, which a script gets unless it confirms their loss."""
+    from formation.api.node import LIST_NODES
+    from formation.client.vm_request import nodes_older_than
+
+    return not nodes_older_than(_RETAINING_SINCE, cli.client.fetch(LIST_NODES))
 
 
 def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout_s: float, is_restart: bool = False) -> int:

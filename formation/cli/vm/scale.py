@@ -16,6 +16,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
+from formation.cli.vm.lifecycle import RETAINED_TEXT, can_retain_disks
 from formation.cli.vm.service import SERVICE_FIELDS, ShownService, service_record, service_rollout
 from formation.client.vms.condition import label_of, reason_of, start_failure
 from formation.core.errors import (
@@ -151,7 +152,7 @@ def scale_service(
 ) -> int:
     """Change a service's scaling policy.
 
-    A replica that is deleted loses its disks.
+    A replica that is deleted loses its disks. Without a terminal or --yes, those with volumes or snapshots are retained.
     """
     import msgspec
 
@@ -168,7 +169,8 @@ def scale_service(
     scaling = make_scaling(service, **flags, before=before)  # type: ignore[arg-type] # of several types, each as it is named
     staying = [vm for vm in known if vm["spec"]["replica"] <= scaling.replicas_max]
     with_data = [vm for vm in known if vm not in staying and (vm["spec"].get("volumes") or vm["spec"].get("snapshots"))]
-    if with_data and not yes:
+    retains_disks = bool(with_data) and not (yes or cli.is_interactive()) and can_retain_disks(cli)
+    if with_data and not (yes or retains_disks):
         names = ", ".join(map(label_of, with_data))
         refusal = UsageError(
             f"this would delete {names} with volumes and snapshots; nothing was changed", hint="confirm it: --yes"
@@ -182,8 +184,9 @@ def scale_service(
         cli.account.submit(request)
     for vm in reversed(known):
         if vm not in staying:
-            cli.account.submit(VmDeleted(), vm["vm_id"])
-            cli.out.remark(f"{label_of(vm)} is deleted")
+            is_retained = retains_disks and vm in with_data
+            cli.account.submit(VmDeleted(retains_disks=is_retained or msgspec.UNSET), vm["vm_id"])
+            cli.out.remark(f"{label_of(vm)} is deleted" + f". {RETAINED_TEXT}" * is_retained)
     _print_service(cli, service)
     return 0
 

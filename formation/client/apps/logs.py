@@ -19,10 +19,10 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
-from formation.client.apps import service_of
 from formation.client.apps.status import app_vms, find_app
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.intents import network_id_of, sign_permit
+from formation.client.vms.condition import service_of
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
 

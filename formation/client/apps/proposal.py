@@ -91,7 +91,6 @@ class AppPlan:
             "release": self.observed.number,
             "rollback_of": self.rollback_of,
             "has_changes": self.has_changes,
-            "has_mixed_nodes": len(offers(self.observed)) > 1,
             "services": [self._service(service) for service in self.plan.services],
             "volumes": [
                 {
@@ -127,6 +126,7 @@ class AppPlan:
             "notes": list(self._notes()),
             "questions": list(self.questions),
             "problems": [{"message": each.message, "hint": each.hint} for each in self.plan.problems],
+            "has_mixed_nodes": len(offers(self.observed)) > 1,
         }
 
     @property

@@ -11,10 +11,9 @@ import msgspec
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
-from formation.client.apps import app_of, health_of, service_of
 from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
-from formation.client.vms.condition import STARTING_PHASES, running_digest, shown_state
+from formation.client.vms.condition import STARTING_PHASES, app_of, health_of, running_digest, service_of, shown_state
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING

@@ -10,7 +10,7 @@ from formation.api.apps import GET_NODE_PORTS, NodePorts
 from formation.api.cluster import LIST_PEERS
 from formation.api.dns import GET_INGRESS
 from formation.api.vms import ShownVm
-from formation.client.apps import app_of, service_of
+from formation.client.vms.condition import app_of, service_of
 from formation.core.errors import NotFoundError
 from formation.core.units import format_endpoint
 

@@ -24,6 +24,11 @@ def app_of(vm: ShownVm) -> str:
     return member["app"] if (member := vm["spec"].get("app")) else ""
 
 
+def service_of(vm: ShownVm) -> str:
+    """Return the name that a VM's service has in the Compose file; empty if it is in no app."""
+    return member["service"] if (member := vm["spec"].get("app")) else ""
+
+
 def service_name(vm: ShownVm) -> str:
     """Return the name of the service of which a VM is a replica; empty: none."""
     return scaling["service"] if (scaling := vm["spec"].get("scaling")) else ""
@@ -101,6 +106,12 @@ def shown_state(vm: ShownVm) -> str:
     if phase == "running":
         return phase
     return "starting" if kind is Reason.STARTING else "restarting" if is_failing(phase, reason) else phase
+
+
+def health_of(vm: ShownVm) -> str:
+    """Return `healthy`, `unhealthy` or `starting`, for a started VM that has a health check."""
+    is_unhealthy = shown_state(vm) == "unhealthy" or (vm["phase"] == "running" and vm["reason"] and not vm.get("serving"))
+    return "unhealthy" if is_unhealthy else "healthy" if vm["phase"] == "running" else "starting"
 
 
 def start_failure(vm: ShownVm) -> str:

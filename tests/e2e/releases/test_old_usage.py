@@ -31,7 +31,6 @@ def retained(formation, name):
     return [disks for disks in formation.json("disk", "list") if disks["name"] == name]
 
 
-@pytest.mark.xfail(strict=True, reason="the command does not yet ask the node to retain the disks")
 def test_a_script_deletes_a_stopped_vm_and_its_disks_are_retained(formation, tmp_path):
     formation("create", "hello", "db", "--volume", "data=1GiB:/data")
     formation("vm", "exec", "db", "--", "sh", "-c", "echo precious >/data/rows")
@@ -46,14 +45,12 @@ def test_a_script_deletes_a_stopped_vm_and_its_disks_are_retained(formation, tmp
         assert any(b"precious" in block for block in iter(lambda: volume.read(1 << 20), b""))
 
 
-@pytest.mark.xfail(strict=True, reason="the command does not yet ask the node to retain the disks")
 def test_a_script_scales_in_a_service_with_volumes_and_their_disks_are_retained(formation):
     formation("create", "hello", "pool", "--replicas", "2", "--volume", "data=1GiB:/data")
     formation("vm", "scale", "pool", "--replicas", "1")
     wait_for(lambda: retained(formation, "pool-2"), what="the replica's disks are retained")
 
 
-@pytest.mark.xfail(strict=True, reason="the column shows words that are no phase")
 def test_the_phase_column_of_csv_and_piped_tables_has_the_phase(formation):
     formation("create", "hello", "sick", "--health", "tcp:81", "--health-start-period", "10m", "--no-wait", status=8)
     wait_for(lambda: formation.json("vm", "show", "sick")["reason"], what="the VM waits for its health check", timeout_s=180)

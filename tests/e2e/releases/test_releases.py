@@ -32,10 +32,6 @@ NEWEST = list(RELEASES)[-1]
 CHANGING = ("vm top", "doctor")
 
 
-class MovedColumnsError(AssertionError):
-    """A script that reads a column by its position would get another one."""
-
-
 class Released(Commands):
     """The commands of a release."""
 
@@ -54,7 +50,7 @@ class Session:
     """A node, and the command lines of a release and of today. Faults are collected, so that one run shows them all."""
 
     def __init__(self, release, old, new):
-        self.release, self.old, self.new, self.faults, self.moved = release, old, new, [], []
+        self.release, self.old, self.new, self.faults = release, old, new, []
         self.values = {"hello": ROOT / "examples" / "hello", "manifest": new.network.folder / "network.toml"}
 
     def lines(self, script, *, is_newer=False):
@@ -93,7 +89,7 @@ class Session:
         if missing := set(before) - set(now):
             self.faults.append(f"{line} -o csv lacks the columns {missing}")
         elif self.release == NEWEST and now[: len(before)] != before:
-            self.moved.append(f"{line} -o csv has the columns {now} instead of {before}")
+            self.faults.append(f"{line} -o csv has the columns {now} instead of {before}")
 
     def finish(self, commands):
         for line in scripts.ALONE.strip().splitlines():
@@ -149,17 +145,13 @@ def start_node(commands):
     commands.network.wait_until_meshed(timeout_s=180)
 
 
-def test_a_release_works_with_todays_node(session, request):
-    if session.release == NEWEST:
-        request.applymarker(pytest.mark.xfail(strict=True, raises=MovedColumnsError, reason="some new columns are not last"))
+def test_a_release_works_with_todays_node(session):
     start_node(session.new)
     assert session.old.json("version")["version"] == session.release != session.old.json("status")["node"]["version"]
     session.change(session.old)
     for line in session.lines(scripts.READS):
         session.compare(line)
     session.finish(session.old)
-    if session.moved:
-        raise MovedColumnsError("\n".join(session.moved))
 
 
 @pytest.mark.parametrize("session", [NEWEST], indirect=True)

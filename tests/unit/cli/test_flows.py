@@ -380,7 +380,7 @@ def test_no_trunc_shows_full_values_in_the_same_columns(run: _Run, node: FakeNod
 def test_deleting_a_standby_replica_with_data_needs_yes(
     data: dict[str, object], needs_yes: bool, run: _Run, node: FakeNode
 ) -> None:
-    """Without a terminal, a standby replica is deleted unconfirmed only if its node keeps no disks for it."""
+    """Without a terminal, and while a member is too old to retain disks, only a replica that has none is deleted."""
     node.add_vm("web-2", phase="standby", placement=None)["spec"] |= {"replica": 2, **data}
     result = run("vm", "delete", "web-2")
     assert (result.status, bool(node.vms)) == ((6, True) if needs_yes else (0, False))
@@ -388,6 +388,18 @@ def test_deleting_a_standby_replica_with_data_needs_yes(
         assert "--yes" in result.err
         assert run("vm", "delete", "web-2", "--yes").status == 0
         assert not node.vms
+
+
+@pytest.mark.parametrize(
+    ("phase", "flags", "retains"), [("stopped", (), True), ("stopped", ("--yes",), False), ("running", (), None)]
+)
+def test_a_script_that_does_not_confirm_loses_no_disks(phase, flags, retains, run, node, monkeypatch) -> None:
+    nodes = [each | {"version": "0.3.0"} for each in node.nodes()]
+    monkeypatch.setattr(node, "nodes", lambda: nodes)
+    node.add_vm("db", phase=phase)
+    assert run("vm", "delete", "db", *flags).status == (6 if retains is None else 0)
+    events = [parse_event(each.intent.verb, each.intent.body) for each in map(parse_intent, node.intents)]
+    assert [bool(event.retains_disks) for event in events] == ([] if retains is None else [retains])
 
 
 @pytest.mark.parametrize(
