@@ -115,7 +115,7 @@ def test_volumes_may_have_paths_that_the_first_release_rejects() -> None:
 class ForgingNode:
     """A node that answers a change itself, although it cannot read it."""
 
-    def get(self, _: str) -> dict[str, Any]:
+    def fetch(self, _: object) -> dict[str, Any]:
         return {"network": {"id": "00" * 32}}
 
     def post_secrets_change(self, *_: object) -> tuple[str, bytes]:

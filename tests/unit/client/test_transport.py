@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from formation.api.host import RUN_DOCTOR
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client
 from formation.core.errors import DeniedError, UnavailableError, UsageError
 
@@ -57,7 +58,7 @@ def test_a_broken_response_means_an_unavailable_node(response: bytes, message: s
 
 def test_the_doctor_gets_longer_than_other_requests() -> None:
     with _serving(_OK + b"\r\n[]", delay_s=0.3) as (client, _):
-        assert Client(client.host, timeout_s=0.1).rows("/v1/doctor", "checks") == []
+        assert Client(client.host, timeout_s=0.1).fetch(RUN_DOCTOR) == []
 
 
 def test_an_early_rejection_of_a_large_body_is_reported() -> None:

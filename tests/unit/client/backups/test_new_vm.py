@@ -27,7 +27,9 @@ def plan(*, secrets=b"", name="copy", vms=(), restriction=None, set_only_on=(), 
         point={"number": 3, "image": SPEC.image},
         name=name,
         only_on=restriction,
-        around=Surroundings(nodes=[{"node_id": NODE, "name": "n1", "labels": LABELS}], vms=vms, networks={"front"}),
+        around=Surroundings(
+            nodes=[{"node_id": NODE, "name": "n1", "labels": LABELS, "hypervisor": "qemu/tcg"}], vms=vms, networks={"front"}
+        ),
     )
 
 
