@@ -14,6 +14,7 @@ from itertools import product
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+GUIDE = ROOT / "docs/guide"
 # Shell tokens that separate commands.
 _SEPARATORS = frozenset({"&&", "||", "|", ";", "&", "(", ")"})
 _REDIRECTIONS = frozenset({">", ">>", "<", "2>", ">&"})
@@ -54,8 +55,15 @@ class Block:
     lines: tuple[str, ...]
 
 
-def shell_blocks(text: str) -> Iterator[Block]:
-    """Yield the `sh` blocks, and the commands after the prompts of `console` blocks."""
+@dataclass(frozen=True, slots=True)
+class Fence(Block):
+    """A fenced block in any language."""
+
+    language: str
+
+
+def fences(text: str) -> Iterator[Fence]:
+    """Yield all fenced blocks."""
     begun: re.Match[str] | None = None
     first_line, lines = 0, list[str]()
     for number, line in enumerate(text.splitlines(), 1):
@@ -63,14 +71,37 @@ def shell_blocks(text: str) -> Iterator[Block]:
         if fence and begun is None:
             first_line, begun, lines = number + 1, fence, []
         elif fence and begun is not None:
-            if begun[1] == "console":
-                # Three spaces start a comment in these blocks.
-                lines = [re.split(r"\s{3,}", line[2:])[0] if line.startswith("$ ") else "" for line in map(str.lstrip, lines)]
-            if begun[1] in ("sh", "console"):
-                yield Block(first_line, begun[2], tuple(lines))
+            yield Fence(first_line, begun[2], tuple(lines), begun[1])
             begun = None
         else:
             lines.append(line)
+
+
+def shell_blocks(text: str) -> Iterator[Block]:
+    """Yield the `sh` blocks, and the commands after the prompts of `console` blocks."""
+    for fence in fences(text):
+        lines = fence.lines
+        if fence.language == "console":
+            # Three spaces start a comment in these blocks.
+            lines = tuple(re.split(r"\s{3,}", line[2:])[0] if line.startswith("$ ") else "" for line in map(str.lstrip, lines))
+        if fence.language in ("sh", "console"):
+            yield Block(fence.first_line, fence.machine, lines)
+
+
+def section(place: str) -> str:
+    """Return `PAGE` of the guide, its section `PAGE: HEADING`, or with `PAGE:` the text before its first section."""
+    page, colon, heading = place.partition(":")
+    text = (GUIDE / f"{page}.md").read_text()
+    if heading:
+        text = text.split(f"\n##{heading}\n")[1]
+    return text.partition("\n## ")[0] if colon else text
+
+
+def missing_lines(shown: Iterable[str], printed: str) -> list[str]:
+    """Return the lines of an example output that the real output lacks. `…` stands for anything, and spacing is ignored."""
+    lines = [" ".join(line.split()) for line in printed.splitlines()]
+    patterns = {line: ".*".join(map(re.escape, " ".join(line.split()).split("…"))) for line in shown}
+    return [line for line, pattern in patterns.items() if not any(re.search(pattern, each) for each in lines)]
 
 
 def blocks_for(machine: str) -> list[Block]:

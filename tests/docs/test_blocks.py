@@ -11,11 +11,10 @@ from tests.docs.documents import ROOT, documents, shell_blocks, without_fences
 # The word after ```sh, and the test file that runs all blocks with that word.
 _TYPED_BY = {
     "alone": "e2e/test_documents.py",
+    "single": "e2e/test_documents.py",
     "own": "e2e/test_documents.py",
     "four": "e2e/test_documents.py",
-    "attic": "e2e/test_documents.py",
-    "cellar": "e2e/test_documents.py",
-    "shed": "e2e/test_documents.py",
+    **dict.fromkeys(("attic", "cellar", "shed", "spare", "friend", "visitor", "vps"), "e2e/guide/test_pages.py"),
     **dict.fromkeys(("first", "second", "third", "server"), "e2e/homes/test_topologies.py"),
     "founders": "docs/test_founding.py",
     "chaos": "e2e/test_chaos.py",
@@ -24,9 +23,8 @@ _TYPED_BY = {
 }
 # Keyed by the page and the block's first two words.
 _NOT_TYPED = {
-    "README.md: ./bootstrap install": "it creates the test environment; e2e/test_demo.py runs the demo",
-    "README.md: ./bootstrap test": "it starts these tests",
-    "docs/guide/add-machines.md: ./bootstrap install": "it made the environment of these tests",
+    "README.md: ./bootstrap install": "it sets up and starts these tests; e2e/test_demo.py runs the demo",
+    "docs/guide/update.md: formation kernel": "the guide's machines cannot reach Debian; e2e/test_kernel_update.py runs it",
     "docs/internals/contributing.md: ./bootstrap setup": "it starts these tests",
     "docs/internals/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
     "docs/reference/arm64.md: ./bootstrap arm64": "it is a test itself, and too slow for a tier",

@@ -1,4 +1,4 @@
-"""Runs the shell blocks of the README, the tutorial and other pages on real nodes and guests."""
+"""Runs the shell blocks of the README and the reference on real nodes and guests. `guide/` runs those of the guide."""
 
 from __future__ import annotations
 
@@ -15,16 +15,12 @@ import pytest
 from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
 from tests.docs.documents import ROOT, blocks_for, documents, shell_blocks
-from tests.e2e.app_images import hub_mirror
-from tests.e2e.machines import lan, machines
+from tests.e2e.guide.reader import reading
+from tests.e2e.homes.internet import LAN
+from tests.e2e.machines import machines
 from tests.unit.pack.container_images import NEEDS_REGISTRY
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
-
-_TOKEN = re.compile(r"^fmjoin1_\S+$", re.MULTILINE)
-# Lines that the test skips, each with its reason.
-_SET_UP = "./bootstrap "  # It made the environment in which this runs.
-_SHELL_IN_GUEST = "formation exec -it "  # Needs a person at a terminal.
 
 
 @pytest.fixture
@@ -44,49 +40,35 @@ def test_failing_line_is_reported(lab: Path) -> None:
 
 
 @NEEDS_REGISTRY
-def test_readme_examples(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the README's VM is running, this also runs the `own` blocks of the other pages."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="stand-ins for machines need root")
+def test_the_readme_ends_with_a_running_app_that_is_backed_up(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    text = (ROOT / "README.md").read_text()
+    assert (ROOT / "examples/guestbook/compose.yaml").read_text() in text
+    assert set(blocks_for("alone")) <= set(shell_blocks(text))
+    with reading(monkeypatch, tmp_path) as reader:
+        reader.boot("alone", reader.internet.home("203.0.113.10").add(f"{LAN}.11"), has_hub=True)
+        printed = reader.follow_text(text)
+        assert "<li>Hello from a VM</li>" in printed
+        assert "http://guestbook.local:8080" in printed
+        assert list(reader.folder.glob("usb/formation/backups/guestbook.*"))
+
+
+def test_a_single_vm(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the VM of examples/README.md is running, this also runs the `own` blocks of the other pages."""
     # The first build downloads Debian's packages and creates the base image.
     monkeypatch.setattr("tests.e2e.machines.BLOCK_TIMEOUT_S", 600)
-    written = [line for block in blocks_for("alone") for line in block.lines]
-    lines = [line for line in written if not line.startswith((_SET_UP, _SHELL_IN_GUEST))]
-    assert len(written) - len(lines) == 2
-    assert (ROOT / "examples/guestbook/compose.yaml").read_text() in (ROOT / "README.md").read_text()
-    with hub_mirror(lab / "hub", "python:3.11-slim", "redis:7") as hub, machines(lab, "own") as made:
-        # The node must use the mirror, and never Docker Hub itself.
-        setting, config = f'registry_mirrors = ["docker.io={hub.host}", "docker.io=none"]', "/etc/formation/config.toml"
-        assert lines[0].startswith("formation init")
-        lines[1:1] = [f"sed -i '/^\\[node\\]/a {setting}' {config}", f"grep -qxF '{setting}' {config}"]
+    ((*lines, removal),) = [block.lines for block in blocks_for("single")]
+    with machines(lab, "own") as made:
         shutil.copytree(ROOT / "examples", made["own"].home / "examples")
-        end = lines.index("formation rm --force web client")
-        printed = made["own"].type(lines[:end])
+        no_hub = """sed -i '/^\\[node\\]/a registry_mirrors = ["docker.io=none"]' /etc/formation/config.toml"""
+        printed = made["own"].type(["formation init", no_hub, "formation node &", "formation status --wait 1m", *lines])
         further = "".join(made["own"].type(block.lines) for block in blocks_for("own"))
-        made["own"].type(lines[end:])
-    assert "<li>Hello from a VM</li>" in printed
+        made["own"].type([removal])
     assert "built web" in printed
     # The host fetches the page, and then another VM does.
     assert printed.count((ROOT / "examples/web/site/index.html").read_text()) == 2
     assert re.search(r"^web .* running ", printed, re.MULTILINE)
     assert "# HELP formation_" in further
-
-
-@pytest.mark.deep("vms")
-def test_the_tutorial(lab: Path) -> None:
-    """The page is served by name to a host and to a VM, and again after the update. In the end, three nodes vote."""
-    text = (ROOT / "docs/guide/add-machines.md").read_text()
-    assert {*blocks_for("attic"), *blocks_for("cellar"), *blocks_for("shed")} <= set(shell_blocks(text))
-    printed, token = "", ""
-    with lan("attic", "cellar", "shed") as spaces, machines(lab, *spaces, spaces=spaces) as made:
-        for block in shell_blocks(text):
-            if not block.machine:
-                continue
-            # The reader pastes the token that the previous block printed.
-            said = made[block.machine].type([line.replace("TOKEN", token) for line in block.lines])
-            token = (_TOKEN.findall(said) or [token])[-1]
-            printed += said
-    assert printed.count("Served by my own cloud") == 2
-    assert printed.index("Served by my own cloud") < printed.index("Second edition")
-    assert "3 of 3 voters online" in printed
 
 
 # The pages in the order in which they run, each with the set-up that it assumes.

@@ -22,6 +22,7 @@ DEEP_PARTS = (
     "clusters",
     "network",
     "homes",
+    "guide",
     "bench",
     "packaging",
     "qemu",
