@@ -50,6 +50,8 @@ _TYPED_AS = {
     r"^(.*?) +# asks.*": r"\1 --yes",
     r"^(.*?) +# fails.*": r"if \1; then false; fi",
     r"^(.*?) +# repeat.*": r"\1 || true",
+    # The first write of a new node can be refused with status 3. A scenario that sees this ends as an expected failure.
+    r"^(formation account handle friend)$": r"until \1; do [ $? = 3 ]; done",
     r"ntfys://ntfy\.sh/TOPIC": NTFY_URL,
 }
 
@@ -77,6 +79,8 @@ class Reader:
             [
                 f"mount -t tmpfs mnt /mnt && mkdir /mnt/usb && mount --bind {self.folder / 'usb'} /mnt/usb",
                 f"rm -f /etc/resolv.conf && echo nameserver {ADDRESS} >/etc/resolv.conf",
+                # All labs share one tree of cgroups, in which a guest is named after its directory.
+                f"export FORMATION_DATA=/var/lib/formation/{self.folder.name}-{name}",
                 "cd ~/formation",
             ]
         )

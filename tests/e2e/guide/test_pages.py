@@ -124,7 +124,7 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     devices = {name: home.add(f"{LAN}.{number}") for number, name in enumerate(("attic", "cellar", "shed"), 11)}
     devices |= {"vps": reader.internet.server("192.0.2.10"), "friend": other_home.add(f"{LAN}.11")}
     for name, device in devices.items():
-        reader.boot(name, device, has_hub=name == "attic")
+        reader.boot(name, device, has_hub=name in ("attic", "friend"))
     reader.internet.start()
     run_in_docker(reader)
     reader.follow("install:")
@@ -135,10 +135,12 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     reader.follow("publish: Publish through a server")
     assert "<li>Hello from Docker</li>" in reader.follow("publish: Give the service its hostname")
 
-    assert '"GET / HTTP/1.1" 200' in reader.follow("share")
-    assert '"GET / HTTP/1.1" 200' not in reader.run("friend", "formation logs guestbook-web")
+    shared = reader.follow("share")
+    sign(reader, "friend", "Hello from a friend")
+    assert "Hello from a friend" not in reader.run("attic", f"curl -s {URL}")
+    assert "status 4" in reader.run("friend", 'formation vm restart guestbook-web || echo "status $?"')
 
-    reader.wait_for(lambda: "attic" in str(reader.json("attic", "vm show guestbook-db")["copies"]), "a copy on attic")
+    reader.wait_for(lambda: reader.json("attic", "vm show guestbook-db")["copies"]["state"] == "current", "a current copy")
     devices["cellar"].unplug()
     reader.machines["cellar"].cut_power()
     page = "curl -s -m 20 https://guestbook.example.org/"
@@ -146,3 +148,5 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     assert nodes_of_the_app(reader, on="attic") == ["attic", "attic"]
     reader.follow("recover: One of three voters is lost")
     assert "2 of 2 voters online" in reader.run("attic", "formation status")
+    if "still catching up" in shared:
+        pytest.xfail("a node behind NAT refuses writes for some seconds after it has reported that it is ready")
