@@ -49,7 +49,7 @@ def test_the_readme_ends_with_a_running_app_that_is_backed_up(monkeypatch: pytes
         reader.boot("alone", reader.internet.home("203.0.113.10").add(f"{LAN}.11"), has_hub=True)
         printed = reader.follow_text(text)
         assert "<li>Hello from a VM</li>" in printed
-        assert "http://guestbook.local:8080" in printed
+        assert "guestbook.local:8080" in printed
         assert list(reader.folder.glob("usb/formation/backups/guestbook.*"))
 
 

@@ -3,7 +3,7 @@
 The word after a block's language names the machine:
 
     sh     The lines are typed. The comment `# asks` confirms a command, `# fails` expects it to fail, and `# repeat` repeats
-           the block until its output is as shown. `TOKEN` is the last invitation.
+           it until its output is as shown. `TOKEN` is the last invitation.
     text   Each line must be in the output of the `sh` block before it. `…` stands for anything.
     yaml   It is merged into the guestbook's `compose.override.yaml`.
     toml   It is added to `[node]` in `config.toml`.
@@ -125,14 +125,13 @@ class Reader:
             time.sleep(POLL_S)
 
     def _type(self, block: Fence, *, expected: tuple[str, ...]) -> str:
-        lines = [each for line in block.lines for each in self._typed(line, block.machine)]
-        deadline_s = time.monotonic() + PATIENCE_S * any("# repeat" in line for line in block.lines)
-        while True:
-            printed = self.machines[block.machine].type(lines)
-            missing = missing_lines(expected, printed)
-            if not missing or time.monotonic() > deadline_s:
-                break
+        machine = self.machines[block.machine]
+        printed = machine.type([each for line in block.lines for each in self._typed(line, block.machine)])
+        repeated = [each for line in block.lines if "# repeat" in line for each in self._typed(line, block.machine)]
+        deadline_s = time.monotonic() + PATIENCE_S
+        while (missing := missing_lines(expected, printed)) and repeated and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
+            printed = machine.type(repeated)
         print(
             f"--- {block.machine}, at {time.monotonic() - self._began_s:.0f} s",
             *block.lines,
