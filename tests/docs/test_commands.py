@@ -91,7 +91,8 @@ def test_the_check_of_commands_can_fail(text: str, expected: str) -> None:
 
 def test_index_lists_every_page() -> None:
     named = set(_LINK.findall((ROOT / "docs" / "README.md").read_text()))
-    assert {str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")} - named == {"README.md"}
+    pages = {str(path.relative_to(ROOT / "docs")) for path in documents() if path.is_relative_to(ROOT / "docs")}
+    assert pages - named == {"README.md"}
 
 
 def test_the_check_of_links_can_fail() -> None:

@@ -23,6 +23,7 @@ DEEP_PARTS = (
     "releases",
     "network",
     "homes",
+    "guide",
     "bench",
     "packaging",
     "qemu",
