@@ -41,7 +41,7 @@ class AppOverview(TypedDict):
     name: str
     owner: str
     state: Finding
-    """Its text is the state that `app list` shows."""
+    """Its text is the state that `app list` shows, or `degraded` while a service keeps ending."""
     vms: dict[str, Finding]
     """The state of each VM by its id, with the reason as the hint."""
     urls: list[AppUrl]

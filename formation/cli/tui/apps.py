@@ -117,9 +117,10 @@ def _graphs(use: UseSeries, width: int) -> Iterator[Line]:
 
 def _vm(vm: ShownVm, app: AppOverview | None, marks: str, name_width: int) -> Line:
     state = app["vms"][vm["vm_id"]]["text"] if app else shown_state(vm)
+    style = _STYLES.get(app["vms"][vm["vm_id"]]["tone"], "dim") if app else PHASE_STYLES.get(state, "")
     use = f"{cpu_cell(vm):>4} {memory_cell(vm):>8} {disks_cell(vm):>8}  {'' if app else ', '.join(port_texts(vm))}"
     return (
         Span(f"{marks}{crop(printable(vm['spec']['name']), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
-        Span(printable(f"  {state:<10}"), PHASE_STYLES.get(state, "")),
+        Span(printable(f"  {state:<10}"), style),
         Span(printable(f"  {vm['node'] or '-':<8}  {reason_of(vm) or use}")),
     )

@@ -119,7 +119,7 @@ def render(model: Model, width: int, height: int) -> list[Line]:
 def _header(model: Model, *, is_stale: bool) -> list[Line]:
     status, title = model.status, Span("formation", "bold")
     since = f" for {format_duration(float(int(model.age_s)))}" if model.age_s else ""
-    lost = Span(f"node unreachable{since}, retrying: {printable(model.error or 'no response')}", "red")
+    lost = Span(f"node unreachable{since}, retrying: {printable(model.error)}" if model.error else f"not updated{since}", "red")
     if status is None:
         return [(title, Span(f"  {printable(model.host)}")), (lost if is_stale else Span("connecting", "yellow"),)]
     # Whole seconds, because tenths would flicker.

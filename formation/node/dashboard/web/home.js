@@ -32,7 +32,7 @@ export function headline({ tone, text, hint }) {
 }
 
 function warningRow({ kind, text, hint }) {
-  return h("li", null, kind ? pill("bad", "problem") : pill("busy", "warning"), h("b", null, text), h("p", null, withCommands(hint)));
+  return h("li", null, kind ? pill("bad", "problem") : pill("busy", "warning"), h("b", null, withCommands(text)), h("p", null, withCommands(hint)));
 }
 
 export function withCommands(hint) {

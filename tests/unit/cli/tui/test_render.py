@@ -18,7 +18,10 @@ _SCREENS = Path(__file__).parent / "screens"
 _APP = {
     "name": "shop",
     "state": {"tone": "bad", "text": "degraded", "hint": ""},
-    "vms": {"vm-" + letter * 16: {"text": state} for letter, state in (("a", "running"), ("b", "failed"))},
+    "vms": {
+        "vm-" + letter * 16: {"text": text, "tone": tone}
+        for letter, text, tone in (("a", "running", "good"), ("b", "failed", "bad"))
+    },
     "urls": [{"url": "http://192.168.1.20:8080/", "remark": "on the LAN also shop.local:8080"}],
     "copy": {"tone": "good", "text": "12 s ago, on n2 (current)", "hint": ""},
     "backup": {"tone": "busy", "text": "none", "hint": "formation backup target add NAME LOCATION"},
@@ -135,7 +138,7 @@ def test_old_data_does_not_look_healthy(model: Model, change: dict[str, Any]) ->
     assert "green" in {span.style for line in render(fresh, 80, 24) for span in line}
     lines = render(replace(fresh, **change), 80, 24)
     assert "green" not in {span.style for line in lines for span in line}
-    assert "node unreachable" in _to_text(lines[:2])
+    assert ("node unreachable" if "error" in change else "not updated for 11") in _to_text(lines[:2])
 
 
 def test_hostile_text_in_the_overview_stays_text(model: Model) -> None:
