@@ -103,7 +103,7 @@ def test_the_first_screen_follows_an_app(tmp_path: Path, monkeypatch: pytest.Mon
 
         formation("vm", "exec", "media-web", "--", "touch", "/broken")
         see(window, ".warnings code", "formation logs media-web")
-        see(window, ".services .bad", "failing")
+        see(window, ".services .bad", "restarting")
         see(window, ".app h2 .bad", "degraded")
         formation.network.kill(formation.network.nodes[1])
         see(window, ".warnings", "cellar is offline")

@@ -104,7 +104,7 @@ def shown_state(vm: ShownVm) -> str:
     if kind is Reason.MAINTENANCE:
         return "maintenance"
     if phase == "running":
-        return phase
+        return "restarting" if kind is Reason.CRASH_LOOP and not vm.get("serving") else phase
     return "starting" if kind is Reason.STARTING else "restarting" if is_failing(phase, reason) else phase
 
 

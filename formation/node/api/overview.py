@@ -13,7 +13,6 @@ from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.status import summarise
 from formation.client.apps.urls import app_urls
 from formation.client.node import Client
-from formation.client.vms.condition import is_failing
 from formation.core.app import AppRecord
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
@@ -77,12 +76,8 @@ class OverviewApi:
         summary = summarise(app, vms, resume=resume)
         states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for each in summary["services"] for vm in each["vms"]}
         state = state_finding(summary["state"], resume)
-        for vm in vms:
-            # A VM keeps running while its service is in a crash loop.
-            if states[vm["vm_id"]]["text"] == "running" and is_failing(vm["phase"], vm["reason"]):
-                states[vm["vm_id"]] = state_finding("failing", vm["reason"])
         if any(each["tone"] == "bad" for each in states.values()):
-            state |= {"tone": "bad", "text": "degraded" if state["tone"] == "good" else state["text"]}
+            state["tone"] = "bad"
         return {
             "name": app.name,
             "owner": app.owner,

@@ -13,7 +13,7 @@ NO_BACKUP = Finding(tone="busy", text="none", hint="formation backup target add 
 _WORST_FIRST: tuple[Tone, ...] = ("bad", "busy", "idle", "good")
 _STATES: dict[Tone, tuple[str, ...]] = {
     "good": ("running", "sleeping", "completed", "scheduled", "current"),
-    "bad": ("failed", "failing", "unknown", "unhealthy", "restarting", "interrupted", "missing", "late"),
+    "bad": ("failed", "unknown", "unhealthy", "restarting", "interrupted", "missing", "late"),
     "idle": ("stopped", "paused", "standby", "gone", "down", "alone"),
 }
 

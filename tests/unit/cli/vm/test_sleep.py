@@ -86,6 +86,13 @@ def test_a_service_of_an_app_is_ready_while_it_sleeps(node):
     assert (app["state"], [service["state"] for service in app["services"]]) == ("running", ["sleeping", "running"])
 
 
+def test_a_service_in_a_crash_loop_degrades_its_app(node):
+    vm = node.add_vm("web", reason="crash loop: the service ended with status 3", serving=False)
+    vm["spec"]["app"] = {"app": "shop", "service": "web"}
+    app = summarise(AppRecord(owner="", name="shop", releases=()), [vm])
+    assert (app["state"], app["services"][0]["state"]) == ("degraded", "restarting")
+
+
 def test_top_keeps_watching_a_vm_that_falls_asleep(monkeypatch):
     """The first session just ends, and the record shows why only a moment later."""
     outcomes = iter([None, ConflictError("not now"), ConflictError("not now"), *[ConflictError("gone")] * 2])
