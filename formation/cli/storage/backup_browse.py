@@ -19,7 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup import KeyFile, backups_of, decryption_key, group, list_backups
 from formation.cli.storage.backup_output import point_text, shown_progress
-from formation.core.errors import DeniedError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
@@ -195,14 +195,29 @@ def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tupl
     except NotFoundError:
         if is_volume:
             raise
-        return *client.point(name, at), ""
+        return *_point_of_vm(cli, name, at), ""
     if not is_volume:
         with suppress(DeniedError, NotFoundError):
             if client.get_own(name)["name"] == name:
-                return *client.point(name, at), ""
+                return *_point_of_vm(cli, name, at), ""
     if (newest := volume.record["copy"]) is None:
         raise NotFoundError(f"volume {volume.name} has no backups", hint="back up its VM: formation backup create VM")
     return *client.point(newest["set_id"], at or newest["number"]), volume.name
+
+
+def _point_of_vm(cli: Cli, name: str, at: str | None) -> tuple[ShownBackups, ShownPoint]:
+    """Reading changes nothing, so a name also means the earlier VMs that had it."""
+    from formation.client.backups.lookup import pick_point_of_any
+
+    client = backups_of(cli)
+    try:
+        return client.point(name, at)
+    except (NotFoundError, ConflictError):
+        found = pick_point_of_any(name, at, sets=client.list(), account=cli.signer().account_id, now_ms=int(time.time() * 1000))
+        if found is None:
+            raise
+    cli.out.remark(f"Reading {point_text(*found)}.")
+    return found
 
 
 def _row(file: GuestFile) -> _FileRow:

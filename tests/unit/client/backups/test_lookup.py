@@ -2,7 +2,7 @@
 
 import pytest
 
-from formation.client.backups.lookup import check_point_name, pick_point, pick_set, time_text
+from formation.client.backups.lookup import check_point_name, pick_point, pick_point_of_any, pick_set, time_text
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 
 HOUR_MS = 3_600_000
@@ -29,6 +29,21 @@ def test_a_reused_name_never_means_the_deleted_vm():
     with pytest.raises(ConflictError) as ambiguous:
         pick_set("db", sets=[old, new], vms=[], account="me")
     assert "vm-aaaa1 (deleted), vm-bbbb1 (deleted)" in ambiguous.value.hint
+
+
+def test_a_time_reaches_back_into_the_earlier_vms_of_a_name():
+    old, older = backups("vm-old", points=[point(7, 5)]), backups("vm-older", points=[point(9, 30)])
+    sets = [older, old, backups("vm-new", state="active", points=[point(1, 1)])]
+    sets += [
+        backups("vm-theirs", owner="them", points=[point(1, 3)]),
+        backups("vm-web", points=[point(1, 3)]) | {"name": "web"},
+    ]
+
+    def found(wanted):
+        return pick_point_of_any("db", wanted, sets=sets, account="me", now_ms=NOW_MS)
+
+    assert (found("2h"), found("1d")) == ((old, old["points"][0]), (older, older["points"][0]))
+    assert (found("2d"), found("7")) == (None, None)
 
 
 def test_a_name_never_means_another_accounts_set():
