@@ -23,7 +23,7 @@ import httpx
 from formation.api.node import SUBMIT_INTENT, Accepted
 from formation.api.vms import CHANGE_SECRETS, PREVIEW_PLACEMENT, STORE_SECRETS, PlacementPreview
 from formation.client.transport import NodeTransport, Socket, consistency, http_client, parse_address
-from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError, error_from_code
+from formation.core.errors import CATCHING_UP, DeniedError, FormationError, UnavailableError, UsageError, error_from_code
 
 if TYPE_CHECKING:
     from formation.api import Call, Response
@@ -38,6 +38,8 @@ INTENT_TIMEOUT_S = 60.0
 FORWARDED_TIMEOUT_S = 30.0
 # The node sends a keep-alive comment every 10 s; three missed ones mean that it is down.
 STREAM_TIMEOUT_S = 30.0
+# A node that is behind, as after joining, tries to catch up for 6 to 10 s before it refuses a request.
+CATCH_UP_ATTEMPT_COUNT_MAX = 10
 # Responses are lists of at most thousands of records, of a few hundred bytes each.
 RESPONSE_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # The longest line of an event stream: a 64 KiB event body, with a margin for its growth as JSON.
@@ -139,8 +141,7 @@ class Client:
         Raises:
           FormationError: the error that the node returned, or UnavailableError.
         """
-        with self._request("GET", _url(path, query), permit=permit, timeout_s=timeout_s or self._timeout_s) as response:
-            return self._json(response)
+        return self._exchange("GET", _url(path, query), permit=permit, timeout_s=timeout_s or self._timeout_s)
 
     def fetch(
         self,
@@ -209,8 +210,7 @@ class Client:
 
     def _post_data(self, operation: Call[Response], *arguments: str, data: bytes, media_type: str) -> Response:
         url, headers = _url(path_of(operation, *arguments)), {"Content-Type": media_type}
-        with self._request("POST", url, body=data, headers=headers, timeout_s=INTENT_TIMEOUT_S) as response:
-            return self._checked(operation, self._json(response))
+        return self._checked(operation, self._exchange("POST", url, body=data, headers=headers, timeout_s=INTENT_TIMEOUT_S))
 
     def post_json(self, path: str, value: Any, *, timeout_s: float = INTENT_TIMEOUT_S) -> Any:
         """Send a JSON POST request and return the JSON response. The node may wait until the change is final.
@@ -219,9 +219,7 @@ class Client:
           FormationError: the error that the node returned, or UnavailableError.
         """
         headers = {"Content-Type": "application/json"}
-        body = json.dumps(value).encode()
-        with self._request("POST", _url(path), body=body, headers=headers, timeout_s=timeout_s) as response:
-            return self._json(response)
+        return self._exchange("POST", _url(path), body=json.dumps(value).encode(), headers=headers, timeout_s=timeout_s)
 
     def events(
         self, query: Mapping[str, str | list[str]], *, timeout_s: float = STREAM_TIMEOUT_S
@@ -286,6 +284,18 @@ class Client:
             yield DuplexStream(response)
 
     talk = duplex
+
+    def _exchange(self, method: str, url: str, **request: Any) -> Any:
+        """Send a request and return its JSON response. Repeat it while the node is catching up with the cluster."""
+        attempts_left = CATCH_UP_ATTEMPT_COUNT_MAX
+        while True:
+            attempts_left -= 1
+            try:
+                with self._request(method, url, **request) as response:
+                    return self._json(response)
+            except UnavailableError as error:
+                if error.message != CATCHING_UP or not attempts_left:
+                    raise
 
     @contextmanager
     def _request(

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+CATCHING_UP = "this node is still catching up with the cluster"
+"""The message of an `UnavailableError` for a request that had no effect. Clients repeat that request, so it never changes."""
+
 
 class FormationError(Exception):
     """Base class of all errors that Formation raises deliberately.

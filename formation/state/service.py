@@ -19,6 +19,7 @@ import trio
 from formation.core.clock import Clock
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
+    CATCHING_UP,
     STATE_REFUSALS,
     ConflictError,
     DecodeError,
@@ -426,8 +427,7 @@ class StateService:
         freshness = await self._barrier.wait(is_write=is_write, is_final=is_final)
         if freshness is Freshness.BEHIND:
             raise UnavailableError(
-                "this node is still catching up with the cluster",
-                hint="try again, or use another node; formation state status shows the progress",
+                CATCHING_UP, hint="try again, or use another node; formation state status shows the progress"
             )
         return freshness is Freshness.CURRENT
 

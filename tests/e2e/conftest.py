@@ -18,7 +18,7 @@ import pytest
 
 from formation.cli.demo.local_network import LocalCluster, LocalNode, local_network
 from formation.core.crypto.keys import KeyPair, write_key_file
-from formation.core.errors import FormationError, UnavailableError
+from formation.core.errors import FormationError
 from formation.core.linux.architecture import NATIVE
 from formation.core.manifest import read_draft
 from tests.e2e.forked_command import run_forked
@@ -28,8 +28,6 @@ ROOT = Path(__file__).parents[2]
 PROGRAM = (sys.executable, "-m", "formation")
 # Creating a VM under emulation takes 5 s on an idle machine, but CI shares its two cores.
 CREATE_TIMEOUT_S = 180
-# A node waits 6 s for missing writes before it refuses a request. After a start on a busy machine, it can need longer.
-CATCH_UP_ATTEMPT_COUNT = 10
 POLL_PAUSE_S_MAX = 1.5
 
 
@@ -58,15 +56,6 @@ def qemu_only() -> Iterator[None]:
         yield
 
 
-def run_when_caught_up(run: Callable[[], subprocess.CompletedProcess[str]]) -> subprocess.CompletedProcess[str]:
-    """Run a command, and repeat it while its node refuses it for being behind the cluster."""
-    for _ in range(CATCH_UP_ATTEMPT_COUNT):
-        result = run()
-        if result.returncode != UnavailableError.exit_status or "still catching up with the cluster" not in result.stderr:
-            break
-    return result
-
-
 class Commands:
     """Runs `formation` commands against one cluster."""
 
@@ -84,7 +73,7 @@ class Commands:
     def __call__(
         self, *arguments: str, node: LocalNode | None = None, status: int | None = 0, timeout_s: float = CREATE_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
-        result = run_when_caught_up(lambda: self._run(arguments, node, timeout_s))
+        result = self._run(arguments, node, timeout_s)
         if status is not None:
             assert result.returncode == status, f"{arguments}\n{result.stdout}\n{result.stderr}\n{self.logs()}"
         assert "Traceback" not in result.stderr, result.stderr

@@ -20,7 +20,7 @@ from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.manifest import TrustedCommittee, read_manifest
 from formation.core.model.join_token import Member, format_token, parse_token
-from tests.e2e.conftest import PROGRAM, run_when_caught_up, wait_for
+from tests.e2e.conftest import PROGRAM, wait_for
 from tests.e2e.nat_lab import HARD, NatLab, public_ip, why_not
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -71,7 +71,7 @@ class Machine:
 
     def __call__(self, *arguments: str, status: int | None = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
         command = (*self._command, *arguments)
-        done = run_when_caught_up(lambda: subprocess.run(command, input=stdin, capture_output=True, text=True, check=False))
+        done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done
 

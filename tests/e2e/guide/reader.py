@@ -50,8 +50,6 @@ _TYPED_AS = {
     r"^(.*?) +# asks.*": r"\1 --yes",
     r"^(.*?) +# fails.*": r"if \1; then false; fi",
     r"^(.*?) +# repeat.*": r"\1 || true",
-    # The first write of a new node can be refused with status 3. A scenario that sees this ends as an expected failure.
-    r"^(formation account handle friend)$": r"until \1; do [ $? = 3 ]; done",
     r"ntfys://ntfy\.sh/TOPIC": NTFY_URL,
 }
 

@@ -135,7 +135,7 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     reader.follow("publish: Publish through a server")
     assert "<li>Hello from Docker</li>" in reader.follow("publish: Give the service its hostname")
 
-    shared = reader.follow("share")
+    reader.follow("share")
     sign(reader, "friend", "Hello from a friend")
     assert "Hello from a friend" not in reader.run("attic", f"curl -s {URL}")
     assert "status 4" in reader.run("friend", 'formation vm restart guestbook-web || echo "status $?"')
@@ -148,5 +148,3 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     assert nodes_of_the_app(reader, on="attic") == ["attic", "attic"]
     reader.follow("recover: One of three voters is lost")
     assert "2 of 2 voters online" in reader.run("attic", "formation status")
-    if "still catching up" in shared:
-        pytest.xfail("a node behind NAT refuses writes for some seconds after it has reported that it is ready")

@@ -6,30 +6,37 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryDirectory
 
 import pytest
 
 from formation.api.host import RUN_DOCTOR
-from formation.client.node import LINE_SIZE_MAX_BYTES, Client
+from formation.client.node import CATCH_UP_ATTEMPT_COUNT_MAX, LINE_SIZE_MAX_BYTES, Client
 from formation.core.errors import DeniedError, UnavailableError, UsageError
 
 _OK = b"HTTP/1.1 200 OK\r\n"
 
 
 @contextmanager
-def _serving(response: bytes, *, after: bytes = b"\r\n\r\n", delay_s: float = 0) -> Iterator[tuple[Client, bytearray]]:
-    """Yield a client and the bytes received from it. The server responds and closes once it has read `after`."""
+def _serving(
+    response: bytes, *, after: bytes = b"\r\n\r\n", delay_s: float = 0, before: Sequence[bytes] = ()
+) -> Iterator[tuple[Client, bytearray]]:
+    """Yield a client and the bytes received from it. The server responds and closes once it has read `after`.
+
+    Each response in `before` is sent to one earlier connection.
+    """
     received = bytearray()
 
     def serve() -> None:
-        with listener.accept()[0] as connection, suppress(OSError):
-            while after not in received and (data := connection.recv(4096)):
-                received.extend(data)
-            time.sleep(delay_s)
-            connection.sendall(response)
+        for each in (*before, response):
+            received.clear()
+            with listener.accept()[0] as connection, suppress(OSError):
+                while after not in received and (data := connection.recv(4096)):
+                    received.extend(data)
+                time.sleep(delay_s)
+                connection.sendall(each)
 
     with TemporaryDirectory(prefix="f-") as directory, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{directory}/s")
@@ -54,6 +61,15 @@ def _serving(response: bytes, *, after: bytes = b"\r\n\r\n", delay_s: float = 0)
 def test_a_broken_response_means_an_unavailable_node(response: bytes, message: str) -> None:
     with _serving(response) as (client, _), pytest.raises(UnavailableError, match=message):
         client.get("/v1/status")
+
+
+def test_a_request_waits_for_a_node_that_is_catching_up() -> None:
+    behind = b'HTTP/1.1 503 \r\n\r\n{"code": "unavailable", "detail": "this node is still catching up with the cluster"}'
+    refusals = [behind] * (CATCH_UP_ATTEMPT_COUNT_MAX - 1)
+    with _serving(_OK + b"\r\n[1]", before=refusals) as (client, _):
+        assert client.get("/v1/vms") == [1]
+    with _serving(behind, before=refusals) as (client, _), pytest.raises(UnavailableError, match="still catching up"):
+        client.get("/v1/vms")
 
 
 def test_the_doctor_gets_longer_than_other_requests() -> None:
