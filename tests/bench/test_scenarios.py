@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.pages import write_page
+from bench.pages import write_report
 from bench.results import OURS, Result
 from bench.runner import run_scenario
 from bench.scenario import Scenario, all_scenarios
@@ -49,7 +49,7 @@ def test_scenario_produces_its_declared_figures(scenario: Scenario, tmp_path: Pa
         what, low, high = BOUNDS[scenario.name]
         [figure] = [each for each in result.figures if (each.what, each.system) == (what, OURS)]
         assert low < figure.summary.median <= high
-    assert scenario.title in write_page({scenario.name: result}, tmp_path).read_text()
+    assert scenario.title in write_report({scenario.name: result}, tmp_path).read_text()
 
 
 def systems_of(result: Result, what: str) -> set[str]:
