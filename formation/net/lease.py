@@ -36,11 +36,9 @@ class RunningGuest(Protocol):
 
     async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
         """Ask the guest's agent; a repeated offer keeps its rules. Raises `FormationError` if it does not respond."""
-        ...
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """Make the hypervisor listen on another IPv4 address. Raises `FormationError` if it cannot."""
-        ...
 
 
 class PortForwarder(Protocol):
@@ -48,11 +46,9 @@ class PortForwarder(Protocol):
 
     def holds(self, key: tuple[str, int]) -> bool:
         """Return whether it listens on a (transport, port)."""
-        ...
 
     def adjust(self) -> None:
         """Close and open listeners at once, after a change of the reserved ports."""
-        ...
 
 
 class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import InitVar, dataclass
 from functools import partial
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network
@@ -81,59 +82,40 @@ class MeshNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The range of all IPv4 addresses, which is routed through this interface; empty if `ipv4` is."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class MeshService:
-    """Keeps one node on the mesh.
+    """Keeps one node on the mesh."""
 
-    Args:
-      data_dir: the directory for the tunnel key and port.
-      nodes: returns the nodes that may currently join the mesh.
-      vms: returns all VMs.
-      networks: the owners' network settings; call `look_nowait` after changing them.
-      port: the UDP port; 0 selects the default, or another if that is in use.
-      make_fabric: creates the fabric from a Curve25519 key and a port, or raises HostError; None disables the mesh.
-      attached: the VMs that had an interface before the node restarted.
-      paths: NAT traversal; with None, only nodes reachable at their recorded address get a tunnel.
-      devices: the devices of this gateway; call `look_nowait` after changing them.
-      ipv4_of: returns the IPv4 address of a VM or node, if it has one.
-      ipv4_range: returns the range of those addresses, if the cluster has one.
-      published: given the attached VMs, returns the ports to open to the ingress by VM id.
-    """
+    data_dir: Path
+    """The directory for the tunnel key and port."""
+    network_id: NetworkId
+    node_id: NodeId
+    nodes: Callable[[], Iterable[NodeRecord]]
+    """Returns the nodes that may currently join the mesh."""
+    vms: Callable[[], Iterable[VmRecord]]
+    """Returns all VMs."""
+    networks: Networks
+    """The owners' network settings; call `reconcile_nowait` after changing them."""
+    clock: Clock
+    port: int
+    """The UDP port; 0 selects the default, or another if that is in use."""
+    make_fabric: Callable[[bytes, int], Fabric] | None
+    """Creates the fabric from a Curve25519 key and a port, or raises HostError; None disables the mesh."""
+    attached: InitVar[Iterable[str]] = ()
+    """The VMs that had an interface before the node restarted."""
+    paths: PathService | None = None
+    """NAT traversal; with None, only nodes reachable at their recorded address get a tunnel."""
+    devices: Devices | None = None
+    """The devices of this gateway; call `reconcile_nowait` after changing them."""
+    ipv4_address: Callable[[str], IPv4Address | None] = lambda _owner_id: None
+    """Returns the IPv4 address of a VM or node, if it has one."""
+    ipv4_range: Callable[[], IPv4Network | None] = lambda: None
+    """Returns the range of those addresses, if the cluster has one."""
+    published: Callable[[Collection[str]], Mapping[str, frozenset[int]]] = lambda _attached: {}
+    """Given the attached VMs, returns the ports to open to the ingress by VM id."""
 
-    def __init__(
-        self,
-        *,
-        data_dir: Path,
-        network_id: NetworkId,
-        node_id: NodeId,
-        nodes: Callable[[], Iterable[NodeRecord]],
-        vms: Callable[[], Iterable[VmRecord]],
-        networks: Networks,
-        clock: Clock,
-        port: int,
-        make_fabric: Callable[[bytes, int], Fabric] | None,
-        attached: Iterable[str] = (),
-        paths: PathService | None = None,
-        devices: Devices | None = None,
-        ipv4_of: Callable[[str], IPv4Address | None] = lambda _owner_id: None,
-        ipv4_range: Callable[[], IPv4Network | None] = lambda: None,
-        published: Callable[[Collection[str]], Mapping[str, frozenset[int]]] = lambda _attached: {},
-    ) -> None:
-        self._data_dir = data_dir
-        self._network_id = network_id
-        self._node_id = node_id
-        self._nodes = nodes
-        self._vms = vms
-        self._networks = networks
-        self._clock = clock
-        self._port = port
-        self._make_fabric = make_fabric
+    def __post_init__(self, attached: Iterable[str]) -> None:
         self._attached = set(attached)
-        self.paths = paths
-        self._devices = devices
-        self.ipv4_address = ipv4_of
-        """Returns the IPv4 address of a VM or node, if it has one."""
-        self.ipv4_range = ipv4_range
-        self._published = published
         self.grants: Callable[[], Collection[Grant]] = frozenset
         """Returns the routed ports to open."""
         self._deleted = DeletedVms()
@@ -145,7 +127,7 @@ class MeshService:
         self._tell: Callable[[MeshEnd], Awaitable[None]] | None = None
         self._clients: Mapping[str, VmRecord] = {}
         """This node's VMs and devices, by address."""
-        self.name_server = str(name_server_address(network_id))
+        self.name_server = str(name_server_address(self.network_id))
         self._fabric: Fabric | None = None
         self._lock = trio.Lock()
         self._changed = trio.Event()
@@ -168,12 +150,12 @@ class MeshService:
             await self._take_part(task_status)
 
     async def _take_part(self, task_status: TaskStatus[None]) -> None:
-        if self._make_fabric is None:
+        if self.make_fabric is None:
             task_status.started(None)
             return
         try:
             with _host_errors():
-                self._fabric = await self._start(self._make_fabric)
+                self._fabric = await self._start(self.make_fabric)
         except FormationError as exc:
             self._error = exc
             log.warning("mesh.not_joined", reason=exc.message, hint=exc.hint)
@@ -211,7 +193,7 @@ class MeshService:
         ipv4 = self.ipv4_address(vm_id)
         return MeshNic(
             address=self.vm_address(vm_id),
-            prefix=str(vm_prefix(self._network_id)),
+            prefix=str(vm_prefix(self.network_id)),
             mac=mac_of(vm_id, device=1),
             tap=tap_of(vm_id),
             namespace=str(self._fabric.namespace),
@@ -243,7 +225,7 @@ class MeshService:
         self._is_rotating, self._tell = True, tell
         try:
             async with self._lock:
-                self._keys[1:] = [await trio.to_thread.run_sync(_load_key, self._data_dir / _NEXT_KEY_FILE)]
+                self._keys[1:] = [await trio.to_thread.run_sync(_load_key, self.data_dir / _NEXT_KEY_FILE)]
                 self.end = self._end_at(self.end.port)
             await self._reconcile(self._fabric)
             await tell(self.end)
@@ -269,7 +251,7 @@ class MeshService:
         if self._fabric is None:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
         there = await self.tunnels()
-        known = ((node, tunnel_of(node)) for node in self._nodes() if node.node_id != self._node_id)
+        known = ((node, tunnel_of(node)) for node in self.nodes() if node.node_id != self.node_id)
         return [(node, there.get(key)) for node, key in known if key is not None]
 
     async def tunnels(self) -> Mapping[bytes, Peer]:
@@ -289,9 +271,9 @@ class MeshService:
             peers = await self.peers()
         except FormationError:
             peers = []
-        heard_ms_min = self._clock.now_ns() // NS_PER_MS - SILENT_MS
+        heard_ms_min = self.clock.now_ns() // NS_PER_MS - SILENT_MS
         live = (node for node, peer in peers if peer is not None and peer.heard_ms > heard_ms_min)
-        return frozenset((self._node_id, *(node.node_id for node in live if release_of(node.version) >= _INGRESS_RELEASE)))
+        return frozenset((self.node_id, *(node.node_id for node in live if release_of(node.version) >= _INGRESS_RELEASE)))
 
     @property
     def namespace(self) -> Path | None:
@@ -319,23 +301,23 @@ class MeshService:
         """
         if self._fabric is None or self.end is None:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
-        return await ping_through(self._fabric.namespace, node_address(self._network_id, node_id), size_bytes=MTU * is_full)
+        return await ping_through(self._fabric.namespace, node_address(self.network_id, node_id), size_bytes=MTU * is_full)
 
     def vm_address(self, vm_id: str) -> str:
         """Return a VM's mesh address, whether or not it is attached."""
-        return vm_address_text(self._network_id, vm_id)
+        return vm_address_text(self.network_id, vm_id)
 
     def node_address(self, node_id: str) -> str:
         """Return a node's mesh address, whether or not it is on the mesh."""
-        return str(node_address(self._network_id, node_id))
+        return str(node_address(self.network_id, node_id))
 
     async def _start(self, make_fabric: Callable[[bytes, int], Fabric]) -> Fabric:
         """Join the mesh on the previously used port, or on another free one."""
-        names = (_KEY_FILE, _NEXT_KEY_FILE) if (self._data_dir / _NEXT_KEY_FILE).exists() else (_KEY_FILE,)
-        self._keys = [await trio.to_thread.run_sync(_load_key, self._data_dir / name) for name in names]
+        names = (_KEY_FILE, _NEXT_KEY_FILE) if (self.data_dir / _NEXT_KEY_FILE).exists() else (_KEY_FILE,)
+        self._keys = [await trio.to_thread.run_sync(_load_key, self.data_dir / name) for name in names]
         secret = self._secret = tunnel_secret(self._keys[0])
-        first = self._port or _read_port(self._data_dir / _PORT_FILE) or PORT
-        for port in (first, *(() if self._port else range(PORT, PORT + PORT_COUNT))):
+        first = self.port or _read_port(self.data_dir / _PORT_FILE) or PORT
+        for port in (first, *(() if self.port else range(PORT, PORT + PORT_COUNT))):
             try:
                 fabric = make_fabric(secret, port)
                 await fabric.start()
@@ -347,20 +329,20 @@ class MeshService:
         if (error := fabric.tunnel_error) is not None:
             log.warning("mesh.local_only", reason=error.message, hint=error.hint)
             return fabric
-        await trio.to_thread.run_sync(_write_port, self._data_dir / _PORT_FILE, port)
+        await trio.to_thread.run_sync(_write_port, self.data_dir / _PORT_FILE, port)
         self.end = self._end_at(port)
-        log.info("mesh.joined", address=self.node_address(self._node_id), port=port)
+        log.info("mesh.joined", address=self.node_address(self.node_id), port=port)
         return fabric
 
     def _end_at(self, port: int) -> MeshEnd:
-        return MeshEnd(key=self._keys[-1].public_key, proof=prove_tunnel(self._keys[-1], self._node_id), port=port)
+        return MeshEnd(key=self._keys[-1].public_key, proof=prove_tunnel(self._keys[-1], self.node_id), port=port)
 
     def _choose_key(self, fabric: Fabric, nodes: Iterable[NodeRecord]) -> None:
         if len(self._keys) == 1:
             return
-        if any(node.node_id == self._node_id and node.mesh == self.end for node in nodes):
+        if any(node.node_id == self.node_id and node.mesh == self.end for node in nodes):
             # If a crash undoes this rename, it is repeated after the restart.
-            (self._data_dir / _NEXT_KEY_FILE).replace(self._data_dir / _KEY_FILE)
+            (self.data_dir / _NEXT_KEY_FILE).replace(self.data_dir / _KEY_FILE)
             del self._keys[0]
             log.info("mesh.key_rotated")
         self._secret = tunnel_secret(self._keys[-1 if self._is_rotating else 0])
@@ -403,21 +385,21 @@ class MeshService:
             self._error = None
 
     async def _make_as_wanted(self, fabric: Fabric) -> None:
-        nodes = tuple(self._nodes()) if fabric.tunnel_error is None else ()
+        nodes = tuple(self.nodes()) if fabric.tunnel_error is None else ()
         self._choose_key(fabric, nodes)
         await fabric.start()
         if self.paths is not None:
             self.paths.set_peers(self._ends(nodes))
-            helpers = (node for node in nodes if node.mesh is None and node.node_id != self._node_id)
+            helpers = (node for node in nodes if node.mesh is None and node.node_id != self.node_id)
             self.paths.set_helpers({NodeId(node.node_id): recorded_address_of(node) for node in helpers})
         devices = self._joined()
-        published, grants = self._published(self._attached), self.grants()
+        published, grants = self.published(self._attached), self.grants()
         # A node without VMs, devices or ingress backends does not need to read the cluster's VMs.
         if self._attached or devices or published or grants or self._deleted.has_ingress_ports:
-            vms = (*self._vms(), *map(as_vm, self._networks.devices()))
+            vms = (*self.vms(), *map(as_vm, self.networks.devices()))
         else:
             vms, self._deleted = (), DeletedVms()
-        node_ids = (self._node_id, *(node.node_id for node in nodes))
+        node_ids = (self.node_id, *(node.node_id for node in nodes))
         kept = self._deleted.update(
             vms, node_ids=node_ids, ipv4_of=self.ipv4_address, published=published, now_s=trio.current_time()
         )
@@ -430,12 +412,12 @@ class MeshService:
         here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
         self._clients = {str(ip): vm for vm in here for ip in (self.vm_address(vm.vm_id), ipv4_of(vm.vm_id)) if ip}
         wanted = derive(
-            own_id=self._node_id,
-            network_id=self._network_id,
+            own_id=self.node_id,
+            network_id=self.network_id,
             nodes=nodes,
             vms=vms,
             attached=self._attached,
-            networks=self._networks,
+            networks=self.networks,
             endpoints=self.paths.endpoints() if self.paths is not None else {},
             devices=devices,
             ipv4_of=ipv4_of,
@@ -443,19 +425,19 @@ class MeshService:
             published=published,
             grants=grants,
         )
-        changes = plan(wanted, await fabric.observe(), now_ms=self._clock.now_ns() // NS_PER_MS)
+        changes = plan(wanted, await fabric.observe(), now_ms=self.clock.now_ns() // NS_PER_MS)
         if changes:
             log.debug("mesh.changes", changes=[type(change).__name__ for change in changes])
             await fabric.apply(changes)
 
     def _joined(self) -> Mapping[str, bytes]:
-        if self._devices is None or self.end is None:
+        if self.devices is None or self.end is None:
             return {}
         # WireGuard cannot have itself as a peer, so a device that claims this node's key gets no tunnel.
-        return {vm_id: key for vm_id, key in self._devices.tunnels().items() if key != self.tunnel_key}
+        return {vm_id: key for vm_id, key in self.devices.tunnels().items() if key != self.tunnel_key}
 
     def _ends(self, nodes: Iterable[NodeRecord]) -> dict[NodeId, PeerEnd]:
-        known = ((node, tunnel_of(node)) for node in nodes if node.node_id != self._node_id)
+        known = ((node, tunnel_of(node)) for node in nodes if node.node_id != self.node_id)
         return {
             NodeId(node.node_id): PeerEnd(tunnel=key, place=tunnel_endpoint_of(node)) for node, key in known if key is not None
         }

@@ -42,7 +42,7 @@ def choose_fabric(settings: NodeSettings, can: Capabilities, *, network_id: Netw
             log.info("mesh.rootless", lost="tunnels over IPv6, and some throughput")
             return RootlessFabric(
                 interface_of(node_id),
-                control_socket=_helper_socket(settings),
+                namespace=_helper_socket(settings),
                 network_id=network_id,
                 node_id=node_id,
                 secret=secret,

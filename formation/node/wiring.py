@@ -299,7 +299,7 @@ def assemble(
         attached=net.vms_on_mesh(),
         paths=PathService(node_id=key.node_id, p2p=p2p, relay=relay, clock=clock, open_port=partial(share_port, settings)),
         devices=devices,
-        ipv4_of=lambda owner_id: state.view.ipv4_address(owner_id),
+        ipv4_address=lambda owner_id: state.view.ipv4_address(owner_id),
         ipv4_range=lambda: state.view.ipv4_range(),
         published=OpenPorts(names, suffix=settings.dns.suffix, is_ingress=settings.ingress.is_on),
     )

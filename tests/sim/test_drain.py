@@ -64,7 +64,7 @@ class Shop(Nodes):
         node = super().make(index)
         node.pack.resolve_image = FakePack().resolve_image
         if index == INGRESS:
-            node.rotation._ingress = self.requests = Requests()
+            node.rotation.ingress = self.requests = Requests()
         return node
 
     def guest(self, number: int = 0) -> FakeVm:
@@ -196,7 +196,7 @@ async def test_a_silent_peer_that_is_no_member_delays_a_drain_briefly(tmp_path: 
 
 async def test_only_the_holder_can_drain_a_vm(tmp_path: Path, autojump_clock: Clock) -> None:
     async with shop(tmp_path) as nodes:
-        nodes[3].rotation._announcer.begin_drain(nodes.ids[0], has_successor=False)
+        nodes[3].rotation.announcer.begin_drain(nodes.ids[0], has_successor=False)
         await trio.sleep(SOON_S)
         assert nodes.is_live()
         assert not nodes.requests.drained

@@ -9,10 +9,10 @@ stand-ins.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import (
@@ -125,10 +125,12 @@ class Networks:
         self._near.clear()
         if before is not None:
             del self._statements[value_id]
-            self._drop(before)
+            for index, under, member in self._entries(before):
+                drop_from(index, under, member)
         if after is not None:
             self._statements[value_id] = after
-            self._add(after)
+            for index, under, member in self._entries(after):
+                index.setdefault(under, set()).add(member)
         return True
 
     def known(self) -> tuple[str, ...]:
@@ -238,33 +240,20 @@ class Networks:
             self._known[key] = _ruled(given, (*self.rules(*own), *rules), other)
         return self._known[key]
 
-    def _add(self, statement: Statement) -> None:
+    def _entries(self, statement: Statement) -> Iterator[tuple[dict[Any, set[Any]], object, object]]:
+        """Yield the index, key and member of each entry that a statement has."""
         match statement:
             case Association(own, other):
-                self._others.setdefault(own, set()).add(other)
+                yield self._others, own, other
             case Rule():
-                self._rules.setdefault((statement.account, statement.target), set()).add(statement)
+                yield self._rules, (statement.account, statement.target), statement
             case Device():
-                self._devices.setdefault(statement.network.account, set()).add(statement)
-                self._invited.setdefault(statement.invitation, set()).add(statement)
+                yield self._devices, statement.network.account, statement
+                yield self._invited, statement.invitation, statement
             case Aliases():
-                self._aliases.setdefault(statement.network, set()).add(statement)
+                yield self._aliases, statement.network, statement
                 for name in statement.names:
-                    self._alias_targets.setdefault((statement.network, name), set()).add(statement.target)
-
-    def _drop(self, statement: Statement) -> None:
-        match statement:
-            case Association(own, other):
-                _drop_from(self._others, own, other)
-            case Rule():
-                _drop_from(self._rules, (statement.account, statement.target), statement)
-            case Device():
-                _drop_from(self._invited, statement.invitation, statement)
-                _drop_from(self._devices, statement.network.account, statement)
-            case Aliases():
-                _drop_from(self._aliases, statement.network, statement)
-                for name in statement.names:
-                    _drop_from(self._alias_targets, (statement.network, name), statement.target)
+                    yield self._alias_targets, (statement.network, name), statement.target
 
 
 def _original_of(stand_in: VmRecord, vms: Iterable[VmRecord]) -> VmRecord | None:
@@ -275,7 +264,7 @@ def _original_of(stand_in: VmRecord, vms: Iterable[VmRecord]) -> VmRecord | None
     return min(named, key=lambda vm: (vm.spec.name != name, vm.created_ms, vm.vm_id), default=None)
 
 
-def _drop_from(sets: dict[K, set[V]], key: K, value: V) -> None:
+def drop_from(sets: dict[K, set[V]], key: K, value: V) -> None:
     """Remove a value, and its set if that becomes empty."""
     sets[key].remove(value)
     if not sets[key]:

@@ -21,6 +21,7 @@ must not lead a device to IPv4 addresses that it cannot reach.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -90,39 +91,30 @@ class Joined(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The IPv4 address in the device's configuration; empty if it has none."""
 
 
+@dataclass(eq=False, repr=False)
 class Devices:
-    """The devices that have joined through this node.
+    """The devices that have joined through this node."""
 
-    Args:
-      path: the file that stores them.
-      serves: returns whether this node serves an account.
-      now_s: seconds since the Unix epoch.
-      on_change: called after each change.
-    """
+    path: Path
+    """The file that stores them."""
+    _: KW_ONLY
+    node_id: NodeId
+    networks: Networks
+    serves: Callable[[AccountId], bool]
+    """Returns whether this node serves an account."""
+    now_s: Callable[[], int]
+    """Returns the seconds since the Unix epoch."""
+    on_change: Callable[[], None]
+    """Called after each change."""
 
-    def __init__(
-        self,
-        path: Path,
-        *,
-        node_id: NodeId,
-        networks: Networks,
-        serves: Callable[[AccountId], bool],
-        now_s: Callable[[], int],
-        on_change: Callable[[], None],
-    ) -> None:
-        self._path = path
-        self._node_id = node_id
-        self._networks = networks
-        self._serves = serves
-        self._now_s = now_s
-        self._on_change = on_change
+    def __post_init__(self) -> None:
         self._lock = trio.Lock()
         fix = "revoke this node's unexpired device invitations, remove the file, and invite the devices again"
-        self._joined = {each.invitation: each for each in read_list(path, "joined", Joined, fix=fix)}
+        self._joined = {each.invitation: each for each in read_list(self.path, "joined", Joined, fix=fix)}
 
     def invited(self, invitation: str) -> Device | None:
         """Return the device that an invitation key is currently valid for on this node."""
-        device = self._networks.device(invitation)
+        device = self.networks.device(invitation)
         return device if device is not None and self._is_own(device) else None
 
     def tunnels(self) -> Mapping[str, bytes]:
@@ -171,7 +163,7 @@ class Devices:
                 if before.ipv4 != text:
                     await self._write({**self._joined, invitation: msgspec.structs.replace(before, ipv4=text)})
                 return device
-            if self._now_s() >= device.expires_s:
+            if self.now_s() >= device.expires_s:
                 raise DeniedError("this invitation has expired", hint=_NEW_HINT)
             kept = self._kept()
             if len(kept) >= JOINED_COUNT_MAX:
@@ -200,10 +192,10 @@ class Devices:
             return device
 
     def _own(self) -> Iterator[Device]:
-        return filter(self._is_own, self._networks.devices())
+        return filter(self._is_own, self.networks.devices())
 
     def _is_own(self, device: Device) -> bool:
-        return device.gateway == self._node_id and self._serves(AccountId(device.network.account))
+        return device.gateway == self.node_id and self.serves(AccountId(device.network.account))
 
     def _find(self, invitation: str) -> Device:
         device = self.invited(invitation)
@@ -213,16 +205,16 @@ class Devices:
 
     def _kept(self) -> dict[str, Joined]:
         """Return the records to keep. A revoked invitation is kept until it expires, because it could be reissued."""
-        wanted, now_s = {device.invitation for device in self._own()}, self._now_s()
+        wanted, now_s = {device.invitation for device in self._own()}, self.now_s()
         return {key: joined for key, joined in self._joined.items() if key in wanted or now_s < joined.expires_s}
 
     async def _write(self, joined: dict[str, Joined]) -> None:
         data = encode_file({"joined": [joined[key] for key in sorted(joined)]})
         try:
-            await trio.to_thread.run_sync(replace_durably, self._path, data)
+            await trio.to_thread.run_sync(replace_durably, self.path, data)
         except OSError as exc:
             # The file may have been replaced despite the error, and would then be read after a restart.
-            self._joined = joined if holds(self._path, data) else self._joined
-            raise HostError(f"cannot write {self._path.name}: {exc.strerror}", hint="check that the disk is not full") from exc
+            self._joined = joined if holds(self.path, data) else self._joined
+            raise HostError(f"cannot write {self.path.name}: {exc.strerror}", hint="check that the disk is not full") from exc
         self._joined = joined
-        self._on_change()
+        self.on_change()

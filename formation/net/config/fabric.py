@@ -17,12 +17,10 @@ class Fabric(Protocol):
     @property
     def namespace(self) -> Path:
         """The network namespace that holds the VMs' interfaces."""
-        ...
 
     @property
     def tunnel_error(self) -> HostError | None:
         """Why the started fabric has no WireGuard device and connects only this node's VMs; None if it has one."""
-        ...
 
     async def start(self) -> None:
         """Create the base setup, without VMs or peers. Idempotent: it repairs only what is missing.
@@ -30,15 +28,12 @@ class Fabric(Protocol):
         Raises:
           HostError: the machine lacks support, or this process lacks permission.
         """
-        ...
 
     def use_key(self, secret: bytes) -> None:
         """Set the Curve25519 private key, which takes effect at the next `start`."""
-        ...
 
     async def ended(self) -> None:
         """Wait until something fails that only `start` can repair."""
-        ...
 
     async def read_device(self) -> Device:
         """Return the state of the WireGuard device.
@@ -46,7 +41,6 @@ class Fabric(Protocol):
         Raises:
           HostError: the device does not respond.
         """
-        ...
 
     async def observe(self) -> ObservedMesh:
         """Return the observed state.
@@ -54,7 +48,6 @@ class Fabric(Protocol):
         Raises:
           HostError: the state cannot be read.
         """
-        ...
 
     async def apply(self, changes: Iterable[Change]) -> None:
         """Apply changes in order.
@@ -62,7 +55,6 @@ class Fabric(Protocol):
         Raises:
           HostError: a change failed; the earlier ones remain applied.
         """
-        ...
 
     async def remove(self) -> None:
         """Remove everything. Idempotent.
@@ -70,4 +62,3 @@ class Fabric(Protocol):
         Raises:
           HostError: this process lacks permission.
         """
-        ...

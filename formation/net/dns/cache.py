@@ -14,7 +14,7 @@ import dns.flags
 import dns.wire
 
 from formation.net.dns.records import Kind
-from formation.net.dns.wire import Code, Question, write_upstream
+from formation.net.dns.wire import Code
 
 KEPT_COUNT_MAX = 4_096
 # Larger answers are rare and are fetched over TCP each time.
@@ -133,10 +133,3 @@ class UpstreamCache:
             return foreign, age_s
         del self._kept[key]
         return None
-
-
-def write_cached(data: bytes, question: Question, foreign: UpstreamAnswer, *, age_s: int, size_max_bytes: int) -> bytes:
-    """Build a client's response from an upstream answer."""
-    return write_upstream(
-        data, question, foreign.aged(age_s), code=foreign.code, counts=foreign.counts, size_max_bytes=size_max_bytes
-    )

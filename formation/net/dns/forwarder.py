@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from formation.net.dns.cache import UpstreamAnswer, UpstreamCache, write_cached
+from formation.net.dns.cache import UpstreamAnswer, UpstreamCache
 from formation.net.dns.upstream import Upstream
-from formation.net.dns.wire import HEADER_SIZE_BYTES, Code, Question, write_code
+from formation.net.dns.wire import HEADER_SIZE_BYTES, Code, Question, write_code, write_upstream
 
 # A recursive lookup takes about a second, and clients retry after five.
 ANSWER_TIMEOUT_S = 2.0
@@ -67,7 +67,8 @@ class Forwarder:
                 return write_code(data, Code.FAILED, end=question.end, has_edns=has_edns)
             kept = answer, 0
         foreign, age_s = kept
-        return write_cached(data, question, foreign, age_s=age_s, size_max_bytes=size_max_bytes)
+        records = foreign.aged(age_s)
+        return write_upstream(data, question, records, code=foreign.code, counts=foreign.counts, size_max_bytes=size_max_bytes)
 
     async def _look_up(self, key: bytes, data: bytes, question: Question) -> UpstreamAnswer | None:
         asked = self._under_way.get(key)

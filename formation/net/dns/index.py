@@ -25,10 +25,10 @@ import base64
 import hashlib
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import InitVar, dataclass, field, replace
 from enum import IntEnum
 from ipaddress import IPv4Address, ip_address
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from formation.core.clock import NS_PER_S, Clock, SystemClock
 from formation.core.errors import UsageError
@@ -37,6 +37,7 @@ from formation.core.model.dns_alias import MESH_LABEL, NODES_LABEL, RESERVED_LAB
 from formation.core.model.ip_address import unmapped
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord, VmSpec
+from formation.net.config.acl import drop_from
 from formation.state.machine.claims import Lease
 
 KEY_LABEL_LENGTH = 20
@@ -48,8 +49,6 @@ REPLACED_KEEP_S = 30
 REPLACED_COUNT_MAX = 1024
 # The phases in which a VM has an address.
 _REACHED = frozenset({VmPhase.RUNNING, VmPhase.PAUSED})
-
-K = TypeVar("K")
 
 
 class Presence(IntEnum):
@@ -182,30 +181,22 @@ def key_label(account_id: str) -> str:
     return base64.b32encode(digest).decode().lower()[:KEY_LABEL_LENGTH]
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Names:
-    """The name index.
+    """The name index."""
 
-    Args:
-      founders: maps each founding node's name to its NodeId.
-      mesh_address: returns a VM's IPv6 mesh address by id.
-      mesh_ipv4: returns a VM's IPv4 mesh address by id, or None while its guest has none. It may change without `serial`.
-      serial: the initial serial, which must exceed any used before a restart.
-    """
+    founders: Mapping[str, str]
+    """Maps each founding node's name to its NodeId."""
+    mesh_address: Callable[[str], Address] | None = None
+    """Returns a VM's IPv6 mesh address by id."""
+    mesh_ipv4: Callable[[str], IPv4Address | None] = lambda _: None
+    """Returns a VM's IPv4 mesh address by id, or None while its guest has none. It may change without `serial`."""
+    serial: int = 1
+    """The initial serial, which must exceed any used before a restart."""
+    clock: InitVar[Clock | None] = None
 
-    def __init__(
-        self,
-        *,
-        founders: Mapping[str, str],
-        mesh_address: Callable[[str], Address] | None = None,
-        mesh_ipv4: Callable[[str], IPv4Address | None] = lambda _: None,
-        serial: int = 1,
-        clock: Clock | None = None,
-    ) -> None:
-        self.serial = serial
+    def __post_init__(self, clock: Clock | None) -> None:
         self._clock = clock or SystemClock()
-        self._mesh_address = mesh_address
-        self.mesh_ipv4 = mesh_ipv4
-        self._founders = dict(founders)
         self._machines: dict[str, Machine] = {}
         self._owners: dict[str, _Owner] = {}
         self._accounts: dict[str, str] = {}
@@ -266,7 +257,7 @@ class Names:
         if space == "ingress":
             before = self.published.pop(key, None)
             if before is not None:
-                _discard(self._published_by, before.owner, key)
+                drop_from(self._published_by, before.owner, key)
                 if lease is None or lease.owner != before.owner:
                     self._replaced = deque((each for each in self._replaced if each[0] != key), REPLACED_COUNT_MAX)
                 elif lease.note != before.note:
@@ -285,7 +276,7 @@ class Names:
             before, _ = self._claimed.pop(key, (None, None))
             if before is not None:
                 self._above.subtract(_names_above(key))
-                _discard(self._claimed_by, before.owner, key)
+                drop_from(self._claimed_by, before.owner, key)
             if lease is not None:
                 self._claimed[key] = (lease, alias_in(lease.note))
                 self._above.update(_names_above(key))
@@ -335,35 +326,30 @@ class Names:
         self.serial += before != machine
 
     def _list(self, machine: Machine) -> None:
-        if not machine.owner:
-            self._nodes.setdefault(machine.name, set()).add(machine.identity)
+        if machine.owner:
+            self._owners.setdefault(machine.owner, _Owner())
+            self._accounts[key_label(machine.owner)] = machine.owner
+        else:
             self._nodes_by_id[machine.identity.lower()] = machine.identity
-            if machine.reach.address is not None:
-                self._nodes_by_address.setdefault(machine.reach.address, set()).add(machine.identity)
-            return
-        owner = self._owners.setdefault(machine.owner, _Owner())
-        self._accounts[key_label(machine.owner)] = machine.owner
-        owner.vms.setdefault(machine.name, set()).add(machine.identity)
-        if machine.service:
-            owner.services.setdefault(machine.service, set()).add(machine.identity)
-        if machine.stands_in_for:
-            owner.stand_ins.setdefault(machine.stands_in_for, set()).add(machine.identity)
+        for index, key in self._entries(machine):
+            index.setdefault(key, set()).add(machine.identity)
 
     def _unlist(self, machine: Machine) -> None:
+        for index, key in self._entries(machine):
+            drop_from(index, key, machine.identity)
         if not machine.owner:
-            _discard(self._nodes, machine.name, machine.identity)
             del self._nodes_by_id[machine.identity.lower()]
-            if machine.reach.address is not None:
-                _discard(self._nodes_by_address, machine.reach.address, machine.identity)
-            return
-        owner = self._owners[machine.owner]
-        _discard(owner.vms, machine.name, machine.identity)
-        if machine.service:
-            _discard(owner.services, machine.service, machine.identity)
-        if machine.stands_in_for:
-            _discard(owner.stand_ins, machine.stands_in_for, machine.identity)
-        if not owner.vms:
+        elif not self._owners[machine.owner].vms:
             del self._owners[machine.owner], self._accounts[key_label(machine.owner)]
+
+    def _entries(self, machine: Machine) -> list[tuple[dict[Any, set[str]], object]]:
+        """Return each index that lists a machine, with its key there."""
+        if not machine.owner:
+            address = machine.reach.address
+            return [(self._nodes, machine.name), *([] if address is None else [(self._nodes_by_address, address)])]
+        owner = self._owners[machine.owner]
+        found = (owner.vms, machine.name), (owner.services, machine.service), (owner.stand_ins, machine.stands_in_for)
+        return [(index, name) for index, name in found if name]
 
     # --- lookups ---
 
@@ -523,7 +509,7 @@ class Names:
 
     def vm_at(self, account: str, address: Address) -> Machine | None:
         """Return the account's VM that has this mesh address."""
-        owner, address_of = self._owners.get(account), self.mesh_ipv4 if address.version == 4 else self._mesh_address
+        owner, address_of = self._owners.get(account), self.mesh_ipv4 if address.version == 4 else self.mesh_address
         if owner is None or address_of is None:
             return None
         return next(
@@ -534,9 +520,9 @@ class Names:
         """Return a VM's mesh view, with unmapped guest ports. It has addresses unless its node is off the mesh."""
         node = self._machines.get(machine.node_id)
         reach = MachineAddress()
-        if self._mesh_address is not None and machine.owner and (node is None or node.is_on_mesh):
+        if self.mesh_address is not None and machine.owner and (node is None or node.is_on_mesh):
             ports = tuple(PortMap(port.guest_port, port.transport, port.guest_port) for port in machine.reach.ports)
-            address, ipv4 = self._mesh_address(machine.identity), self.mesh_ipv4(machine.identity)
+            address, ipv4 = self.mesh_address(machine.identity), self.mesh_ipv4(machine.identity)
             reach = MachineAddress(address=address, ipv4=ipv4, ports=ports, is_well=machine.reach.is_well)
         return replace(machine, reach=reach, is_on_mesh=True)
 
@@ -547,7 +533,7 @@ class Names:
         if named is None:
             return None
         if len(named) > 1:
-            named = named & {self._founders.get(name, "")}
+            named = named & {self.founders.get(name, "")}
         return tuple(self._machines[node_id] for node_id in named)
 
 
@@ -555,9 +541,3 @@ def _names_above(name: str) -> Iterator[str]:
     while "." in name:
         name = name.partition(".")[2]
         yield name
-
-
-def _discard(index: dict[K, set[str]], key: K, identity: str) -> None:
-    index[key].discard(identity)
-    if not index[key]:
-        del index[key]

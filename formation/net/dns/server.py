@@ -20,7 +20,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +29,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.host_addresses import has_address
+from formation.core.units import format_endpoint
 from formation.net.dns.forwarder import Forwarder
 from formation.net.dns.scope import Scope
 from formation.net.dns.wire import (
@@ -90,27 +91,24 @@ class DnsSettings:
     """Returns the current upstream resolvers if `resolvers` is empty."""
 
 
+@dataclass(eq=False, repr=False)
 class DnsService:
-    """The DNS server.
+    """The DNS server."""
 
-    Args:
-      zone: the zone to serve, which the caller keeps up to date.
-      namespace: the network namespace to listen in instead of the host's. Its clients have passed the mesh firewall, are
-        rate-limited individually, and are treated as local.
-      scope_of: returns the view of the client at a mesh address.
+    zone: Zone
+    """The zone to serve, which the caller keeps up to date."""
+    settings: DnsSettings
+    _: KW_ONLY
+    namespace: Path | None = None
+    """The network namespace to listen in instead of the host's. Its clients have passed the mesh firewall, are
+    rate-limited individually, and are treated as local.
     """
+    scope_of: Callable[[str], Scope | None] = lambda _: None
+    """Returns the view of the client at a mesh address."""
 
-    def __init__(
-        self,
-        zone: Zone,
-        settings: DnsSettings,
-        *,
-        namespace: Path | None = None,
-        scope_of: Callable[[str], Scope | None] = lambda _: None,
-    ) -> None:
-        self.zone = zone
-        self.forwarder = Forwarder(lambda: settings.resolvers or settings.default_resolvers())
-        self.responder = Responder(zone, recurses=self.forwarder.is_on)
+    def __post_init__(self) -> None:
+        self.forwarder = Forwarder(lambda: self.settings.resolvers or self.settings.default_resolvers())
+        self.responder = Responder(self.zone, recurses=self.forwarder.is_on)
         self.places: tuple[Place, ...] = ()
         """The current listen addresses."""
         self.why_off = ""
@@ -118,14 +116,11 @@ class DnsService:
         self.limited_count = 0
         """Queries that the rate limit dropped or answered with a truncated response."""
         self.fault_count = 0
-        self._settings = settings
-        self._namespace = namespace
-        self._scope_of = scope_of
-        share = SHARE_PER_MINUTE_MAX if namespace is None else GUEST_PER_MINUTE_MAX
+        share = SHARE_PER_MINUTE_MAX if self.namespace is None else GUEST_PER_MINUTE_MAX
         self._rate = Rate(count_max=REMOTE_PER_MINUTE_MAX, per_key_max=share)
         self._connections: Counter[str] = Counter()
         self._waiting: Counter[str] = Counter()
-        self._waiting_per_client_max = WAITING_COUNT_MAX if namespace is None else WAITING_PER_GUEST_MAX
+        self._waiting_per_client_max = WAITING_COUNT_MAX if self.namespace is None else WAITING_PER_GUEST_MAX
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Serve until cancelled. Reports started once listening, or once an optional listener has failed.
@@ -135,9 +130,9 @@ class DnsService:
         """
         with contextlib.ExitStack() as stack:
             pairs = []
-            for place in self._settings.listen:
+            for place in self.settings.listen:
                 try:
-                    pairs.append(stack.enter_context(bound(place, self._namespace)))
+                    pairs.append(stack.enter_context(bound(place, self.namespace)))
                 except (TimeoutError, ConnectionError):
                     # The namespace helper is not responding; `serve_in` retries.
                     raise
@@ -145,7 +140,7 @@ class DnsService:
                     self._disable(place, exc)
             self.places = tuple(datagrams.getsockname()[:2] for datagrams, _ in pairs)
             if pairs:
-                log.info("dns.listening", suffix=self.zone.suffix, places=[format_endpoint(place) for place in self.places])
+                log.info("dns.listening", suffix=self.zone.suffix, places=[format_endpoint(*place) for place in self.places])
             elif not self.why_off:
                 self.why_off = "node.dns_listen is empty"
             async with trio.open_nursery() as nursery:
@@ -160,8 +155,8 @@ class DnsService:
         hint = "choose another address or port in node.dns_listen"
         if exc.errno == errno.EACCES:
             hint = "ports below 1024 require root; choose another port in node.dns_listen"
-        self.why_off = f"cannot listen for DNS on {format_endpoint(place)}: {exc.strerror}"
-        if self._settings.must_listen:
+        self.why_off = f"cannot listen for DNS on {format_endpoint(*place)}: {exc.strerror}"
+        if self.settings.must_listen:
             raise HostError(self.why_off, hint=hint) from exc
         log.info("dns.off", reason=self.why_off, hint=hint)
 
@@ -201,15 +196,10 @@ class DnsService:
             self._waiting -= Counter([client[0]])
 
     def _respond_within_share(self, data: bytes, host: str) -> bytes | Question | None:
-        is_guest = self._namespace is not None
-        if not (self._rate.take(host, now_s=trio.current_time()) if is_guest else self._may(host)):
+        is_guest = self.namespace is not None
+        if not self._rate.take(host if is_guest else _network_of(host), now_s=trio.current_time()):
             return self._slip(data)
-        return self.responder.respond(data, is_here=is_guest, scope=self._scope_of(host))
-
-    def _may(self, host: str) -> bool:
-        """Apply the rate limit for a remote client's network (IPv4 /24 or IPv6 /56)."""
-        network = socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:7] if ":" in host else host.rpartition(".")[0]
-        return self._rate.take(network, now_s=trio.current_time())
+        return self.responder.respond(data, is_here=is_guest, scope=self.scope_of(host))
 
     def _slip(self, data: bytes) -> bytes | None:
         self.limited_count += 1
@@ -233,7 +223,7 @@ class DnsService:
             self._connections[client] += 1
             try:
                 await self._answer_stream(
-                    stream, client, is_here=self._namespace is not None or _is_loopback(own) or client == own
+                    stream, client, is_here=self.namespace is not None or _is_loopback(own) or client == own
                 )
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 pass
@@ -258,7 +248,7 @@ class DnsService:
             size = 2 + int.from_bytes(received[:2], "big")
             packet = bytes(received[2:size])
             del received[:size]
-            reply = self.responder.respond(packet, is_here=is_here, is_stream=True, scope=self._scope_of(client))
+            reply = self.responder.respond(packet, is_here=is_here, is_stream=True, scope=self.scope_of(client))
             if isinstance(reply, Question):
                 reply = await self.forwarder.respond(packet, reply, size_max_bytes=TCP_SIZE_MAX_BYTES)
             if reply is None:
@@ -275,10 +265,9 @@ class DnsService:
             log.exception("dns.fault")
 
 
-def format_endpoint(place: Place) -> str:
-    """Format an address as `HOST:PORT`."""
-    host, port = place
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+def _network_of(host: str) -> bytes | str:
+    """Return the network whose rate limit a remote client shares: its IPv4 /24 or IPv6 /56."""
+    return socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:7] if ":" in host else host.rpartition(".")[0]
 
 
 def _is_loopback(host: str) -> bool:

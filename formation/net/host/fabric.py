@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_network
 from pathlib import Path
-from typing import Protocol
 
 import trio
 
@@ -75,20 +74,7 @@ _SETTINGS = {
 _TAP_SETTINGS = {"rp_filter": "1", "arp_ignore": "1", "arp_announce": "2"}
 
 
-class Tunnels(WireGuard, Protocol):
-    """A WireGuard device that can be created and removed."""
-
-    async def start(self) -> None:
-        """Create the device in its namespace. Idempotent."""
-
-    async def stop(self) -> None:
-        """Remove the device. Idempotent."""
-
-    async def ended(self) -> None:
-        """Wait until the device needs `start` again."""
-
-
-async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> Tunnels:
+async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> WireGuard:
     """Prefer the kernel's WireGuard, but keep a running wireguard-go, because switching would break all tunnels.
 
     Raises:
@@ -136,7 +122,7 @@ class HostFabric:
         self._secret = secret
         self._port = port
         self._vm_mbit = vm_mbit
-        self._wireguard: Tunnels | None = None
+        self._wireguard: WireGuard | None = None
         self.tunnel_error: HostError | None = None
         self._is_prepared = False
         self._filter = PacketFilter(self.namespace, tunnel=name)
@@ -175,7 +161,7 @@ class HostFabric:
                 self.tunnel_error = HostError(reason, hint=f"{exc.hint}, then restart the node")
         self._is_prepared = True
 
-    async def _start_tunnels(self, inside: Netlink, wireguard: Tunnels) -> None:
+    async def _start_tunnels(self, inside: Netlink, wireguard: WireGuard) -> None:
         await wireguard.start()
         link = await _find(inside, self._name)
         if not link.is_up or link.mtu != MTU:
@@ -193,10 +179,10 @@ class HostFabric:
         """Implements `Fabric`."""
         self._secret = secret
 
-    async def _choose(self) -> Tunnels:
+    async def _choose(self) -> WireGuard:
         return await choose_tunnels(WireGuardGo(self._name, self.namespace), WireGuardKernel(self._name, self.namespace))
 
-    def _device(self) -> Tunnels:
+    def _device(self) -> WireGuard:
         if self._wireguard is None:
             raise HostError(
                 "the WireGuard device no longer exists", hint="the node recreates it automatically; try again shortly"

@@ -22,15 +22,14 @@ import structlog
 import trio
 
 from formation.core.errors import HostError
-from formation.core.ids import NetworkId
 from formation.core.linux.interfaces import TUN
-from formation.net.host.fabric import LOOPBACK_INDEX, HostFabric, Tunnels, choose_tunnels
+from formation.net.host.fabric import LOOPBACK_INDEX, HostFabric, choose_tunnels
 from formation.net.linux.fragments import let_routers_fragment
 from formation.net.linux.namespace import open_socket, serve_in
 from formation.net.linux.netlink import Netlink
 from formation.net.linux.netns_client import ALIAS_PORT, ALIAS_PREFIX, PROBE_PORT, TUNNEL_PORT, alias_of, behind, request_helper
-from formation.net.nat.udp import SIZE_MAX_BYTES, Address, Deliver, own_address
-from formation.net.wireguard.device import Device, Endpoint, PeerChange, PortTakenError
+from formation.net.nat.udp import SIZE_MAX_BYTES, Deliver, own_address
+from formation.net.wireguard.device import Address, Device, Endpoint, PeerChange, PortTakenError, WireGuard
 from formation.net.wireguard.kernel import WireGuardKernel
 from formation.net.wireguard.userspace import WireGuardGo
 from formation.p2p.transport import TaskStatus
@@ -44,27 +43,9 @@ _ALIASES = IPv6Network((ALIAS_PREFIX.ljust(16, b"\0"), 8 * len(ALIAS_PREFIX)))
 
 
 class RootlessFabric(HostFabric):
-    """A `HostFabric` whose namespace is held by the namespace helper.
+    """A `HostFabric` whose `namespace` is the control socket of the namespace helper, in one of the node's directories."""
 
-    Args:
-      control_socket: the path of the helper's socket, in one of the node's directories.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        *,
-        control_socket: Path,
-        network_id: NetworkId,
-        node_id: str,
-        secret: bytes,
-        port: int,
-        vm_mbit: int = 0,
-    ) -> None:
-        super().__init__(
-            name, network_id=network_id, node_id=node_id, secret=secret, port=port, vm_mbit=vm_mbit, namespace=control_socket
-        )
-        self._pid = 0
+    _pid = 0
 
     async def _claim(self) -> None:
         pid = await trio.to_thread.run_sync(_ensure_helper, self.namespace)
@@ -74,7 +55,7 @@ class RootlessFabric(HostFabric):
             self._wireguard = None
         self._pid = pid
 
-    async def _choose(self) -> Tunnels:
+    async def _choose(self) -> WireGuard:
         control_socket = self.namespace
         program = _KeptProgram(self._name, control_socket, sockets=Path(f"/proc/{self._pid}/root/run/wireguard"))
         with Netlink(control_socket) as inside:
@@ -143,19 +124,11 @@ class _KeptProgram(WireGuardGo):
 
 
 class _RootlessTunnels:
-    """Implements `Tunnels` for a device in the helper's namespace, translating endpoints to and from aliases."""
+    """Implements `WireGuard` for a device in the helper's namespace, translating endpoints to and from aliases."""
 
-    def __init__(self, inner: Tunnels, control_socket: Path) -> None:
+    def __init__(self, inner: WireGuard, control_socket: Path) -> None:
         self._inner, self._control_socket = inner, control_socket
-
-    async def start(self) -> None:
-        await self._inner.start()
-
-    async def stop(self) -> None:
-        await self._inner.stop()
-
-    async def ended(self) -> None:
-        await self._inner.ended()
+        self.start, self.stop, self.ended = inner.start, inner.stop, inner.ended
 
     async def read(self) -> Device:
         device = await self._inner.read()

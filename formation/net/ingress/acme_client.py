@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -87,40 +87,33 @@ async def _no_visit() -> int:
     return 0
 
 
+@dataclass(eq=False, repr=False)
 class Acme:
-    """Obtains and renews one node's certificates.
+    """Obtains and renews one node's certificates."""
 
-    Args:
-      directory: the authority's directory URL; configuring it accepts the authority's terms.
-      folder: the directory from which the proxy reads certificates.
-      key_path: the account key, created on first use.
-      binding: the credentials with which the account is registered, if the authority requires them.
-      probe: tests whether a hostname's addresses lead to an ingress that serves it.
-      last_visit_s: returns when the HTTP port last had a visitor from the internet.
-    """
+    directory: InitVar[str]
+    """The authority's directory URL; configuring it accepts the authority's terms."""
+    _: KW_ONLY
+    folder: Path
+    """The directory from which the proxy reads certificates."""
+    key_path: InitVar[Path]
+    """The account key, created on first use."""
+    show: Show
+    binding: InitVar[AccountBinding | None] = None
+    """The credentials with which the account is registered, if the authority requires them."""
+    probe: Callable[[str], Awaitable[Answers]] = _no_answers
+    """Tests whether a hostname's addresses lead to an ingress that serves it."""
+    last_visit_s: Callable[[], Awaitable[int]] = _no_visit
+    """Returns when the HTTP port last had a visitor from the internet."""
 
-    def __init__(
-        self,
-        directory: str,
-        *,
-        folder: Path,
-        key_path: Path,
-        show: Show,
-        binding: AccountBinding | None = None,
-        probe: Callable[[str], Awaitable[Answers]] = _no_answers,
-        last_visit_s: Callable[[], Awaitable[int]] = _no_visit,
-    ) -> None:
+    def __post_init__(self, directory: str, key_path: Path, binding: AccountBinding | None) -> None:
         self._new_session = partial(Authority, directory, key_path=key_path, binding=binding)
-        self._folder = folder
         self._renewals: dict[str, _RenewalInfo] = {}
         self._paused = _OrderState()
         """The latest failure whose `Retry-After` applies to all hostnames."""
-        self._show = show
         self._turns: dict[str, _OrderState] = {}
         self._issued: deque[tuple[str, float]] = deque(maxlen=KEPT_COUNT_MAX)
-        self._probe = probe
         self._probe_at_s = float("-inf")
-        self._last_visit_s = last_visit_s
         self._visited_s = 0
         self._epoch_s = time.time() - trio.current_time()
         self._history_path = key_path.with_name("acme-failures.json")
@@ -168,7 +161,7 @@ class Acme:
         if not failed or trio.current_time() < self._probe_at_s:
             return
         self._probe_at_s = trio.current_time() + PROBE_S
-        before_s, self._visited_s = self._visited_s, max(self._visited_s, await self._last_visit_s())
+        before_s, self._visited_s = self._visited_s, max(self._visited_s, await self.last_visit_s())
         async with trio.open_nursery() as nursery:
             for hostname in sorted(failed, key=lambda hostname: self._turns[hostname].probed_s)[:PROBED_COUNT_MAX]:
                 nursery.start_soon(self._look_at, hostname)
@@ -178,7 +171,7 @@ class Acme:
 
     async def _look_at(self, hostname: str) -> None:
         turn = self._turns[hostname]
-        before, turn.answers, turn.probed_s = turn.answers, await self._probe(hostname), trio.current_time()
+        before, turn.answers, turn.probed_s = turn.answers, await self.probe(hostname), trio.current_time()
         if _reach(turn.answers) > _reach(before):
             self._schedule.prompt(hostname)
 
@@ -239,7 +232,7 @@ class Acme:
 
     def _path_of(self, hostname: str) -> Path:
         # A hostname may be longer than a file name.
-        return self._folder / f"acme-{hostname[:200]}-{sha256(hostname.encode()).hexdigest()[:16]}.pem"
+        return self.folder / f"acme-{hostname[:200]}-{sha256(hostname.encode()).hexdigest()[:16]}.pem"
 
     def _inspect(self, authority: Authority, hostname: str, *, is_covered: bool, now_s: float) -> tuple[bool, bytes | None]:
         """Return whether a hostname needs an order, and the certificate that the order should name as replaced. Blocks."""
@@ -261,7 +254,7 @@ class Acme:
         if is_new := not path.exists():
             self._evict_if_full(owner, now_s=now_s)
         key = new_key()
-        pem = authority.order(hostname, key, replaces=replaced, show=partial(trio.from_thread.run, self._show)) + key
+        pem = authority.order(hostname, key, replaces=replaced, show=partial(trio.from_thread.run, self.show)) + key
         _check_issued(pem, hostname, scratch=path.with_suffix(".new"))
         replace_durably(path, pem, mode=0o600)
         if is_new:
@@ -274,12 +267,12 @@ class Acme:
                 f"the account has reached its limit of {NEW_PER_WEEK_MAX} certificates for new hostnames per week",
                 hint="the node retries automatically",
             )
-        for path in self._folder.glob("acme-*.pem"):
+        for path in self.folder.glob("acme-*.pem"):
             if not is_fresh(path, datetime.datetime.now(datetime.UTC), share=1.0):
                 path.unlink()
-        if len(list(self._folder.glob("acme-*.pem"))) >= KEPT_COUNT_MAX:
+        if len(list(self.folder.glob("acme-*.pem"))) >= KEPT_COUNT_MAX:
             raise HostError(
-                f"{self._folder} already holds {KEPT_COUNT_MAX} certificates",
+                f"{self.folder} already holds {KEPT_COUNT_MAX} certificates",
                 hint="remove the certificates of hostnames that are no longer used",
             )
 

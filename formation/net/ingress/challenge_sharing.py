@@ -12,6 +12,7 @@ only for a member, only for a hostname whose TLS it would terminate itself, and 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
 from typing import Annotated, Protocol
 
 import msgspec
@@ -62,32 +63,23 @@ class Owners(Protocol):
         """Return the accounts that are proven to own a member, or None if it is no member."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class ChallengeSharing:
-    """Both sides of the protocol.
+    """Both sides of the protocol."""
 
-    Args:
-      publisher_of: returns the account of a hostname whose TLS this node would terminate, or "".
-      wait_served: returns once the proxy serves these keys of `shared`.
-    """
+    p2p: P2pService
+    owners: Owners
+    prober: Prober
+    publisher_of: Callable[[str], str]
+    """Returns the account of a hostname whose TLS this node would terminate, or ""."""
+    wait_served: Callable[[Collection[str]], Awaitable[None]]
+    """Returns once the proxy serves these keys of `shared`."""
 
-    def __init__(
-        self,
-        *,
-        p2p: P2pService,
-        owners: Owners,
-        prober: Prober,
-        publisher_of: Callable[[str], str],
-        wait_served: Callable[[Collection[str]], Awaitable[None]],
-    ) -> None:
-        self._p2p = p2p
-        self._owners = owners
-        self._prober = prober
-        self._publisher_of = publisher_of
-        self._wait_served = wait_served
+    def __post_init__(self) -> None:
         self._held: dict[NodeId, tuple[str, str, float]] = {}
         """Each member's key, response and expiry."""
         self._rate = Rate(count_max=REQUEST_COUNT_MAX, per_key_max=REQUEST_PER_PEER_MAX)
-        p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        self.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
 
     def shared(self) -> dict[str, str]:
         """Return the other nodes' responses, keyed by hostname and path."""
@@ -96,11 +88,11 @@ class ChallengeSharing:
 
     async def share(self, hostname: str, answer: str) -> None:
         """Ask the connected members to serve a response. This node's proxy must serve it already."""
-        payload = encode(SharedChallenge(hostname, answer, self._owners.ownerships()))
+        payload = encode(SharedChallenge(hostname, answer, self.owners.ownerships()))
 
         async def ask(peer: NodeId) -> None:
             try:
-                await self._p2p.request(peer, PROTOCOL, payload, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+                await self.p2p.request(peer, PROTOCOL, payload, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
             except DeniedError as exc:
                 log.info("ingress.challenge_declined", hostname=hostname, node_id=peer, reason=exc.message)
             except FormationError:
@@ -109,19 +101,19 @@ class ChallengeSharing:
 
         with trio.move_on_after(SHARE_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for peer in self._p2p.peers():
-                    if peer.connected and self._owners.owners_of(peer.node_id, ()) is not None:
+                for peer in self.p2p.peers():
+                    if peer.connected and self.owners.owners_of(peer.node_id, ()) is not None:
                         nursery.start_soon(ask, peer.node_id)
 
     async def _serve(self, caller: NodeId, payload: bytes) -> bytes:
-        if self._owners.owners_of(caller, ()) is None or not self._rate.take(caller, now_s=trio.current_time()):
+        if self.owners.owners_of(caller, ()) is None or not self._rate.take(caller, now_s=trio.current_time()):
             raise DeniedError("only members may share challenges, and not this often", hint="formation node list")
         request = decode(payload, SharedChallenge)
-        if not (publisher := self._publisher_of(request.hostname)):
+        if not (publisher := self.publisher_of(request.hostname)):
             raise DeniedError("this node does not terminate TLS for the hostname", hint="formation net ingress")
         path = CHALLENGE_PREFIX + request.answer.partition(".")[0]
-        is_owned = (self._owners.owners_of(caller, request.ownerships) or set()) & {publisher, *self._owners.accounts()}
-        if not is_owned and not any((await self._prober.fetch(request.hostname, path, request.answer)).values()):
+        is_owned = (self.owners.owners_of(caller, request.ownerships) or set()) & {publisher, *self.owners.accounts()}
+        if not is_owned and not any((await self.prober.fetch(request.hostname, path, request.answer)).values()):
             raise DeniedError(
                 "the hostname does not point to the sender, which belongs neither to its account nor to this node's owner",
                 hint="add the sender's address to the hostname's DNS records",
@@ -130,5 +122,5 @@ class ChallengeSharing:
         self._held[caller] = key, request.answer, trio.current_time() + KEPT_S
         log.info("ingress.challenge_shared", hostname=request.hostname, node_id=caller)
         with trio.move_on_after(SHARE_TIMEOUT_S):
-            await self._wait_served([key])
+            await self.wait_served([key])
         return b""

@@ -22,11 +22,9 @@ class Datagrams(Protocol):
 
     def send_nowait(self, data: bytes) -> None:
         """Send a datagram, or drop it."""
-        ...
 
     async def run(self, deliver: Callable[[bytes], None]) -> None:
         """Deliver incoming datagrams until the flow ends. Raises `FormationError` if it breaks."""
-        ...
 
 
 class DatagramSocket:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection
+from dataclasses import InitVar, dataclass
 from functools import partial
 from ipaddress import IPv4Address, ip_address
 
@@ -50,41 +51,30 @@ POLL_S = 2.0
 DRAIN_POLL_S = 0.05
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class IngressService:
-    """Runs and configures the ingress proxy.
+    """Runs and configures the ingress proxy."""
 
-    Args:
-      suffix: the cluster's DNS suffix.
-      guest_ipv4_of: returns a VM's IPv4 mesh address, if its guest is configured with it.
-      owners: decides for which other nodes this one answers ACME challenges; None: for none.
-    """
+    settings: IngressSettings
+    names: Names
+    suffix: str
+    """The cluster's DNS suffix."""
+    node_id: str
+    net: NetService
+    p2p: InitVar[P2pService]
+    mesh: MeshService | None = None
+    guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None
+    """Returns a VM's IPv4 mesh address, if its guest is configured with it."""
+    owners: InitVar[Owners | None] = None
+    """Decides for which other nodes this one answers ACME challenges; None: for none."""
 
-    def __init__(
-        self,
-        *,
-        settings: IngressSettings,
-        names: Names,
-        suffix: str,
-        node_id: str,
-        net: NetService,
-        p2p: P2pService,
-        mesh: MeshService | None = None,
-        guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None,
-        owners: Owners | None = None,
-    ) -> None:
-        self.settings = settings
+    def __post_init__(self, p2p: P2pService, owners: Owners | None) -> None:
         self.report = Report()
         """The proxy's latest status."""
-        self._names = names
-        self._suffix = suffix
-        self._node_id = node_id
-        self._net = net
-        net.is_of_ingress = self.uses_port
-        self._mesh = mesh
-        self._guest_ipv4_of = guest_ipv4_of
+        self.net.is_of_ingress = self.uses_port
         self._mesh_peers: frozenset[str] = frozenset()
         """The nodes whose guests HAProxy reaches over the mesh."""
-        self._certificates = Certificates(settings.certificates)
+        self._certificates = Certificates(self.settings.certificates)
         self._running: tuple[Supervisor, Relay] | None = None
         self._is_serving = False
         """Whether HAProxy has routes, and so should outlive the node."""
@@ -92,18 +82,19 @@ class IngressService:
         self._applied = trio.Event()
         """Set when HAProxy has everything that is known now."""
         self._proofs = Proofs(
-            settings.resolvers or (), settings.data_dir / "proofs.json" if settings.data_dir is not None else None
+            self.settings.resolvers or (),
+            self.settings.data_dir / "proofs.json" if self.settings.data_dir is not None else None,
         )
-        self._acme = AcmeService(settings, self, p2p=p2p, owners=owners)
+        self._acme = AcmeService(self.settings, self, p2p=p2p, owners=owners)
         self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._drained: frozenset[str] = frozenset()
         self._config = ProxyConfig(places=(), table=Table())
         """The configuration last given to HAProxy."""
         self.streams = IngressStreams(
             p2p=p2p,
-            is_published=partial(is_published, names, suffix=suffix),
-            place_of=net.published_address,
-            namespace=lambda: mesh.namespace if mesh is not None else None,
+            is_published=partial(is_published, self.names, suffix=self.suffix),
+            place_of=self.net.published_address,
+            namespace=lambda: self.mesh.namespace if self.mesh is not None else None,
         )
 
     def problems(self) -> dict[str, str]:
@@ -112,7 +103,7 @@ class IngressService:
 
     def publisher_of(self, hostname: str) -> str:
         """See `Proxy`."""
-        route, claim = self._config.table.hosts.get(hostname), self._names.published.get(hostname)
+        route, claim = self._config.table.hosts.get(hostname), self.names.published.get(hostname)
         # The table may be older than the claim.
         if route is None or claim is None or not route.target.startswith(f"{claim.owner}/"):
             return ""
@@ -132,7 +123,7 @@ class IngressService:
     @property
     def listen_addresses(self) -> tuple[str, ...]:
         """The addresses of the proxy's ports; none if this is not an ingress node."""
-        return self._net.listen_addresses if self.settings.is_on else ()
+        return self.net.listen_addresses if self.settings.is_on else ()
 
     @property
     def is_loopback_only(self) -> bool:
@@ -142,7 +133,7 @@ class IngressService:
     def uses_port(self, port: int) -> bool:
         """Return whether HAProxy listens on a TCP port, or is about to."""
         settings = self.settings
-        is_claimed = str(port) in self._names.published and is_allowed(port, settings.port_ranges)
+        is_claimed = str(port) in self.names.published and is_allowed(port, settings.port_ranges)
         return settings.is_on and (is_claimed or port in (settings.http_port, settings.https_port))
 
     async def drain(self, vm_id: str) -> None:
@@ -180,15 +171,15 @@ class IngressService:
     async def published(self) -> list[Published]:
         """Return the status of every published hostname and port."""
         found = []
-        for count, key in enumerate(sorted(self._names.published), 1):
-            if (each := published_at(self._names, key, suffix=self._suffix)) is not None:
+        for count, key in enumerate(sorted(self.names.published), 1):
+            if (each := published_at(self.names, key, suffix=self.suffix)) is not None:
                 found.append(self._judged(each))
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
         return found
 
     def _needs_proof(self, key: str) -> bool:
-        return self.settings.is_on and self.settings.resolvers is not None and is_foreign(key, suffix=self._suffix)
+        return self.settings.is_on and self.settings.resolvers is not None and is_foreign(key, suffix=self.suffix)
 
     def _judged(self, each: Published) -> Published:
         lack = self._proofs.missing_record(each.key, each.owner) if self._needs_proof(each.key) else ""
@@ -197,31 +188,31 @@ class IngressService:
     async def orders(self) -> ProxyConfig:
         """Build the proxy's current configuration."""
         settings, table = self.settings, Table(challenges=self._acme.challenges())
-        self._proofs.want((key, lease.owner) for key, lease in self._names.published.items() if self._needs_proof(key))
+        self._proofs.want((key, lease.owner) for key, lease in self.names.published.items() if self._needs_proof(key))
         for count, each in enumerate(await self.published(), 1):
             put_route(
                 table,
                 msgspec.structs.replace(each, machines=tuple(m for m in each.machines if m.identity not in self._drained)),
-                self._names,
-                node_id=self._node_id,
-                place_of=self._net.published_address,
+                self.names,
+                node_id=self.node_id,
+                place_of=self.net.published_address,
                 port_ranges=settings.port_ranges,
                 direct_of=self._direct_address,
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
-        hosts = self._net.listen_addresses
+        hosts = self.net.listen_addresses
         # A port stays open while its VM restarts, because opening one replaces the HAProxy process.
-        kept = {port for kind, _, port in self._config.places if kind == "tcp" and str(port) in self._names.published}
+        kept = {port for kind, _, port in self._config.places if kind == "tcp" and str(port) in self.names.published}
         ports = [("http", settings.http_port), ("https", settings.https_port)]
         ports += [("tcp", port) for port in sorted(kept | table.ports.keys())]
         places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in hosts]
         return ProxyConfig(places=tuple(places), table=table)
 
     def _direct_address(self, backend: Backend) -> Place | None:
-        if self._mesh is None or self._mesh.namespace is None:
+        if self.mesh is None or self.mesh.namespace is None:
             return backend.place
-        address = self._guest_ipv4_of(backend.vm_id) if (backend.node_id or self._node_id) in self._mesh_peers else None
+        address = self.guest_ipv4_of(backend.vm_id) if (backend.node_id or self.node_id) in self._mesh_peers else None
         return None if address is None else (str(address), backend.guest_port)
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -251,8 +242,8 @@ class IngressService:
 
     def _hold_mesh(self, is_serving: bool) -> None:
         self._is_serving = is_serving
-        if self._mesh is not None:
-            self._mesh.is_held = is_serving
+        if self.mesh is not None:
+            self.mesh.is_held = is_serving
 
     async def _keep_haproxy(self, supervisor: Supervisor, relay: Relay) -> None:
         wanted, certificates = plan.Wanted(), plan.select_certificates(plan.Wanted(), {})
@@ -280,7 +271,7 @@ class IngressService:
             has_routes = bool(wanted.maps["http"] or wanted.maps["port"])
             # Also before the change, because the node may be stopped as soon as visitors see it.
             self._hold_mesh(supervisor.is_running and has_routes)
-            await supervisor.apply(self._config.places, wanted, certificates, self._mesh.namespace if self._mesh else None)
+            await supervisor.apply(self._config.places, wanted, certificates, self.mesh.namespace if self.mesh else None)
             relay.keep_only(wanted.relayed)
             self._hold_mesh(supervisor.is_running and has_routes)
             applied.set()
@@ -297,16 +288,16 @@ class IngressService:
         table = self._config.table
         targets = {route.target: route for route in (*table.hosts.values(), *table.ports.values())}
         addresses = [
-            self._guest_ipv4_of(each.vm_id) for route in targets.values() for each in route.backends or route.tls_backends
+            self.guest_ipv4_of(each.vm_id) for route in targets.values() for each in route.backends or route.tls_backends
         ]
         # The name index's serial also covers node liveness and VM states.
-        return self._names.serial, self._proofs.serial, self._acme.challenges(), self._drained, self._mesh_peers, addresses
+        return self.names.serial, self._proofs.serial, self._acme.challenges(), self._drained, self._mesh_peers, addresses
 
     async def _look_at_mesh(self) -> None:
-        mesh = self._mesh
+        mesh = self.mesh
         if mesh is None or mesh.namespace is None:
             return
-        self._mesh_peers = await mesh.ingress_peers() if mesh.ipv4_address(self._node_id) is not None else frozenset()
+        self._mesh_peers = await mesh.ingress_peers() if mesh.ipv4_address(self.node_id) is not None else frozenset()
 
     def _read_certificates(self) -> None:
         if self.settings.acme and self.settings.certificates is not None:
@@ -319,11 +310,11 @@ class IngressService:
         """Name the VMs that had a port before the ingress. Forwarding rules can take its traffic although it is bound."""
         found = {}
         listeners = {port: f"{kind} port {port}" for kind, _, port in self._config.places}
-        for lease in self._net.leases():
+        for lease in self.net.leases():
             for port in (*lease.ports, *lease.local_ports):
                 what = listeners.get(port.host_port) if port.transport == "tcp" else None
                 if what is not None and (port in lease.ports or what in failed):
-                    name = machine.name if (machine := self._names.machine(lease.vm_id)) is not None else lease.vm_id
+                    name = machine.name if (machine := self.names.machine(lease.vm_id)) is not None else lease.vm_id
                     found[what] = f"the VM {name} publishes it; give that VM another port"
         return found
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -75,34 +76,26 @@ class RoutedPort(GuestPort, array_like=True, frozen=True, forbid_unknown_fields=
 Wanted = TypeVar("Wanted", bound=GuestPort)
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class IngressStreams:
-    """Opens and serves ingress streams.
+    """Opens and serves ingress streams."""
 
-    Args:
-      is_published: returns whether a VM's port is public.
-      place_of: returns the local address of a port of a VM on this node.
-      namespace: returns the network namespace in which direct addresses are reached; None is the node's own.
-    """
+    p2p: P2pService
+    is_published: Callable[[str, int], bool]
+    """Returns whether a VM's port is public."""
+    place_of: FindPlace
+    """Returns the local address of a port of a VM on this node."""
+    namespace: Callable[[], Path | None] = lambda: None
+    """Returns the network namespace in which direct addresses are reached; None is the node's own."""
 
-    def __init__(
-        self,
-        *,
-        p2p: P2pService,
-        is_published: Callable[[str, int], bool],
-        place_of: FindPlace,
-        namespace: Callable[[], Path | None] = lambda: None,
-    ) -> None:
-        self._namespace = namespace
-        self._p2p = p2p
-        self._is_published = is_published
-        self._place_of = place_of
+    def __post_init__(self) -> None:
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
         self._opened: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
-        p2p.serve_stream(PROTOCOL, partial(self._serve, GuestPort, self._published_place), is_bulk=True)
+        self.p2p.serve_stream(PROTOCOL, partial(self._serve, GuestPort, self._published_place), is_bulk=True)
 
     def serve_routed(self, place_of: Callable[[NodeId, RoutedPort], Place | None]) -> None:
         """Serve routed ports too. `place_of` returns the local address of a port if the caller may use it."""
-        self._p2p.serve_stream(ROUTED_PROTOCOL, partial(self._serve, RoutedPort, place_of), is_bulk=True)
+        self.p2p.serve_stream(ROUTED_PROTOCOL, partial(self._serve, RoutedPort, place_of), is_bulk=True)
 
     @asynccontextmanager
     async def connect_routed(self, node_id: str, wanted: RoutedPort) -> AsyncIterator[ByteStream]:
@@ -130,7 +123,7 @@ class IngressStreams:
                 if backend.direct is None:
                     raise
                 await stack.aclose()
-                yield await stack.enter_async_context(await open_in(self._namespace(), backend.direct))
+                yield await stack.enter_async_context(await open_in(self.namespace(), backend.direct))
                 return
             await request_on(stream, encode(GuestPort(backend.vm_id, backend.guest_port)), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
@@ -142,7 +135,7 @@ class IngressStreams:
             with trio.fail_after(QUEUE_TIMEOUT_S):
                 await stack.enter_async_context(opened)
             with trio.fail_after(ANSWER_TIMEOUT_S):
-                stream = await self._p2p.open_stream(node_id, protocol)
+                stream = await self.p2p.open_stream(node_id, protocol)
         except trio.TooSlowError:
             raise UnavailableError("timed out opening a stream to the guest's node", hint="formation peer list") from None
         stack.push_async_callback(stream.aclose)
@@ -167,7 +160,7 @@ class IngressStreams:
             await _refuse(stream, exc)
 
     def _published_place(self, _caller: NodeId, wanted: GuestPort) -> Place | None:
-        return self._place_of(wanted.vm_id, wanted.port) if self._is_published(wanted.vm_id, wanted.port) else None
+        return self.place_of(wanted.vm_id, wanted.port) if self.is_published(wanted.vm_id, wanted.port) else None
 
 
 async def _receive(stream: ByteStream, kind: type[Wanted]) -> Wanted:

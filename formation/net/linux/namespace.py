@@ -23,16 +23,13 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.interfaces import TUN, attach_tap
+from formation.core.linux.syscalls import CLONE_NEWNET, MNT_DETACH, MS_BIND, libc
 from formation.net.linux.netns_client import connect, request_helper
 
 NETNS_DIRECTORY = Path("/run/netns")
 
 # The next mesh reconciliation restarts a helper that has exited.
 _RETRY_S = 2.0
-_CLONE_NEWNET = 0x40000000
-_MS_BIND, _MNT_DETACH = 0x1000, 2
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def make_namespace(name: str) -> Path:
@@ -48,8 +45,8 @@ def make_namespace(name: str) -> Path:
         NETNS_DIRECTORY.mkdir(parents=True, exist_ok=True)
         path.touch(mode=0o444)
         with _returning():
-            _call("unshare", _CLONE_NEWNET)
-            _call("mount", b"/proc/thread-self/ns/net", os.fsencode(path), b"none", _MS_BIND, None)
+            _call("unshare", CLONE_NEWNET)
+            _call("mount", b"/proc/thread-self/ns/net", os.fsencode(path), b"none", MS_BIND, None)
     except OSError as exc:
         with contextlib.suppress(OSError):
             path.unlink()
@@ -66,7 +63,7 @@ def remove_namespace(name: str) -> None:
     path = NETNS_DIRECTORY / name
     try:
         while is_namespace(path):
-            _call("umount2", os.fsencode(path), _MNT_DETACH)
+            _call("umount2", os.fsencode(path), MNT_DETACH)
         path.unlink(missing_ok=True)
     except OSError as exc:
         raise HostError(f"cannot remove {path}: {exc.strerror}", hint="run as root") from exc
@@ -135,14 +132,8 @@ def enter_command(namespace: Path) -> tuple[str, ...]:
     """
     if not namespace.is_socket():
         return ("nsenter", f"--net={namespace}", "--")
-    return (
-        "nsenter",
-        f"--target={request_helper(namespace, 'about')['pid']}",
-        "--user",
-        "--net",
-        "--preserve-credentials",
-        "--",
-    )
+    pid = request_helper(namespace, "about")["pid"]
+    return ("nsenter", f"--target={pid}", "--user", "--net", "--preserve-credentials", "--")
 
 
 def hold_namespace(namespace: Path) -> int:
@@ -198,7 +189,7 @@ def within(path: Path) -> Iterator[None]:
     try:
         with _returning():
             try:
-                _call("setns", fd, _CLONE_NEWNET)
+                _call("setns", fd, CLONE_NEWNET)
             except OSError as exc:
                 if exc.errno == errno.EINVAL:
                     # The namespace is being removed, and only the file is left.
@@ -217,7 +208,7 @@ def _returning() -> Iterator[None]:
         yield
     finally:
         try:
-            _call("setns", home, _CLONE_NEWNET)
+            _call("setns", home, CLONE_NEWNET)
         except OSError as exc:
             # A thread left in the wrong namespace would silently misbehave.
             raise SystemError(f"cannot return to the original network namespace: {exc.strerror}") from exc
@@ -226,6 +217,6 @@ def _returning() -> Iterator[None]:
 
 
 def _call(name: str, *arguments: object) -> None:
-    if getattr(_libc, name)(*arguments):
+    if getattr(libc, name)(*arguments):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

@@ -20,7 +20,6 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from itertools import count, islice
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import trio
@@ -79,6 +78,8 @@ class KernelError(HostError):
 class Netlink:
     """A netlink socket in the given or current namespace. Use it as a context manager.
 
+    Each method raises `KernelError` if the kernel rejects its request.
+
     Raises:
       HostError: the namespace does not exist or cannot be entered.
     """
@@ -91,7 +92,7 @@ class Netlink:
     def __enter__(self) -> Netlink:
         return self
 
-    def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self._socket.close()
 
     async def links(self) -> dict[str, Link]:
@@ -105,20 +106,12 @@ class Netlink:
         return next(map(_read_link, await self.request(rtnl.RTM_GETLINK, body, what=f"find {name}", passes=errno.ENODEV)), None)
 
     async def raise_link(self, index: int, *, mtu: int) -> None:
-        """Set an interface's MTU and bring it up.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Set an interface's MTU and bring it up."""
         body = _write(ifinfmsg, index=index, flags=_IS_UP, change=_IS_UP, IFLA_MTU=mtu)
         await self.request(rtnl.RTM_NEWLINK, body, what="bring up an interface")
 
     async def set_mac(self, index: int, mac: bytes) -> None:
-        """Set an interface's six-byte MAC address.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Set an interface's six-byte MAC address."""
         await self.request(rtnl.RTM_NEWLINK, _write(ifinfmsg, index=index, IFLA_ADDRESS=mac.hex(":")), what="set a MAC address")
 
     async def add_link(self, name: str, kind: str) -> None:
@@ -131,11 +124,7 @@ class Netlink:
         await self.request(rtnl.RTM_NEWLINK, body, flags=_CREATE | _EXCLUSIVE, what=f"create {name}", passes=errno.EEXIST)
 
     async def move_link(self, index: int, to: Path) -> None:
-        """Move an interface to another namespace.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Move an interface to another namespace."""
         fd = os.open(to, os.O_RDONLY | os.O_CLOEXEC)
         try:
             body = _write(ifinfmsg, index=index, IFLA_NET_NS_FD=fd)
@@ -144,29 +133,17 @@ class Netlink:
             os.close(fd)
 
     async def remove_link(self, name: str) -> None:
-        """Remove an interface. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Remove an interface. Idempotent."""
         body = _write(ifinfmsg, IFLA_IFNAME=name)
         await self.request(rtnl.RTM_DELLINK, body, what=f"remove {name}", passes=errno.ENODEV)
 
     async def add_address(self, index: int, address: Interface) -> None:
-        """Add an address to an interface, without duplicate address detection. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Add an address to an interface, without duplicate address detection. Idempotent."""
         body = _address(index, address)
         await self.request(rtnl.RTM_NEWADDR, body, flags=_CREATE | _REPLACE, what=f"add the address {address}")
 
     async def remove_address(self, index: int, address: Interface) -> None:
-        """Remove an address from an interface. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Remove an address from an interface. Idempotent."""
         body = _address(index, address)
         await self.request(rtnl.RTM_DELADDR, body, what=f"remove the address {address}", passes=errno.EADDRNOTAVAIL)
 
@@ -176,28 +153,16 @@ class Netlink:
         return set(map(_read_address, await self.request(rtnl.RTM_GETADDR, body, flags=DUMP, what="list addresses")))
 
     async def add_route(self, index: int, to: Prefix) -> None:
-        """Route a prefix through an interface. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Route a prefix through an interface. Idempotent."""
         await self.request(rtnl.RTM_NEWROUTE, _route(index, to), flags=_CREATE | _REPLACE, what=f"add the route to {to}")
 
     async def add_local_route(self, index: int, to: Prefix) -> None:
-        """Treat all addresses of a prefix as local. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Treat all addresses of a prefix as local. Idempotent."""
         body = _route(index, to, table=_LOCAL_TABLE, kind=_LOCAL)
         await self.request(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"add the local route to {to}")
 
     async def remove_route(self, index: int, to: Prefix) -> None:
-        """Remove a route. Idempotent.
-
-        Raises:
-          HostError: the kernel rejected the request.
-        """
+        """Remove a route. Idempotent."""
         await self.request(rtnl.RTM_DELROUTE, _route(index, to), what=f"remove the route to {to}", passes=errno.ESRCH)
 
     async def routes(self) -> set[tuple[int, Prefix]]:

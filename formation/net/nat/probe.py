@@ -23,6 +23,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 from ipaddress import IPv4Address, IPv6Address
 
+from formation.core.model.ip_address import unmapped
 from formation.net.wireguard.device import Endpoint
 
 MAGIC = b"\xf0FMN"
@@ -73,7 +74,7 @@ def read_probe(data: bytes) -> Probe | None:
     magic, kind, sender, number, address, port, flag = _BODY.unpack_from(data)
     if magic != MAGIC or kind not in _KINDS:
         return None
-    seen = Endpoint(from_ipv6(IPv6Address(address)), port) if port else None
+    seen = Endpoint(unmapped(IPv6Address(address)), port) if port else None
     return Probe(kind=Kind(kind), sender=sender, number=number, seen=seen, flag=bool(flag))
 
 
@@ -85,11 +86,6 @@ def is_signed(data: bytes, key: bytes) -> bool:
 def in_ipv6(address: IPv4Address | IPv6Address) -> IPv6Address:
     """Convert an IPv4 address to its IPv4-mapped form, as dual-stack sockets use it."""
     return address if address.version == 6 else IPv6Address(bytes(10) + b"\xff\xff" + address.packed)
-
-
-def from_ipv6(address: IPv6Address) -> IPv4Address | IPv6Address:
-    """Unwrap an IPv4-mapped address."""
-    return address.ipv4_mapped or address
 
 
 def _sign(body: bytes, key: bytes) -> bytes:

@@ -36,17 +36,13 @@ class RelayStream:
 
     def __init__(self, p2p: P2pService, meeting: RelaySession, local: LocalPort, *, tunnel_port: int) -> None:
         self._p2p = p2p
-        self._meeting = meeting
+        self.meeting = meeting
         self._tunnel = Endpoint(LOOPBACK, tunnel_port)
         self._local = local
         self._datagrams: DatagramStream | None = None
         self._scope = trio.CancelScope()
         self.place = local.endpoint
         """The endpoint that WireGuard sends to."""
-
-    def is_for(self, meeting: RelaySession) -> bool:
-        """Return whether this stream belongs to a relay session."""
-        return self._meeting == meeting
 
     async def run(self, take_probe: Callable[[bytes], None]) -> None:
         """Forward datagrams until closed, reopening the stream when it breaks."""
@@ -61,9 +57,9 @@ class RelayStream:
             self._local.close()
 
     async def _pass_on(self, take_probe: Callable[[bytes], None]) -> None:
-        stream = await self._p2p.open_stream(self._meeting.relay, STREAM_PROTOCOL)
+        stream = await self._p2p.open_stream(self.meeting.relay, STREAM_PROTOCOL)
         try:
-            await send_frame(stream, encode(StreamRequest(self._meeting.place.port)))
+            await send_frame(stream, encode(StreamRequest(self.meeting.place.port)))
             datagrams = self._datagrams = DatagramStream(stream)
 
             def take(data: bytes) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 from formation.core.codec import decode, encode
 from formation.core.errors import UnavailableError
@@ -11,54 +12,42 @@ from formation.net.nat.path_finder import RelaySession
 from formation.net.nat.peer import PathPeer
 from formation.net.nat.relay_server import RelayService
 from formation.net.nat.signaling import PathCalls
-from formation.net.nat.udp import LOOPBACK, Address
+from formation.net.nat.udp import LOOPBACK
 from formation.net.nat.wire import PAIR_PROTOCOL, PairGrant, PairRequest
-from formation.net.wireguard.device import Endpoint
+from formation.net.wireguard.device import Address, Endpoint
 from formation.p2p.wire.multiaddrs import scope_of
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class PathRelays:
-    """The relays that one node can use, possibly including itself.
+    """The relays that one node can use, possibly including itself."""
 
-    Args:
-      peers: all other mesh members; the caller keeps the mapping up to date.
-      helpers: the cluster's other nodes, which have no tunnels but may relay; also kept up to date.
-      addresses_of: returns the addresses at which this node's tunnel port may reach a node, best first.
-    """
-
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        own: RelayService,
-        peers: Mapping[NodeId, PathPeer],
-        helpers: Collection[NodeId],
-        addresses_of: Callable[[NodeId], Sequence[Address]],
-        calls: PathCalls,
-    ) -> None:
-        self._helpers = helpers
-        self._addresses_of = addresses_of
-        self._node_id = node_id
-        self._own = own
-        self._peers = peers
-        self._calls = calls
+    node_id: NodeId
+    own: RelayService
+    peers: Mapping[NodeId, PathPeer]
+    """All other mesh members; the caller keeps the mapping up to date."""
+    helpers: Collection[NodeId]
+    """The cluster's other nodes, which have no tunnels but may relay; also kept up to date."""
+    addresses_of: Callable[[NodeId], Sequence[Address]]
+    """Returns the addresses at which this node's tunnel port may reach a node, best first."""
+    calls: PathCalls
 
     def known(self) -> dict[NodeId, float]:
         """Return the relays reachable over UDP, including this node, with round-trip times in seconds, nearest first."""
-        found = {self._node_id: 0.0} if self._own.is_serving else {}
+        found = {self.node_id: 0.0} if self.own.is_serving else {}
         found |= {
-            peer.node_id: peer.finder.rtt_s or 0.0 for peer in self._peers.values() if peer.is_relay and peer.direct is not None
+            peer.node_id: peer.finder.rtt_s or 0.0 for peer in self.peers.values() if peer.is_relay and peer.direct is not None
         }
         return dict(sorted(found.items(), key=lambda item: item[1]))
 
     def choose(self, peer: PathPeer, *, shunned: Collection[NodeId]) -> NodeId | None:
         """Return the best relay for a peer, or None if none is left."""
         # A peer with a direct path has reported whether it relays. The others must be asked.
-        unknown = {*self._helpers, *(each.node_id for each in self._peers.values() if each.direct is None)}
+        unknown = {*self.helpers, *(each.node_id for each in self.peers.values() if each.direct is None)}
         return choose_relay(
             ours=self.known(),
-            theirs={relay: rtt_s for relay, rtt_s in peer.relays.items() if relay in self._peers},
-            others=sorted(self._calls.connected() & unknown, key=lambda other: (other in self._peers, other)),
+            theirs={relay: rtt_s for relay, rtt_s in peer.relays.items() if relay in self.peers},
+            others=sorted(self.calls.connected() & unknown, key=lambda other: (other in self.peers, other)),
             shunned=shunned,
         )
 
@@ -69,10 +58,10 @@ class PathRelays:
           FormationError: the relay is unreachable or rejected the request.
         """
         address = self.address_of(relay_id)
-        if relay_id == self._node_id:
-            grant = self._own.grant(relay_id, peer_id)
+        if relay_id == self.node_id:
+            grant = self.own.grant(relay_id, peer_id)
         else:
-            grant = decode(await self._calls.request(relay_id, PAIR_PROTOCOL, encode(PairRequest(peer_id))), PairGrant)
+            grant = decode(await self.calls.request(relay_id, PAIR_PROTOCOL, encode(PairRequest(peer_id))), PairGrant)
         return RelaySession(relay=relay_id, place=Endpoint(address, grant.port), key=grant.key, peer_key=grant.peer_key)
 
     def address_of(self, relay_id: NodeId) -> Address:
@@ -81,12 +70,12 @@ class PathRelays:
         Raises:
           UnavailableError: the address is unknown.
         """
-        if relay_id == self._node_id:
+        if relay_id == self.node_id:
             return LOOPBACK
-        relay = self._peers.get(relay_id)
+        relay = self.peers.get(relay_id)
         if relay is not None and relay.direct is not None:
             return relay.direct.address
-        found = self._addresses_of(relay_id)
+        found = self.addresses_of(relay_id)
         if not found:
             raise UnavailableError("the relay's address is unknown", hint="node.public_address")
         # Prefer IPv4, because the relay reports the observed address, and it is IPv4 that needs hole punching.

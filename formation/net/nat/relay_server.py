@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Collection, Hashable
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from math import inf
 from typing import Protocol, TypeGuard
 
@@ -65,7 +65,6 @@ class RelayOffload(Protocol):
         Raises:
           HostError: offloading failed, so this process keeps forwarding.
         """
-        ...
 
 
 @dataclass(slots=True)
@@ -82,31 +81,23 @@ class _Open:
     counted_s: float = 0.0
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class RelayService:
-    """Allocates relay ports and forwards datagrams.
+    """Allocates relay ports and forwards datagrams."""
 
-    Args:
-      is_member: returns whether a node is on the mesh; only members are served.
-      is_willing: returns whether this node currently offers to relay.
-      rate_mbit: the limit per pair; 0 means unlimited.
-      shortcut: the kernel offload; with None, this process forwards everything.
-    """
+    p2p: InitVar[P2pService]
+    is_member: Callable[[NodeId], bool]
+    """Returns whether a node is on the mesh; only members are served."""
+    is_willing: Callable[[], bool]
+    """Returns whether this node currently offers to relay."""
+    rate_mbit: InitVar[int] = 0
+    """The limit per pair; 0 means unlimited."""
+    shortcut: RelayOffload | None = None
+    """The kernel offload; with None, this process forwards everything."""
+    open_port: Callable[[int], Datagrams] = OwnPort
 
-    def __init__(
-        self,
-        *,
-        p2p: P2pService,
-        is_member: Callable[[NodeId], bool],
-        is_willing: Callable[[], bool],
-        rate_mbit: int = 0,
-        shortcut: RelayOffload | None = None,
-        open_port: Callable[[int], Datagrams] = OwnPort,
-    ) -> None:
-        self.is_member = is_member
-        self._is_willing = is_willing
+    def __post_init__(self, p2p: P2pService, rate_mbit: int) -> None:
         self._rate = rate_mbit * _BIT_PER_MBIT / _BIT_PER_BYTE
-        self._shortcut = shortcut
-        self._open_port = open_port
         self._book = PairTable()
         self._open: dict[int, _Open] = {}
         """Keyed by port."""
@@ -119,7 +110,7 @@ class RelayService:
     @property
     def is_serving(self) -> bool:
         """Whether the relay accepts requests."""
-        return self._nursery is not None and self._is_willing()
+        return self._nursery is not None and self.is_willing()
 
     @property
     def pairs(self) -> tuple[Pair, ...]:
@@ -155,7 +146,7 @@ class RelayService:
           DeniedError: the nodes are not two different mesh members.
         """
         nodes = (caller, peer)
-        if self._nursery is None or not self._is_willing():
+        if self._nursery is None or not self.is_willing():
             raise UnavailableError("the node does not relay tunnels", hint="node.mesh_relay")
         if caller == peer or not all(map(self.is_member, nodes)):
             raise DeniedError("the node relays only between two mesh members", hint="formation net mesh")
@@ -175,7 +166,7 @@ class RelayService:
         for number in range(PORT, PORT + PORT_COUNT):
             if number not in self._open:
                 try:
-                    return self._open_port(number), number
+                    return self.open_port(number), number
                 except PortTakenError:
                     continue
         raise UnavailableError("the relay has no free slots", hint="enable node.mesh_relay on another node")
@@ -252,10 +243,10 @@ class RelayService:
             await self._set_flows(frozenset(flows))
 
     async def _set_flows(self, flows: frozenset[Flow]) -> None:
-        if self._shortcut is None or not (flows or self._flows):
+        if self.shortcut is None or not (flows or self._flows):
             return
         try:
-            await self._shortcut.set_flows(flows)
+            await self.shortcut.set_flows(flows)
             self._flows = flows
         except (HostError, OSError) as exc:
             log.info("mesh.relay_by_process", reason=str(exc))

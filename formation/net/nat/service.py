@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from math import inf
@@ -44,7 +45,7 @@ from formation.net.nat.relay_client import RelayStream
 from formation.net.nat.relay_selection import PathRelays
 from formation.net.nat.relay_server import RelayService
 from formation.net.nat.signaling import HELPER_COUNT_MAX, PathCalls
-from formation.net.nat.udp import LOOPBACK, Address, LocalPort, LoopbackPort, SharedPort, TunnelPort
+from formation.net.nat.udp import LOOPBACK, LocalPort, LoopbackPort, SharedPort, TunnelPort
 from formation.net.nat.wire import (
     RELAY_COUNT_MAX,
     RTT_MAX_MS,
@@ -55,7 +56,7 @@ from formation.net.nat.wire import (
     encode_endpoint,
     read_meeting,
 )
-from formation.net.wireguard.device import Endpoint
+from formation.net.wireguard.device import Address, Endpoint
 from formation.p2p.service import P2pService
 from formation.p2p.wire.multiaddrs import endpoint_of, ip_of
 
@@ -81,30 +82,20 @@ Echo = Callable[[NodeId, bool], Awaitable[object]]
 """(peer, whether full-size): returns when the peer has answered through the tunnel."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class PathService:
-    """Maintains one node's paths to all other nodes.
+    """Maintains one node's paths to all other nodes."""
 
-    Args:
-      open_port: opens WireGuard's port for sharing.
-      open_loopback: opens an ephemeral loopback port.
-    """
+    node_id: NodeId
+    p2p: P2pService
+    relay: RelayService
+    clock: Clock
+    open_port: Callable[[int], SharedPort] = TunnelPort
+    """Opens WireGuard's port for sharing."""
+    open_loopback: Callable[[], LocalPort] = LoopbackPort
+    """Opens an ephemeral loopback port."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        p2p: P2pService,
-        relay: RelayService,
-        clock: Clock,
-        open_port: Callable[[int], SharedPort] = TunnelPort,
-        open_loopback: Callable[[], LocalPort] = LoopbackPort,
-    ) -> None:
-        self._node_id = node_id
-        self._p2p = p2p
-        self.relay = relay
-        self._clock = clock
-        self._open_port = open_port
-        self._open_loopback = open_loopback
+    def __post_init__(self) -> None:
         self._ends: Mapping[NodeId, PeerEnd] = {}
         self._peers: dict[NodeId, PathPeer] = {}
         self._helpers: dict[NodeId, Address | None] = {}
@@ -120,16 +111,16 @@ class PathService:
         self._port_number = 0
         self._nursery: trio.Nursery | None = None
         self._calls = PathCalls(
-            node_id=node_id,
-            p2p=p2p,
+            node_id=self.node_id,
+            p2p=self.p2p,
             key_of=self._key_of,
             next_number=self._next_number,
             hear=self._respond,
-            is_member=relay.is_member,
+            is_member=self.relay.is_member,
         )
         self._relays = PathRelays(
-            node_id=node_id,
-            own=relay,
+            node_id=self.node_id,
+            own=self.relay,
             peers=self._peers,
             helpers=self._helpers,
             addresses_of=self._addresses_of,
@@ -141,7 +132,7 @@ class PathService:
         """Whether an observed address has changed since the last full search."""
         self.lack: HostError | None = None
         """The error that disabled path discovery; None if it is running."""
-        p2p.on_peer(self._note_peer)
+        self.p2p.on_peer(self._note_peer)
 
     async def run(self, fabric: Fabric, *, secret: bytes, port: int, ping: Echo | None = None) -> None:
         """Find and maintain paths until cancelled. The caller runs `relay`, which also serves on a node without tunnels.
@@ -154,7 +145,7 @@ class PathService:
         self.use_key(secret)
         self._port_number = port
         try:
-            self._port = self._open_port(port)
+            self._port = self.open_port(port)
         except HostError as exc:
             self.lack = exc
             log.warning("mesh.no_paths", reason=exc.message, hint=exc.hint)
@@ -185,11 +176,13 @@ class PathService:
         if self._nursery is None:
             return
         for node_id in self._peers.keys() - ends.keys():
-            self._forget(self._peers[node_id])
+            if (stream := self._peers.pop(node_id).stream) is not None:
+                stream.close()
         for node_id, end in ends.items():
             peer = self._peers.get(node_id)
             if peer is None:
-                self._meet(node_id, end)
+                finder = PathFinder(is_caller=self.node_id < node_id, place=end.place)
+                self._peers[node_id] = PathPeer(node_id, end, shared_key(self._secret, end.tunnel), finder)
             elif peer.end != end:
                 # A peer with a new key keeps its path.
                 peer.end, peer.key = end, shared_key(self._secret, end.tunnel)
@@ -205,7 +198,7 @@ class PathService:
         self._helpers.clear()
         self._helpers.update(addresses)
         for node_id in added:
-            self._note_peer(node_id, self._p2p.is_connected(node_id))
+            self._note_peer(node_id, self.p2p.is_connected(node_id))
 
     def endpoints(self) -> dict[bytes, Endpoint]:
         """Return the discovered endpoints by public key."""
@@ -218,10 +211,10 @@ class PathService:
     def candidate_endpoints(self) -> tuple[Endpoint, ...]:
         """Return this node's candidate endpoints: observed, guessed or port-forwarded, and local."""
         seen = self._sightings.endpoints(now_s=trio.current_time())
-        over_tcp = (endpoint_of(each) for family in self._p2p.reachability().families for each in family.seen_as)
+        over_tcp = (endpoint_of(each) for family in self.p2p.reachability().families for each in family.seen_as)
         public = (*(place.address for place in seen), *(ip_of(end[0]) for end in over_tcp if end is not None))
         guessed = (Endpoint(address, self._port_number) for address in public if not address.is_loopback or seen)
-        own, mapping = self._own or (), self._p2p.reachability().mapping
+        own, mapping = self._own or (), self.p2p.reachability().mapping
         mapped = [Endpoint(ip_of(mapping.host), port)] if mapping and (port := mapping.external_port("UDP")) else []
         found = [place for place in dict.fromkeys((*mapped, *seen, *guessed)) if place.is_somewhere]
         return tuple(dict.fromkeys((*found[: PLACE_COUNT_MAX - len(own)], *own)))
@@ -232,15 +225,6 @@ class PathService:
         return None if peer is None else peer.report()
 
     # --- peers -------------------------------------------------------------------------------------------------------
-
-    def _meet(self, node_id: NodeId, end: PeerEnd) -> None:
-        finder = PathFinder(is_caller=self._node_id < node_id, place=end.place)
-        self._peers[node_id] = PathPeer(node_id, end, shared_key(self._secret, end.tunnel), finder)
-
-    def _forget(self, peer: PathPeer) -> None:
-        if peer.stream is not None:
-            peer.stream.close()
-        del self._peers[peer.node_id]
 
     def _note_peer(self, node_id: NodeId, is_up: bool) -> None:
         if not is_up or not (node_id in self._peers or node_id in self._helpers):
@@ -259,7 +243,7 @@ class PathService:
         assert self._port is not None
         peer = self._peers.get(node_id)
         recorded = peer.end.place.address if peer is not None and peer.end.place is not None else self._helpers.get(node_id)
-        found = (*map(ip_of, self._p2p.hosts_of(node_id)), *(() if recorded is None else (recorded,)))
+        found = (*map(ip_of, self.p2p.hosts_of(node_id)), *(() if recorded is None else (recorded,)))
         return [address for address in dict.fromkeys(found) if self._port.own_address(address) is not None]
 
     # --- the loop ----------------------------------------------------------------------------------------------------
@@ -342,7 +326,7 @@ class PathService:
     # --- probes ------------------------------------------------------------------------------------------------------
 
     def _next_number(self) -> int:
-        self._number = max(self._number + 1, self._clock.now_ns())
+        self._number = max(self._number + 1, self.clock.now_ns())
         return self._number
 
     def _ping(self, peer: PathPeer, place: Endpoint) -> None:
@@ -430,10 +414,10 @@ class PathService:
 
     def _stream_to(self, peer: PathPeer, meeting: RelaySession) -> RelayStream:
         assert self._nursery is not None
-        if peer.stream is None or not peer.stream.is_for(meeting):
+        if peer.stream is None or peer.stream.meeting != meeting:
             if peer.stream is not None:
                 peer.stream.close()
-            peer.stream = RelayStream(self._p2p, meeting, self._open_loopback(), tunnel_port=self._port_number)
+            peer.stream = RelayStream(self.p2p, meeting, self.open_loopback(), tunnel_port=self._port_number)
             self._nursery.start_soon(peer.stream.run, lambda data: self._take(meeting.place, data))
         return peer.stream
 
@@ -442,7 +426,7 @@ class PathService:
         now_s = trio.current_time()
         for peer in self._peers.values():
             way = peer.finder.path
-            if way is None or way.meeting is None or way.is_streamed or way.meeting.relay == self._node_id:
+            if way is None or way.meeting is None or way.is_streamed or way.meeting.relay == self.node_id:
                 continue
             if peer.sized is None or peer.sized[0] != way.meeting or now_s >= peer.sized[1]:
                 peer.sized = way.meeting, now_s + CHECK_S
@@ -518,10 +502,10 @@ class PathService:
         places = tuple(map(decode_endpoint, told.places))
         if peer.end.place is not None:
             # The peer may not know its public address yet.
-            guessed = (Endpoint(ip_of(host), peer.end.place.port) for host in self._p2p.hosts_of(peer.node_id))
+            guessed = (Endpoint(ip_of(host), peer.end.place.port) for host in self.p2p.hosts_of(peer.node_id))
             places = tuple(dict.fromkeys((*guessed, *places)))
         meeting = None if told.meeting is None else read_meeting(told.meeting)
-        if meeting is not None and (meeting.relay in self._relays.known() or self._p2p.hosts_of(meeting.relay)):
+        if meeting is not None and (meeting.relay in self._relays.known() or self.p2p.hosts_of(meeting.relay)):
             # This node may reach the relay at a different address.
             with suppress(UnavailableError):
                 place = Endpoint(self._relays.address_of(meeting.relay), meeting.place.port)

@@ -9,6 +9,7 @@ a node that has just started rejects old messages too.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import InitVar, dataclass
 from hashlib import blake2b
 from hmac import compare_digest
 
@@ -36,39 +37,30 @@ HELPER_COUNT_MAX = 4
 _QUESTION, _ANSWER = b"formation-asks", b"formation-says"
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class PathCalls:
-    """Sends, serves and forwards one node's signalling messages.
+    """Sends, serves and forwards one node's signalling messages."""
 
-    Args:
-      key_of: returns the key shared with a peer, or None if the peer is not on the mesh.
-      is_member: returns whether a node is on the mesh; with None, those that have a key are.
-      next_number: returns an increasing number that is at least the Unix time in ns, so it increases across restarts.
-      hear: handles a peer's message and returns the reply.
-    """
+    node_id: NodeId
+    p2p: P2pService
+    key_of: Callable[[NodeId], bytes | None]
+    """Returns the key shared with a peer, or None if the peer is not on the mesh."""
+    next_number: Callable[[], int]
+    """Returns an increasing number that is at least the Unix time in ns, so it increases across restarts."""
+    hear: Callable[[NodeId, PathInfo], PathInfo]
+    """Handles a peer's message and returns the reply."""
+    is_member: InitVar[Callable[[NodeId], bool] | None] = None
+    """Returns whether a node is on the mesh; with None, those that have a key are."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        p2p: P2pService,
-        key_of: Callable[[NodeId], bytes | None],
-        next_number: Callable[[], int],
-        hear: Callable[[NodeId, PathInfo], PathInfo],
-        is_member: Callable[[NodeId], bool] | None = None,
-    ) -> None:
-        self._node_id = node_id
-        self._p2p = p2p
-        self._key_of = key_of
-        self._is_member = is_member or (lambda other: key_of(other) is not None)
-        self._next_number = next_number
-        self._hear = hear
+    def __post_init__(self, is_member: Callable[[NodeId], bool] | None) -> None:
+        self._is_member = is_member or (lambda other: self.key_of(other) is not None)
         self._latest: dict[NodeId, int] = {}
         """The number of each member's latest request."""
-        self._oldest = next_number() - BEHIND_NS_MAX
+        self._oldest = self.next_number() - BEHIND_NS_MAX
         """The lowest acceptable number, because messages from before a restart are not remembered."""
         self._requesting = trio.CapacityLimiter(REQUEST_COUNT_MAX)
         self._carrying = Slots(count_max=CARRIED_COUNT_MAX, per_peer_max=CARRIED_PER_NODE_MAX)
-        p2p.serve_requests(CALL_PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        self.p2p.serve_requests(CALL_PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
 
     async def request(self, node_id: NodeId, protocol: str, question: bytes) -> bytes:
         """Send a small request to a node.
@@ -101,7 +93,7 @@ class PathCalls:
 
     async def _send_request(self, helper: NodeId, node_id: NodeId, told: PathInfo) -> PathInfo:
         """Send a message directly or through a forwarder. Each attempt has a new number, because the last may arrive late."""
-        number = self._next_number()
+        number = self.next_number()
         answer = decode(
             await self.request(helper, CALL_PROTOCOL, encode(self._seal(_QUESTION, node_id, number, told))), SignalMessage
         )
@@ -112,21 +104,21 @@ class PathCalls:
     async def _request(self, node_id: NodeId, protocol: str, question: bytes) -> bytes:
         try:
             with trio.fail_after(REQUEST_TIMEOUT_S):
-                return await self._p2p.request(node_id, protocol, question, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+                return await self.p2p.request(node_id, protocol, question, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
         except trio.TooSlowError as exc:
             raise UnavailableError("the node did not respond in time", hint="formation peer list") from exc
 
     def connected(self) -> frozenset[NodeId]:
         """Return the connected peers."""
-        return frozenset(state.node_id for state in self._p2p.peers() if state.connected)
+        return frozenset(state.node_id for state in self.p2p.peers() if state.connected)
 
     async def _serve(self, caller: NodeId, question: bytes) -> bytes:
         letter = decode(question, SignalMessage)
         sender, to = NodeId(letter.sender), NodeId(letter.to)
-        if to == self._node_id:
+        if to == self.node_id:
             told = self._open(_QUESTION, letter, sender)
             self._note_number(sender, letter.number, is_carried=caller != sender)
-            return encode(self._seal(_ANSWER, sender, letter.number, self._hear(sender, told)))
+            return encode(self._seal(_ANSWER, sender, letter.number, self.hear(sender, told)))
         # Forward for one hop only, and only between mesh members.
         if caller != sender or not self._is_member(caller) or not self._is_member(to):
             raise DeniedError("the node forwards signalling only between mesh members", hint="formation net mesh")
@@ -143,12 +135,12 @@ class PathCalls:
             raise DeniedError("the signalling message is a replay", hint="check whether that node's clock was set back")
         if sender not in self._latest:
             # Drop former members, so that the map stays bounded.
-            self._latest = {node_id: each for node_id, each in self._latest.items() if self._key_of(node_id) is not None}
+            self._latest = {node_id: each for node_id, each in self._latest.items() if self.key_of(node_id) is not None}
         self._latest[sender] = max(number, latest)
 
     def _seal(self, kind: bytes, to: NodeId, number: int, told: PathInfo) -> SignalMessage:
         words = encode(told)
-        return SignalMessage(self._node_id, to, number, words, _sign(kind, self._key(to), self._node_id, number, words))
+        return SignalMessage(self.node_id, to, number, words, _sign(kind, self._key(to), self.node_id, number, words))
 
     def _open(self, kind: bytes, letter: SignalMessage, sender: NodeId) -> PathInfo:
         seal = _sign(kind, self._key(sender), sender, letter.number, letter.words)
@@ -159,7 +151,7 @@ class PathCalls:
         return decode(letter.words, PathInfo)
 
     def _key(self, node_id: NodeId) -> bytes:
-        key = self._key_of(node_id)
+        key = self.key_of(node_id)
         if key is None:
             raise UnavailableError("the node does not know yet that its peer is on the mesh", hint="formation net mesh")
         return key

@@ -13,18 +13,18 @@ import socket
 import struct
 from collections.abc import Callable
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, ip_address
 from typing import Protocol
 
 import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.syscalls import FilterProgram
+from formation.core.model.ip_address import unmapped
 from formation.net.linux.fragments import let_routers_fragment
-from formation.net.nat.probe import MAGIC, from_ipv6, in_ipv6
-from formation.net.wireguard.device import Endpoint, PortTakenError
+from formation.net.nat.probe import MAGIC, in_ipv6
+from formation.net.wireguard.device import Address, Endpoint, PortTakenError
 
-Address = IPv4Address | IPv6Address
 LOOPBACK = IPv4Address("127.0.0.1")
 Deliver = Callable[[Endpoint, bytes], None]
 """(source, data); must not block."""
@@ -49,15 +49,12 @@ class Datagrams(Protocol):
 
     async def run(self, deliver: Deliver) -> None:
         """Deliver incoming datagrams until cancelled."""
-        ...
 
     def send_nowait(self, to: Endpoint, data: bytes) -> None:
         """Send a datagram. Delivery is not guaranteed, and errors are ignored."""
-        ...
 
     def close(self) -> None:
         """Release the port. Idempotent."""
-        ...
 
 
 class SharedPort(Datagrams, Protocol):
@@ -65,7 +62,6 @@ class SharedPort(Datagrams, Protocol):
 
     def own_address(self, towards: Address) -> Address | None:
         """Return the local source address for a destination, or None if there is no route. Sends nothing."""
-        ...
 
 
 class LocalPort(Datagrams, Protocol):
@@ -74,7 +70,6 @@ class LocalPort(Datagrams, Protocol):
     @property
     def endpoint(self) -> Endpoint:
         """The port's address."""
-        ...
 
 
 class TunnelPort:
@@ -201,8 +196,7 @@ def own_address(towards: Address) -> Address | None:
 @lru_cache(maxsize=_KNOWN_COUNT)
 def from_text(host: str) -> Address:
     """Parse an address as the socket API returns it."""
-    found = ip_address(host.partition("%")[0])
-    return found if isinstance(found, IPv4Address) else from_ipv6(found)
+    return unmapped(ip_address(host.partition("%")[0]))
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)

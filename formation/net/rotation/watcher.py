@@ -13,6 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -50,40 +51,27 @@ class Ingress(Protocol):
 
     async def drain(self, vm_id: str) -> None:
         """Send no new request to a VM, and return when none is in flight."""
-        ...
 
     def resume(self, vm_id: str) -> None:
         """Undo `drain`."""
-        ...
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Watcher:
-    """Follows the announcements of all connected members.
+    """Follows the announcements of all connected members."""
 
-    Args:
-      ingress: None if this is not an ingress node.
-      is_member: whether a node is a voter or admitted.
-      holder_of: returns the node of a VM's current or last placement, even if the VM is deleted; empty if there is none.
-    """
+    node_id: NodeId
+    p2p: P2pService
+    names: Names
+    announcer: Announcer
+    ingress: Ingress | None
+    """None if this is not an ingress node."""
+    is_member: Callable[[NodeId], bool]
+    """Whether a node is a voter or admitted."""
+    holder_of: Callable[[str], str]
+    """Returns the node of a VM's current or last placement, even if the VM is deleted; empty if there is none."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        p2p: P2pService,
-        names: Names,
-        announcer: Announcer,
-        ingress: Ingress | None,
-        is_member: Callable[[NodeId], bool],
-        holder_of: Callable[[str], str],
-    ) -> None:
-        self._node_id = node_id
-        self._p2p = p2p
-        self._names = names
-        self._announcer = announcer
-        self._ingress = ingress
-        self._is_member = is_member
-        self._holder_of = holder_of
+    def __post_init__(self) -> None:
         self._peers: dict[NodeId, trio.CancelScope] = {}
         self._heard: set[str] = set()
         """The connected nodes that have announced their VMs, or have failed to."""
@@ -97,7 +85,7 @@ class Watcher:
             scope.cancel()
         self._heard.discard(node_id)
         # Until the first frame arrives, the replicated status of a member's VMs may be stale.
-        self._names.set_rotation(node_id, frozenset() if is_up and self._is_member(node_id) else None)
+        self.names.set_rotation(node_id, frozenset() if is_up and self.is_member(node_id) else None)
         if is_up:
             scope = self._peers[node_id] = trio.CancelScope()
             if self._nursery is not None:
@@ -111,13 +99,13 @@ class Watcher:
             self._nursery = nursery
             try:
                 task_status.started(None)
-                with self._announcer.subscribe(self._node_id, wait_s_max=math.inf if self._ingress else 0.0) as subscriber:
+                with self.announcer.subscribe(self.node_id, wait_s_max=math.inf if self.ingress else 0.0) as subscriber:
 
                     async def acknowledge(serial: int) -> None:
-                        self._announcer.acknowledge(subscriber, serial)
+                        self.announcer.acknowledge(subscriber, serial)
 
                     await self._follow(
-                        self._node_id, await self._announcer.next_rotation(None), self._announcer.next_rotation, acknowledge
+                        self.node_id, await self.announcer.next_rotation(None), self.announcer.next_rotation, acknowledge
                     )
             finally:
                 self._nursery = None
@@ -125,14 +113,14 @@ class Watcher:
     async def wait_heard(self, holders: Collection[str]) -> None:
         """On an ingress node, wait briefly until these nodes have announced their VMs."""
         with trio.move_on_after(START_WAIT_S_MAX):
-            while self._ingress and not self._heard.issuperset(holders):  # noqa: ASYNC110 - runs once, at start
+            while self.ingress and not self._heard.issuperset(holders):  # noqa: ASYNC110 - runs once, at start
                 await trio.sleep(_POLL_S)
 
     async def _keep_watching(self, holder: NodeId, scope: trio.CancelScope) -> None:
         pause_s = RETRY_S_MIN
         with scope:
             while True:
-                if not self._is_member(holder):
+                if not self.is_member(holder):
                     await trio.sleep(RECHECK_S)
                     continue
                 began_s = trio.current_time()
@@ -142,7 +130,7 @@ class Watcher:
                     log.debug("rotation.not_watched", node_id=holder, reason=str(exc))
                 # If the node has reconnected meanwhile, another task watches it.
                 await trio.lowlevel.checkpoint_if_cancelled()
-                self._names.set_rotation(holder, None)
+                self.names.set_rotation(holder, None)
                 self._heard.add(holder)
                 if trio.current_time() - began_s > RETRY_S_MAX:
                     pause_s = RETRY_S_MIN
@@ -151,7 +139,7 @@ class Watcher:
 
     async def _watch(self, holder: NodeId) -> None:
         with trio.fail_after(FIRST_FRAME_TIMEOUT_S):
-            stream = await self._p2p.open_stream(holder, PROTOCOL)
+            stream = await self.p2p.open_stream(holder, PROTOCOL)
         sending = trio.Lock()
 
         async def acknowledge(serial: int) -> None:
@@ -170,7 +158,7 @@ class Watcher:
 
         try:
             with trio.fail_after(FIRST_FRAME_TIMEOUT_S):
-                await send_frame(stream, encode(Watch(self._ingress is not None)))
+                await send_frame(stream, encode(Watch(self.ingress is not None)))
                 first = await _receive(stream)
             await self._follow(holder, first, receive_next, acknowledge)
         finally:
@@ -190,12 +178,12 @@ class Watcher:
             while rotation is not None:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 wanted = {drain.vm_id: drain for drain in rotation.draining}
-                self._names.set_rotation(holder, frozenset(rotation.serving), frozenset(wanted), frozenset(rotation.started))
+                self.names.set_rotation(holder, frozenset(rotation.serving), frozenset(wanted), frozenset(rotation.started))
                 self._heard.add(holder)
                 for vm_id in [vm_id for vm_id, (drain, _) in drains.items() if wanted.get(vm_id) != drain]:
                     drains.pop(vm_id)[1].cancel()
                 for vm_id, drain in wanted.items():
-                    if self._ingress is not None and vm_id not in drains:
+                    if self.ingress is not None and vm_id not in drains:
                         drains[vm_id] = (drain, trio.CancelScope())
                         nursery.start_soon(self._keep_drained, holder, *drains[vm_id], partial(acknowledge, drain.serial))
                 rotation = await receive_next(rotation)
@@ -205,7 +193,7 @@ class Watcher:
         self, holder: NodeId, drain: Drain, scope: trio.CancelScope, acknowledge: Callable[[], Awaitable[None]]
     ) -> None:
         """Keep a VM out of the ingress's rotation until `scope` is cancelled, or the VM has another holder."""
-        ingress, vm_id = self._ingress, drain.vm_id
+        ingress, vm_id = self.ingress, drain.vm_id
         assert ingress is not None
 
         async def complete() -> None:
@@ -213,7 +201,7 @@ class Watcher:
             await acknowledge()
 
         with scope:
-            if self._holder_of(vm_id) != holder:
+            if self.holder_of(vm_id) != holder:
                 # This node sends no requests for the VM to that node.
                 await acknowledge()
                 return
@@ -223,7 +211,7 @@ class Watcher:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(complete)
-                    while self._holder_of(vm_id) == holder:  # noqa: ASYNC110 - the holder usually ends the drain first
+                    while self.holder_of(vm_id) == holder:  # noqa: ASYNC110 - the holder usually ends the drain first
                         await trio.sleep(RECHECK_S)
                     nursery.cancel_scope.cancel()
             finally:
@@ -234,7 +222,7 @@ class Watcher:
 
     async def _wait_for_successor(self, vm_id: str) -> None:
         with trio.move_on_after(SUCCESSOR_WAIT_S_MAX):
-            while (vm := self._names.machine(vm_id)) and not self._names.live_siblings(vm.owner, vm.targets, vm_id):  # noqa: ASYNC110
+            while (vm := self.names.machine(vm_id)) and not self.names.live_siblings(vm.owner, vm.targets, vm_id):  # noqa: ASYNC110
                 await trio.sleep(_POLL_S)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from dataclasses import InitVar, dataclass
 from functools import partial
 from typing import Protocol
 
@@ -43,46 +44,35 @@ class Owners(Protocol):
 
     def accounts(self) -> list[str]:
         """Return their ids."""
-        ...
 
     def nodes(self, account: str) -> list[NodeId]:
         """Return this node and the other members that one of them is known to own."""
-        ...
 
     def ownership(self, account: str) -> Ownership:
         """Return the proof that one of them owns this node."""
-        ...
 
     def is_valid(self, ownership: Ownership, node_id: str) -> bool:
         """Return whether any account's proof for any node is valid."""
-        ...
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class RoutedPorts:
-    """The routed ports of one node.
+    """The routed ports of one node."""
 
-    Args:
-      is_on: whether this node forwards ports. Either way, it lets its owners' other nodes reach its guests.
-      is_of_ingress: returns whether this node's ingress uses a TCP port.
-    """
+    is_on: bool
+    """Whether this node forwards ports. Either way, it lets its owners' other nodes reach its guests."""
+    node_id: str
+    state: StateService
+    names: Names
+    owners: Owners
+    net: NetService
+    mesh: MeshService
+    streams: InitVar[IngressStreams]
+    is_of_ingress: Callable[[int], bool]
+    """Returns whether this node's ingress uses a TCP port."""
 
-    def __init__(
-        self,
-        *,
-        is_on: bool,
-        node_id: str,
-        state: StateService,
-        names: Names,
-        owners: Owners,
-        net: NetService,
-        mesh: MeshService,
-        streams: IngressStreams,
-        is_of_ingress: Callable[[int], bool],
-    ) -> None:
-        self.is_on = is_on
-        self._node_id, self._state, self._names, self._owners = node_id, state, names, owners
-        self._net, self._mesh, self._is_of_ingress = net, mesh, is_of_ingress
-        self._neighbours = Neighbours(net.listening.ipv4)
+    def __post_init__(self, streams: IngressStreams) -> None:
+        self._neighbours = Neighbours(self.net.listening.ipv4)
         self._has_neighbour = False
         self._listeners: Listeners | None = None
         self._inputs: object = None
@@ -90,7 +80,9 @@ class RoutedPorts:
         self._routed: dict[PortKey, AppPort] = {}
         self._grants: frozenset[Grant] = frozenset()
         self._mesh_peers: frozenset[str] = frozenset()
-        self._paths = GuestPaths(node_id=node_id, names=names, mesh=mesh, streams=streams, ownership=owners.ownership)
+        self._paths = GuestPaths(
+            node_id=self.node_id, names=self.names, mesh=self.mesh, streams=streams, ownership=self.owners.ownership
+        )
         streams.serve_routed(self._place_for)
 
     def grants(self) -> frozenset[Grant]:
@@ -105,22 +97,22 @@ class RoutedPorts:
 
     def foreign_ports(self) -> list[PortKey]:
         """Return the ports on which a program of the host listens that is neither a VM of this node nor its forwarder."""
-        bound = bound_ports() - self._net.reserved_ports()
-        return sorted(key for key in bound if not self.holds(key) and not is_free(self._net.listening.bound, key))
+        bound = bound_ports() - self.net.reserved_ports()
+        return sorted(key for key in bound if not self.holds(key) and not is_free(self.net.listening.bound, key))
 
     def backends(self, key: PortKey) -> list[Backend]:
         """Return the guests to which a port leads from this node."""
         if (port := self._routed.get(key)) is None:
             return []
         guest_port, found = port.port.guest_port, []
-        for machine in port.machines(self._names):
+        for machine in port.machines(self.names):
             if any((each.guest_port, each.transport) == (guest_port, key[0]) for each in machine.reach.ports):
                 vm_id, is_near = machine.identity, machine.node_id in self._mesh_peers
-                is_own = machine.node_id in self._owners.nodes(port.owner)
-                address = self._state.view.guest_ipv4_address(vm_id) if is_near and is_own else None
-                place = self._net.published_address(vm_id, guest_port, key[0]) if machine.node_id == self._node_id else None
+                is_own = machine.node_id in self.owners.nodes(port.owner)
+                address = self.state.view.guest_ipv4_address(vm_id) if is_near and is_own else None
+                place = self.net.published_address(vm_id, guest_port, key[0]) if machine.node_id == self.node_id else None
                 direct = None if address is None else (str(address), guest_port)
-                found.append(Backend(vm_id, guest_port, machine.node_id, place, self._names.is_live(machine), direct))
+                found.append(Backend(vm_id, guest_port, machine.node_id, place, self.names.is_live(machine), direct))
         return sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX]
 
     def holds(self, key: PortKey) -> bool:
@@ -131,7 +123,7 @@ class RoutedPorts:
         """See `PortForwarder`."""
         if self._listeners is not None:
             wanted = [key for key, port in self._routed.items() if not self._why_not_wanted(port)]
-            hosts = (self._net.listening.bound, self._net.listening.ipv6) if wanted else ()
+            hosts = (self.net.listening.bound, self.net.listening.ipv6) if wanted else ()
             self._listeners.apply(wanted, tuple(filter(None, hosts)))
 
     async def meet_neighbours(self, *, task_status: TaskStatus[None]) -> None:
@@ -161,8 +153,8 @@ class RoutedPorts:
         self._inputs = None
         self._update_table()
         if self._routed:
-            has_address = self._mesh.namespace is not None and self._mesh.ipv4_address(self._node_id) is not None
-            self._mesh_peers = await self._mesh.ingress_peers() if has_address else frozenset()
+            has_address = self.mesh.namespace is not None and self.mesh.ipv4_address(self.node_id) is not None
+            self._mesh_peers = await self.mesh.ingress_peers() if has_address else frozenset()
             self._has_neighbour = bool(self._neighbours.find())
         self.adjust()
 
@@ -171,23 +163,23 @@ class RoutedPorts:
         self.adjust()
 
     def _current_inputs(self) -> tuple[int, dict[str, list[NodeId]]]:
-        return self._names.serial, {account: self._owners.nodes(account) for account in self._owners.accounts()}
+        return self.names.serial, {account: self.owners.nodes(account) for account in self.owners.accounts()}
 
     def _update_table(self) -> None:
         if self._inputs == (inputs := self._current_inputs()):
             return
         _, nodes_of = inputs
         self._inputs, self._ports = inputs, [port for account in nodes_of for port in self._ports_of(account)]
-        grants = grants_of(self._ports, self._names, own_id=self._node_id, nodes_of=nodes_of, is_routing=self.is_on)
+        grants = grants_of(self._ports, self.names, own_id=self.node_id, nodes_of=nodes_of, is_routing=self.is_on)
         if grants != self._grants:
             self._grants = grants
-            self._mesh.reconcile_nowait()
+            self.mesh.reconcile_nowait()
         if self.is_on and not self._routed and self._ports:
             self._has_neighbour = bool(self._neighbours.find())
         self._routed = routed_ports(self._ports) if self.is_on else {}
 
     def _ports_of(self, account: str) -> list[AppPort]:
-        view, machines = self._state.view, map(self._names.machine, self._names.vm_ids_of(account))
+        view, machines = self.state.view, map(self.names.machine, self.names.vm_ids_of(account))
         return app_ports(filter(None, (view.vm(each.identity) for each in machines if each and each.app)), view.app)
 
     def _why_not_wanted(self, port: AppPort) -> str:
@@ -197,33 +189,33 @@ class RoutedPorts:
             return 'node.route_ports is not "on"'
         if port.key not in self._routed:
             return "another service has the same port"
-        if port.key in self._net.reserved_ports():
+        if port.key in self.net.reserved_ports():
             return "another VM on this node has it"
-        if port.key[0] == "tcp" and self._is_of_ingress(port.key[1]):
+        if port.key[0] == "tcp" and self.is_of_ingress(port.key[1]):
             return "the ingress uses it"
         return "another node runs on this machine" if self._has_neighbour else ""
 
     def _status(self, port: AppPort) -> PortStatus:
-        machines = port.machines(self._names)
-        leases = (self._net.lease(machine.identity) for machine in machines if machine.node_id == self._node_id)
+        machines = port.machines(self.names)
+        leases = (self.net.lease(machine.identity) for machine in machines if machine.node_id == self.node_id)
         is_here = any(lease is not None and port.port in lease.ports for lease in leases)
         failed = "the node is starting" if self._listeners is None else self._listeners.problems.get(port.key, "it is opening")
         problem = "" if is_here or self.holds(port.key) else self._why_not_wanted(port) or failed
-        return PortStatus(port=port, is_here=is_here, is_live=any(map(self._names.is_live, machines)), problem=problem)
+        return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
 
     def _place_for(self, caller: NodeId, wanted: RoutedPort) -> Place | None:
-        machine = self._names.machine(wanted.vm_id)
-        if machine is None or machine.owner != wanted.ownership.account or not self._state.view.may_write(caller):
+        machine = self.names.machine(wanted.vm_id)
+        if machine is None or machine.owner != wanted.ownership.account or not self.state.view.may_write(caller):
             return None
         # A proof from before a rotation of the account's key no longer verifies.
-        is_known = machine.owner in self._owners.accounts() and caller in self._owners.nodes(machine.owner)
-        if not is_known and not self._owners.is_valid(wanted.ownership, caller):
+        is_known = machine.owner in self.owners.accounts() and caller in self.owners.nodes(machine.owner)
+        if not is_known and not self.owners.is_valid(wanted.ownership, caller):
             return None
         self._update_table()
         for port in self._ports if is_known else self._ports_of(machine.owner):
             is_wanted = (port.port.guest_port, port.port.transport) == (wanted.port, wanted.transport)
-            if is_wanted and not port.stays_on_node and machine in port.machines(self._names, with_idle_stand_ins=True):
-                return self._net.published_address(wanted.vm_id, wanted.port, wanted.transport)
+            if is_wanted and not port.stays_on_node and machine in port.machines(self.names, with_idle_stand_ins=True):
+                return self.net.published_address(wanted.vm_id, wanted.port, wanted.transport)
         return None
 
     async def _serve(self, balancer: Balancer, key: PortKey, listener: socket.socket) -> None:

@@ -90,13 +90,21 @@ class Device:
 class WireGuard(Protocol):
     """A WireGuard device."""
 
+    async def start(self) -> None:
+        """Create the device in its namespace. Idempotent."""
+
+    async def stop(self) -> None:
+        """Remove the device. Idempotent."""
+
+    async def ended(self) -> None:
+        """Wait until the device needs `start` again."""
+
     async def read(self) -> Device:
         """Return the device's state.
 
         Raises:
           HostError: the device does not respond.
         """
-        ...
 
     async def set_own(self, private_key: bytes, port: int) -> None:
         """Set the private key and listen port. Peers must learn a new key, but existing sessions continue.
@@ -105,7 +113,6 @@ class WireGuard(Protocol):
           PortTakenError: the port is in use.
           HostError: the device rejected the change.
         """
-        ...
 
     async def change_peers(self, changes: Iterable[PeerChange]) -> None:
         """Apply changes to these peers only.
@@ -113,4 +120,3 @@ class WireGuard(Protocol):
         Raises:
           HostError: the device rejected the change.
         """
-        ...

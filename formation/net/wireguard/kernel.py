@@ -12,6 +12,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -89,7 +90,7 @@ class WireGuardKernel:
                         key, peer = _read_peer(dict(attributes_in(found)))
                         # A peer with many addresses continues in the next message.
                         known = peers.get(key)
-                        peers[key] = _joined(known, peer) if known is not None else peer
+                        peers[key] = peer if known is None else replace(known, addresses=known.addresses | peer.addresses)
         return Device(key=public_of(secret) if any(secret) else b"", port=port, peers=peers)
 
     async def set_own(self, private_key: bytes, port: int) -> None:
@@ -196,13 +197,3 @@ def _read_peer(found: dict[int, bytes]) -> tuple[bytes, Peer]:
         sent_bytes=int.from_bytes(found.get(_SENT, b""), "little"),
     )
     return found[_KEY], peer
-
-
-def _joined(one: Peer, more: Peer) -> Peer:
-    return Peer(
-        endpoint=one.endpoint,
-        addresses=one.addresses | more.addresses,
-        heard_ms=one.heard_ms,
-        received_bytes=one.received_bytes,
-        sent_bytes=one.sent_bytes,
-    )

@@ -16,9 +16,9 @@ from formation.api.dns import (
 )
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.dns_alias import RESERVED_LABELS, Alias
+from formation.core.units import format_endpoint
 from formation.net.dns.index import Machine
 from formation.net.dns.records import Kind, Record, data_text, read_plain_name
-from formation.net.dns.server import format_endpoint
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import NodeQueries
 
@@ -46,9 +46,9 @@ class DnsApi:
         """Get the DNS server's suffix, listen addresses and upstream resolvers."""
         return {
             "suffix": self._dns.zone.suffix,
-            "listen": [format_endpoint(place) for place in self._dns.places],
+            "listen": [format_endpoint(*place) for place in self._dns.places],
             "why_off": "" if self._dns.places else self._dns.why_off,
-            "forward": [format_endpoint(place) for place in self._dns.forwarder.resolvers],
+            "forward": [format_endpoint(*place) for place in self._dns.forwarder.resolvers],
         }
 
     async def get_names(self, _: RouteRequest) -> list[DnsName]:

@@ -16,8 +16,7 @@ from formation.core.model.copies import CopyState, CopySummary, is_automatic
 from formation.core.model.workload.reasons import reports_unusable_disk
 from formation.core.spec import VmRecord
 from formation.core.spec.kept_data import is_disposable
-from formation.core.units import format_duration, format_names, format_size
-from formation.net.dns.server import format_endpoint
+from formation.core.units import format_duration, format_endpoint, format_names, format_size
 from formation.net.host.resolver import HostFiles
 from formation.node.api.mesh import NAT_TEXTS, PORT_FIX
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
@@ -298,7 +297,7 @@ def udp_finding(nat: str, *, port: int, name: str) -> Finding:
 def _names(reads: NodeQueries) -> Finding:
     dns = reads.dns
     if dns.places:
-        return ok(f"serving DNS for {dns.zone.suffix} at {', '.join(map(format_endpoint, dns.places))}")
+        return ok(f"serving DNS for {dns.zone.suffix} at {', '.join(format_endpoint(*place) for place in dns.places)}")
     return ok(f"the DNS server is off: {dns.why_off}")
 
 

@@ -78,7 +78,7 @@ async def two_ends(*, rootless_dir: Path | None = None) -> AsyncIterator[tuple[E
             who = ends[0].who
             control_socket = rootless_dir / HELPER_SOCKET_FILE
             ends[0].fabric = RootlessFabric(
-                "kept", control_socket=control_socket, network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port
+                "kept", namespace=control_socket, network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port
             )
         for end in ends:
             stack.push_async_callback(end.fabric.remove)

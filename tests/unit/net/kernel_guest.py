@@ -63,7 +63,7 @@ async def main() -> None:
 
 async def joined(who: Member, nodes: list[NodeRecord], *, control_socket: Path | None = None) -> HostFabric:
     """Start an endpoint with its peers. It detects kernel WireGuard itself. The packet filter is not set up."""
-    make = partial(HostFabric) if control_socket is None else partial(RootlessFabric, control_socket=control_socket)
+    make = partial(HostFabric) if control_socket is None else partial(RootlessFabric, namespace=control_socket)
     end = make(f"fm{who.port}", network_id=NETWORK, node_id=who.node_id, secret=who.secret, port=who.port)
     await end.start()
     wanted = derive(own_id=who.node_id, network_id=NETWORK, nodes=nodes, vms=(), attached=(), networks=Networks())

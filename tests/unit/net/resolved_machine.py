@@ -19,8 +19,9 @@ import dns.message
 import dns.rcode
 import trio
 
+from formation.core.units import format_endpoint
 from formation.net.dns.index import key_label
-from formation.net.dns.server import DnsService, DnsSettings, format_endpoint
+from formation.net.dns.server import DnsService, DnsSettings
 from formation.net.host import resolved
 from formation.net.host.resolved import HostDns
 from formation.net.host.resolved_config import FALLBACK_FIXED_VERSION, OUTDATED_PATH
@@ -58,7 +59,7 @@ async def main() -> None:
     with trio.fail_after(DEADLINE_S):
         async with resolver(upstream_reply) as (place, _), trio.open_nursery() as nursery:
             await nursery.start(service.run)
-            upstream = format_endpoint(place)
+            upstream = format_endpoint(*place)
             await until(Path("/run/bus").exists)
             await configure(f"DNS={upstream}")
             await check_node(service)
@@ -106,7 +107,7 @@ async def check_fallback(service: DnsService, upstream: str) -> None:
 async def check_setup(service: DnsService) -> None:
     """`formation dns setup` replaces an earlier version's file, can be repeated, and is undone completely."""
     files, before = HostFiles(), interfaces()
-    Path("/", OUTDATED_PATH).write_text(f"[Resolve]\nDNS={format_endpoint(service.places[0])}\nDomains=~{SUFFIX}\n")
+    Path("/", OUTDATED_PATH).write_text(f"[Resolve]\nDNS={format_endpoint(*service.places[0])}\nDomains=~{SUFFIX}\n")
     await run("systemctl", "restart", "systemd-resolved")
     for place in service.places:
         await trio.to_thread.run_sync(partial(files.use_resolver, suffix=SUFFIX, place=place))

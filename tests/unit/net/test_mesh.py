@@ -59,7 +59,7 @@ class Rig:
             port=port,
             make_fabric=self.make_fabric,
             attached=attached,
-            ipv4_of=self.ipv4.get,
+            ipv4_address=self.ipv4.get,
             published=lambda _attached: dict(self.published),
         )
 
