@@ -15,7 +15,8 @@ from formation.core.linux.architecture import AMD64, ARM64
 from formation.net.lease import NicLease
 from formation.p2p.service import P2pService
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
-from formation.pack.service import LocalImage, PackService
+from formation.pack.pull.resolver import LocalImage
+from formation.pack.service import PackService
 from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Volume
 from formation.vmm.hypervisor.interface import BootRequest, Hypervisor

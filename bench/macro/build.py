@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -58,18 +59,8 @@ class _Node:
         async def ignore_space(_: int) -> None:
             """Do nothing: the store is not shared."""
 
-        async def run() -> ImageParts:
-            return await self._builder.make_by_steps(
-                plan,
-                files,
-                None,
-                initramfs=self._initramfs,
-                base_digests=(),
-                make_room=ignore_space,
-                progress=lambda _: None,
-            )
-
-        parts = trio.run(run)
+        make = partial(self._builder.make_by_steps, initramfs=self._initramfs, base_digests=(), make_room=ignore_space)
+        parts = trio.run(trio.to_thread.run_sync, lambda: make(plan, files, None, progress=lambda _: None))
         return time.monotonic() - started_s, parts
 
 

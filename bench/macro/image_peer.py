@@ -26,7 +26,8 @@ from formation.pack.manifest import (
     ImageManifest,
     manifest_bytes,
 )
-from formation.pack.service import PackService, PullProgress
+from formation.pack.pull.resolver import PullProgress
+from formation.pack.service import PackService
 
 # Gives data that zstd compresses about fourfold, like a kernel.
 _WORD_SIZE_BYTES, _WORD_COUNT = 24, 4096

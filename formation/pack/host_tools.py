@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from formation.core.errors import HostError
@@ -13,6 +14,9 @@ from formation.core.errors import HostError
 # The last line from apt or a compiler only says that something failed. The first warnings and errors say what and why.
 _CAUSE = re.compile(r"^[EW]: |\berror: ")
 _CAUSE_COUNT_MAX = 2
+# How often to check whether the work was cancelled.
+_CHECK_EVERY_S = 0.25
+_READ_SIZE_BYTES = 64 * 1024
 
 
 def run_tool(
@@ -39,3 +43,15 @@ def run_tool(
         causes = [line for line in lines if _CAUSE.search(line)][:_CAUSE_COUNT_MAX] or lines[-1:]
         raise HostError(f"{' '.join(command[:2])} failed: {' '.join(causes) or f'status {done.returncode}'}", hint=hint)
     return done.stdout.decode("utf-8", "replace")
+
+
+def read_output(fd: int, keep_going: Callable[[], None]) -> Iterator[bytes]:
+    """Yield a process's output as it arrives. `keep_going` is called several times a second, and may raise to cancel."""
+    readable = select.poll()
+    readable.register(fd, select.POLLIN)
+    while True:
+        keep_going()
+        if readable.poll(_CHECK_EVERY_S * 1000):
+            if not (piece := os.read(fd, _READ_SIZE_BYTES)):
+                return
+            yield piece

@@ -42,7 +42,8 @@ from formation.pack.builder.plan import (
 )
 from formation.pack.builder.requirements import check_can_run
 from formation.pack.builder.warnings import build_warnings
-from formation.pack.formfile.parser import FORMFILE_SIZE_MAX_BYTES, Copy, decode_formfile, parse_formfile
+from formation.pack.formfile.model import Copy
+from formation.pack.formfile.parser import FORMFILE_SIZE_MAX_BYTES, decode_formfile, parse_formfile
 from formation.pack.manifest import (
     MEDIA_INITRAMFS,
     BlobRef,
@@ -69,18 +70,6 @@ from formation.pack.store.caches import Caches
 from formation.pack.store.gc import ImageCollector, RemovalResult, StoreUsage
 from formation.pack.store.gc_policy import FindNeeds
 from formation.pack.store.index import ImageIndex, names_of
-
-__all__ = [
-    "BuildProgress",
-    "BuiltImage",
-    "LocalImage",
-    "PackService",
-    "PackStatistics",
-    "PullProgress",
-    "RemovalResult",
-    "StoreUsage",
-    "VerifyResult",
-]
 
 FORMFILE_NAME = "Formfile"
 
@@ -158,7 +147,7 @@ class PackService:
             collector=self._collector,
             cache_dir=cache_dir,
             debian_mirror=debian_mirror,
-            line=BandwidthLimit(rate_bytes_per_s),
+            bandwidth=BandwidthLimit(rate_bytes_per_s),
             hold=self._hold,
             forget=self._forget,
         )
@@ -320,7 +309,7 @@ class PackService:
                 plan = expand_environment(plan)
                 built_from = await trio.to_thread.run_sync(lambda: plan_digest(plan, files, base_digests=digests))
                 for digest, manifest in tuple(self._images.held.items()):
-                    if manifest.config.built_from == built_from and await self._is_undamaged(digest, manifest):
+                    if manifest.config.built_from == built_from and await self._is_undamaged(digest):
                         await trio.to_thread.run_sync(self._images.mark, digest)
                         progress(BuildProgress(step="store", text=f"{digest[:19]} already exists"))
                         return BuiltImage(digest=digest, manifest=manifest, size_bytes=manifest.size_bytes, cached=True)
@@ -332,7 +321,8 @@ class PackService:
                 ground = await self._find_base(plan, context_dir, architecture, find_image, registry, progress)
                 inherited = ground or inherited
                 plan = expand_environment(plan, base_env=inherited.defaults.env, base_service_env=inherited.service_env)
-                parts = await self._builder.make_by_steps(
+                build = partial(
+                    self._builder.make_by_steps,
                     plan,
                     files,
                     ground,
@@ -342,6 +332,7 @@ class PackService:
                     make_room=make_room,
                     progress=progress,
                 )
+                parts = await trio.to_thread.run_sync(build)
             # What the image inherits from its base may need more, such as a user the SSH server.
             for inherited_path in [each for each in _extra_archives(base, parts.config) if each not in paths]:
                 paths, digests = (*paths, inherited_path), [*digests, await self._digest_of_file(inherited_path)]
@@ -404,7 +395,7 @@ class PackService:
             raise platform_error(str(reference), (architecture,), [image.manifest.architecture.platform])
         return base_of_image(image.manifest.config, image.layer_paths)
 
-    async def _is_undamaged(self, digest: Digest, manifest: ImageManifest) -> bool:
+    async def _is_undamaged(self, digest: Digest) -> bool:
         """Whether a local image is intact. A corrupt one is dropped from the index, so that rebuilding repairs it."""
         for name, size_bytes in self._images.marks[digest].blobs.items():
             if not await trio.to_thread.run_sync(partial(self._store.check_blob, name, size_bytes=size_bytes)):

@@ -27,13 +27,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from formation.core.codec import decode, encode_plain
+from formation.core.crypto.registry_login import Credentials
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError
 from formation.core.ids import VmId
 from formation.core.units import MIB
 from formation.net.ingress.acme_client import Acme, is_fresh
 from formation.net.ingress.certificates import read_certificate
 from formation.pack.oci.registry import Registry
-from formation.pack.oci.registry_auth import Credentials
 from formation.vmm.hypervisor.cloud_hypervisor.config import restored_config, vm_config
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import MACHINE_FILE, check_machine, read_machine
 from formation.vmm.hypervisor.interface import BootRequest

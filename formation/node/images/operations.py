@@ -25,7 +25,8 @@ from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.node import NodeQueries
 from formation.pack.manifest import ImageManifest
-from formation.pack.service import LocalImage, PackService, PullProgress
+from formation.pack.pull.resolver import LocalImage, PullProgress
+from formation.pack.service import PackService
 from formation.pack.service_options import options_of
 from formation.pack.store.gc import RemovalResult
 from formation.pack.store.gc_policy import ImageUse

@@ -70,7 +70,6 @@ class PrepareBase(Protocol):
 
     def __call__(self, cache_dir: Path, *, report: Callable[[str], None], architecture: Architecture) -> BaseFiles:
         """Build the kernel and base initramfs, or find them in the cache."""
-        ...
 
 
 def prepare_base(

@@ -26,8 +26,8 @@ BASE_ETC_FILES: Mapping[str, str] = {
 """The /etc files of the busybox base."""
 
 
-def account_entries(config: ImageConfig, tables: Mapping[str, bytes], *, is_finished: bool = True) -> tuple[CpioEntry, ...]:
-    """Return the files for an image's users and their logins.
+def account_entries(config: ImageConfig, tables: Mapping[str, bytes], *, is_finished: bool = True) -> Iterator[CpioEntry]:
+    """Yield the files for an image's users and their logins.
 
     Args:
       tables: the image's passwd, group and shadow files. Missing ones default to the busybox base's.
@@ -36,10 +36,6 @@ def account_entries(config: ImageConfig, tables: Mapping[str, bytes], *, is_fini
     Raises:
       UsageError: one of the image's tables is malformed.
     """
-    return tuple(_entries(config, tables, is_finished=is_finished))
-
-
-def _entries(config: ImageConfig, tables: Mapping[str, bytes], *, is_finished: bool) -> Iterator[CpioEntry]:
     if config.users:
         yield from _user_entries(config, tables, is_finished=is_finished)
     if not is_finished:

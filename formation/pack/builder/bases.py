@@ -10,10 +10,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from formation.core.ids import NodeId
 from formation.core.linux.architecture import ARCHITECTURES, Architecture
@@ -45,12 +44,8 @@ class Base:
     """The architectures that the reference may have."""
 
 
-class FindImage(Protocol):
-    """Resolves a reference to an image in the cluster."""
-
-    def __call__(self, reference: BaseReference) -> tuple[str, Sequence[NodeId]]:
-        """Return the image's digest and providers, or raise NotFoundError."""
-        ...
+FindImage = Callable[[BaseReference], tuple[str, Sequence[NodeId]]]
+"""Returns the digest and the providers of an image in the cluster, or raises NotFoundError."""
 
 
 def base_of_image(config: ImageConfig, layers: tuple[Path, ...]) -> Base:

@@ -90,7 +90,7 @@ class BuildCache:
         left = tuple(str(place.relative_to(self.root)) for place in there if os.path.lexists(place))
         if left:
             # The remaining files belong to subordinate ids, so only a worker can remove them.
-            run_job(self.root, Job(folder="", action=RemoveTrees(folders=left)), on_output=_ignore, keep_going=_go_on)
+            run_job(self.root, Job(folder="", action=RemoveTrees(folders=left)))
 
     @contextmanager
     def work_directory(self) -> Iterator[Path]:
@@ -175,11 +175,3 @@ class BuildCache:
     def tree_path(self, digest: str) -> Path:
         """Return the path of a layer's tree. It is short because a whole stack must fit in one page of mount(2) options."""
         return self.root / "trees" / digest.removeprefix("sha256:")[:32]
-
-
-def _ignore(_: bytes) -> None:
-    """Discard a removal job's output."""
-
-
-def _go_on() -> None:
-    """Never cancel a removal job."""

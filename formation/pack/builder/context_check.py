@@ -14,15 +14,9 @@ from formation.core.errors import UsageError
 from formation.core.files.ignore import DOCKER_IGNORE_FILE
 from formation.pack.builder.context import ContextEntry, ContextTree, read_small_file
 from formation.pack.builder.plan import check_copy_size
-from formation.pack.formfile.lexer import Place
-from formation.pack.formfile.parser import (
-    FORMFILE_SIZE_MAX_BYTES,
-    Copy,
-    Formfile,
-    FormfileError,
-    check_formfile,
-    decode_formfile,
-)
+from formation.pack.formfile.lexer import FormfileError, Place
+from formation.pack.formfile.model import Copy, Formfile
+from formation.pack.formfile.parser import FORMFILE_SIZE_MAX_BYTES, check_formfile, decode_formfile
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

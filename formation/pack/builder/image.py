@@ -97,7 +97,7 @@ class ImageBuilder:
             raise HostError(f"cached layer {layer} is corrupt", hint="build again to recreate the layer")
         return BlobRef(MEDIA_LAYER, digest, size_bytes)
 
-    async def make_by_steps(
+    def make_by_steps(
         self,
         plan: BuildPlan,
         files: Sequence[ContextFile],
@@ -109,7 +109,7 @@ class ImageBuilder:
         make_room: FreeSpace,
         progress: Callable[[BuildProgress], None],
     ) -> ImageParts:
-        """Build an image step by step. Cancellation kills the running step.
+        """Build an image step by step. Call it in a trio worker thread, whose cancellation kills the running step.
 
         Args:
           files: the part of the context that the plan uses.
@@ -128,20 +128,6 @@ class ImageBuilder:
         def emit(step: str, text: str) -> None:
             trio.from_thread.run_sync(progress, BuildProgress(step=step, text=text))
 
-        work = partial(self._by_steps, plan, files, base, architecture, initramfs, base_digests, make_room, emit)
-        return await trio.to_thread.run_sync(work)
-
-    def _by_steps(
-        self,
-        plan: BuildPlan,
-        files: Sequence[ContextFile],
-        base: Base | None,
-        architecture: Architecture,
-        initramfs: Path,
-        base_digests: Sequence[str],
-        make_room: FreeSpace,
-        emit: Callable[[str, str], None],
-    ) -> ImageParts:
         self._cache.prepare()
         log_path = self._cache.root / "logs" / f"{plan.config.name}.log"
         with BuildLog(log_path, on_line=partial(emit, "log"), size_max_bytes=DEFAULT_LIMITS.log_bytes) as log:

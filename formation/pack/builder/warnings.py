@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from formation.pack.builder.plan import BuildPlan, ContextFile
 from formation.pack.formfile.model import Copy, Run
-
-if TYPE_CHECKING:
-    from formation.pack.builder.plan import BuildPlan, ContextFile
-
 
 # One screen.
 WARNING_COUNT_MAX = 20

@@ -11,12 +11,11 @@ from formation.core.ids import check_label
 from formation.core.model.gpu import parse_gpu
 from formation.core.spec import DISK_GIB_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, VCPUS_MAX
 from formation.pack.formfile.checks import absolute_path, check_limit, one_word, only_word, whole_number
-from formation.pack.formfile.directives import ALIASES, SINGLE_VALUED, WANTS, example, meant_directive, unknown_directive
+from formation.pack.formfile.directives import ALIASES, REPEATABLE, WANTS, example, meant_directive, unknown_directive
 from formation.pack.formfile.healthcheck import read_health
 from formation.pack.formfile.lexer import FormfileError, Line, Place, Word
 from formation.pack.formfile.model import Copy, Formfile, Install, Run
-from formation.pack.formfile.runtime import read_entrypoint, read_env, read_port, read_user
-from formation.pack.formfile.service import read_cmd, read_stop_signal
+from formation.pack.formfile.runtime import read_cmd, read_entrypoint, read_env, read_port, read_stop_signal, read_user
 from formation.pack.formfile.steps import read_copy, read_install, read_run
 from formation.pack.formfile.user import finish_user, read_flag
 from formation.pack.formfile.warnings import line_warnings
@@ -76,7 +75,7 @@ class Draft:
             self.meant.add(meant_directive(written))
             raise unknown_directive(line.directive)
         first = self.seen.setdefault(directive, line.directive)
-        if directive in SINGLE_VALUED and first is not line.directive:
+        if directive not in REPEATABLE and first is not line.directive:
             also = f" (as {first.text})" if first.text != written else ""
             raise line.directive.place.error(
                 f"expected {written} at most once; line {first.place.line} has it already{also}",

@@ -8,62 +8,29 @@ from formation.core.errors import UsageError
 from formation.pack.formfile.lexer import Word
 
 ALIASES = {"CPU": "VCPU", "CORES": "VCPU", "MEM": "MEMORY", "MBS": "MEMORY", "STORAGE": "DISK"}
-SINGLE_VALUED = frozenset(
-    {
-        "NAME",
-        "DESCRIPTION",
-        "FROM",
-        "VCPU",
-        "MEMORY",
-        "DISK",
-        "GPU",
-        "WORKDIR",
-        "ENTRYPOINT",
-        "CMD",
-        "STOPSIGNAL",
-        "HEALTHCHECK",
-    }
-)
-WANTS = {
-    "NAME": "a name",
-    "DESCRIPTION": "a text",
-    "FROM": "a base",
-    "RUN": "a shell command",
-    "COPY": "a source and a target",
-    "INSTALL": "package names",
-    "ENV": "KEY=value",
-    "USER": "field:value",
-    "VCPU": "a number of vCPUs",
-    "MEMORY": "a number of MiB",
-    "DISK": "a number of GiB",
-    "GPU": "a model",
-    "WORKDIR": "an absolute path",
-    "EXPOSE": "ports",
-    "ENTRYPOINT": "a program",
-    "CMD": "a program or arguments",
-    "STOPSIGNAL": "a signal",
-    "HEALTHCHECK": "a check",
+REPEATABLE = frozenset({"RUN", "COPY", "INSTALL", "ENV", "USER", "EXPOSE"})
+# What each directive takes, and an example.
+_ARGUMENTS = {
+    "NAME": ("a name", "hello"),
+    "DESCRIPTION": ("a text", "a small web page"),
+    "FROM": ("a base", "busybox"),
+    "RUN": ("a shell command", "--network pip install flask"),
+    "COPY": ("a source and a target", "www /www"),
+    "INSTALL": ("package names", "nginx-light curl"),
+    "ENV": ("KEY=value", "--scope=system GREETING='good day'"),
+    "USER": ("field:value", "username:ada shell:/bin/sh groups:sudo"),
+    "VCPU": ("a number of vCPUs", "2"),
+    "MEMORY": ("a number of MiB", "512"),
+    "DISK": ("a number of GiB", "5"),
+    "GPU": ("a model", "A100:2"),
+    "WORKDIR": ("an absolute path", "/srv"),
+    "EXPOSE": ("ports", "80/tcp 53/udp"),
+    "ENTRYPOINT": ("a program", '["httpd", "-f", "-p", "80"]'),
+    "CMD": ("a program or arguments", '["--port", "80"]'),
+    "STOPSIGNAL": ("a signal", "SIGQUIT"),
+    "HEALTHCHECK": ("a check", "--interval=10s http:80/healthz"),
 }
-_EXAMPLES = {
-    "NAME": "NAME hello",
-    "DESCRIPTION": "DESCRIPTION a small web page",
-    "FROM": "FROM busybox",
-    "RUN": "RUN --network pip install flask",
-    "COPY": "COPY www /www",
-    "INSTALL": "INSTALL nginx-light curl",
-    "ENV": "ENV --scope=system GREETING='good day'",
-    "USER": "USER username:ada shell:/bin/sh groups:sudo",
-    "VCPU": "VCPU 2",
-    "MEMORY": "MEMORY 512",
-    "DISK": "DISK 5",
-    "GPU": "GPU A100:2",
-    "WORKDIR": "WORKDIR /srv",
-    "EXPOSE": "EXPOSE 80/tcp 53/udp",
-    "ENTRYPOINT": 'ENTRYPOINT ["httpd", "-f", "-p", "80"]',
-    "CMD": 'CMD ["--port", "80"]',
-    "STOPSIGNAL": "STOPSIGNAL SIGQUIT",
-    "HEALTHCHECK": "HEALTHCHECK --interval=10s http:80/healthz",
-}
+WANTS = {directive: wanted for directive, (wanted, _) in _ARGUMENTS.items()}
 DIRECTIVES = (*WANTS, *ALIASES)
 # Hints for Dockerfile instructions that a Formfile does not have.
 _HABITS = {
@@ -79,7 +46,8 @@ _HABITS = {
 
 def example(directive: str) -> str:
     """Return a hint with an example of a directive or its alias."""
-    return f"for example: {_EXAMPLES[ALIASES.get(directive, directive)]}"
+    name = ALIASES.get(directive, directive)
+    return f"for example: {name} {_ARGUMENTS[name][1]}"
 
 
 def meant_directive(written: str) -> str:

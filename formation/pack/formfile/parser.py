@@ -22,21 +22,9 @@ from __future__ import annotations
 from formation.core.files.text_file import decode_text, error_position
 from formation.core.units import KIB
 from formation.pack.formfile.builder import Draft
-from formation.pack.formfile.lexer import FormfileError, Place, joined_lines, raw_lines, read_line
-from formation.pack.formfile.model import Copy, Formfile, Install, Run
-
-__all__ = [
-    "FORMFILE_SIZE_MAX_BYTES",
-    "MISTAKE_COUNT_MAX",
-    "Copy",
-    "Formfile",
-    "FormfileError",
-    "Install",
-    "Run",
-    "check_formfile",
-    "decode_formfile",
-    "parse_formfile",
-]
+from formation.pack.formfile.lexer import FormfileError as FormfileError
+from formation.pack.formfile.lexer import Place, joined_lines, raw_lines, read_line
+from formation.pack.formfile.model import Formfile
 
 # The longest known Formfile has 300 lines.
 FORMFILE_SIZE_MAX_BYTES = 256 * KIB
@@ -46,11 +34,8 @@ MISTAKE_COUNT_MAX = 20
 
 def decode_formfile(data: bytes, *, path: str) -> str:
     """Decode a Formfile, or raise FormfileError if it is too large or its encoding is invalid."""
-    start = Place(path=path, line=1, column=1)
     if len(data) > FORMFILE_SIZE_MAX_BYTES:
-        raise start.error(
-            f"expected at most {FORMFILE_SIZE_MAX_BYTES} bytes, found more", hint="check that this file is a Formfile"
-        )
+        raise _too_large(path)
     try:
         return decode_text(data)
     except UnicodeDecodeError as exc:
@@ -72,11 +57,7 @@ def check_formfile(
 ) -> tuple[Formfile | None, tuple[FormfileError, ...]]:
     """Return (Formfile, ()), or (None, errors) with at most one error per line."""
     if len(text) > FORMFILE_SIZE_MAX_BYTES:
-        start = Place(path=path, line=1, column=1)
-        error = start.error(
-            f"expected at most {FORMFILE_SIZE_MAX_BYTES} bytes, found more", hint="check that this file is a Formfile"
-        )
-        return None, (error,)
+        return None, (_too_large(path),)
     draft = Draft(path)
     mistakes: list[FormfileError] = []
     for raw in joined_lines(raw_lines(text)):
@@ -90,3 +71,8 @@ def check_formfile(
                 return None, tuple(mistakes)
     mistakes = sorted(mistakes + draft.missing(), key=lambda mistake: (mistake.place.line, mistake.place.column))
     return (None, tuple(mistakes[:mistake_count_max])) if mistakes else (draft.finish(), ())
+
+
+def _too_large(path: str) -> FormfileError:
+    expected = f"expected at most {FORMFILE_SIZE_MAX_BYTES} bytes, found more"
+    return Place(path=path, line=1, column=1).error(expected, hint="check that this file is a Formfile")

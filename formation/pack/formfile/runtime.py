@@ -1,10 +1,11 @@
-"""Parses the runtime directives ENV, USER, EXPOSE and ENTRYPOINT. All functions raise FormfileError."""
+"""Parses the runtime directives ENV, USER, EXPOSE, ENTRYPOINT, CMD and STOPSIGNAL. All functions raise FormfileError."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
 
+from formation.core.errors import UsageError
 from formation.core.model.process import ENV_NAME, ENV_NAME_RULE
 from formation.pack.formfile.checks import USERNAME, json_words
 from formation.pack.formfile.directives import example, suggest
@@ -13,6 +14,7 @@ from formation.pack.formfile.lexer import Line, Place, Word, quoted_words
 from formation.pack.formfile.options import read_options
 from formation.pack.formfile.user import USER_FIELDS, check_user
 from formation.pack.manifest import EnvVar, ExposedPort
+from formation.pack.service_options import parse_signal
 
 _ENV_KEY = re.compile(rf"^(?=.{{1,128}}$){ENV_NAME.pattern}$")
 _PORT = re.compile(r"^([0-9]{1,5})(?:/(tcp|udp))?$")
@@ -90,7 +92,7 @@ def read_port(word: Word) -> ExposedPort:
 
 def read_entrypoint(line: Line) -> tuple[str, ...]:
     """Parse ENTRYPOINT as a JSON array or shell-quoted words. Neither form is run by a shell."""
-    words = command_words(line)
+    words = _command_words(line)
     if not words or not words[0].text:
         raise line.rest_place.error("expected a program", hint=example("ENTRYPOINT"))
     if "=" in words[0].text:
@@ -100,7 +102,23 @@ def read_entrypoint(line: Line) -> tuple[str, ...]:
     return tuple(word.text for word in words)
 
 
-def command_words(line: Line) -> Sequence[Word]:
+def read_cmd(line: Line) -> tuple[str, ...]:
+    """Parse CMD like ENTRYPOINT, except that the first word may be any argument, such as `--port=80`."""
+    words = _command_words(line)
+    if not words:
+        raise line.rest_place.error("expected a program or arguments", hint=example("CMD"))
+    return tuple(word.text for word in words)
+
+
+def read_stop_signal(word: Word) -> int:
+    """Return a signal's number, or raise FormfileError."""
+    try:
+        return parse_signal(word.text, what="STOPSIGNAL")
+    except UsageError as exc:
+        raise word.place.error(f"expected a signal, found {word.text[:40]!r}", hint=exc.hint) from exc
+
+
+def _command_words(line: Line) -> Sequence[Word]:
     """Split the argument of ENTRYPOINT or CMD into words, rejecting shell syntax."""
     if line.rest.startswith("["):
         return json_words(line)

@@ -77,7 +77,7 @@ class ImageExchange:
     """Exports and imports images.
 
     Args:
-      folder: the node's image directory.
+      directory: the node's image directory.
       lock_digest: locks a blob, because pulls write to the same store.
     """
 

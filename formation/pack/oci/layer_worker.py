@@ -9,7 +9,6 @@ The worker runs this file as a script. It reads a `Conversion` from standard inp
 from __future__ import annotations
 
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -25,11 +24,8 @@ import msgspec
 
 from formation.core.errors import FormationError, HostError, error_from_code
 from formation.core.linux.syscalls import die_with_parent
+from formation.pack.host_tools import read_output
 from formation.pack.oci.layers import VERSION, Conversion, make_layers
-
-# How often to check whether the conversion was cancelled.
-_CHECK_EVERY_S = 0.25
-_READ_SIZE_BYTES = 64 * 1024
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -64,14 +60,8 @@ def make_layers_in_worker(job: Conversion, report: Callable[[str], None], *, kee
 
 
 def _follow(fd: int, report: Callable[[str], None], keep_going: Callable[[], None]) -> None:
-    readable, rest = select.poll(), b""
-    readable.register(fd, select.POLLIN)
-    while True:
-        keep_going()
-        if not readable.poll(_CHECK_EVERY_S * 1000):
-            continue
-        if not (piece := os.read(fd, _READ_SIZE_BYTES)):
-            return
+    rest = b""
+    for piece in read_output(fd, keep_going):
         *lines, rest = (rest + piece).split(b"\n")
         for message in (msgspec.json.decode(line, type=_Message) for line in lines):
             if message.errno is not None:

@@ -75,19 +75,6 @@ class ImageBundle:
             yield bytes(_padded(file.size_bytes) - file.size_bytes)
         yield bytes(2 * tarfile.BLOCKSIZE)
 
-    def write(self, directory: Path) -> None:
-        """Write the layout to a new directory. Blocks, and raises HostError on failure."""
-        try:
-            for file in self.files:
-                target = directory / file.name
-                target.parent.mkdir(parents=True, exist_ok=True)
-                with target.open("xb") as output:
-                    output.writelines(_pieces(file))
-        except OSError as exc:
-            raise HostError(
-                f"cannot write {directory}: {exc.strerror}", hint="check that the directory is new and the disk is not full"
-            ) from exc
-
 
 def make_bundle(
     manifest: ImageManifest, *, statements: Sequence[bytes], lists: Sequence[BlobRef], path_of: Callable[[Digest], Path]

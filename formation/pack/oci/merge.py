@@ -18,7 +18,7 @@ Device nodes are left out, because only root could create them. Guests have thei
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from formation.core.errors import UsageError
@@ -86,20 +86,6 @@ class Directory:
     """The last layer that removed all lower layers' entries from it."""
     state: int = 0
     entries: dict[str, Directory | Name | None] = field(default_factory=dict)
-
-    def copy(self, *, state: int, entries: dict[str, Directory | Name | None]) -> Directory:
-        """Return a copy with different entries."""
-        return Directory(
-            mode=self.mode,
-            user_id=self.user_id,
-            group_id=self.group_id,
-            attributes=self.attributes,
-            modified_s=self.modified_s,
-            layer=self.layer,
-            cleared=self.cleared,
-            state=state,
-            entries=entries,
-        )
 
     def looks_like(self, other: Directory) -> bool:
         """Whether owner, mode and attributes are the same."""
@@ -223,7 +209,7 @@ class MergedFiles:
 
     def _own_root(self) -> Directory:
         if self._root.state != self._state:
-            self._root = self._root.copy(state=self._state, entries=dict(self._root.entries))
+            self._root = replace(self._root, state=self._state, entries=dict(self._root.entries))
         return self._root
 
     def _own_directory(self, parent: Directory, name: str) -> Directory:
@@ -232,7 +218,7 @@ class MergedFiles:
         if not isinstance(entry, Directory):
             entry = Directory(layer=self._layer, cleared=self._layer, state=self._state)
         elif entry.state != self._state:
-            entry = entry.copy(state=self._state, entries=dict(entry.entries))
+            entry = replace(entry, state=self._state, entries=dict(entry.entries))
         parent.entries[name] = entry
         return entry
 
@@ -305,4 +291,4 @@ def difference(below: Directory | Name | None, above: Directory) -> Directory | 
     entries |= {name: None for name in old if name not in above.entries}
     if not entries and isinstance(below, Directory) and below.looks_like(above):
         return None
-    return above.copy(state=above.state, entries=entries)
+    return replace(above, entries=entries)

@@ -14,10 +14,11 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TypeVar
 
+from formation.core.crypto.registry_login import ANONYMOUS, Credentials
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import Digest
 from formation.pack.oci.registry import Registry
-from formation.pack.oci.registry_auth import ANONYMOUS, Credentials, find_credentials
+from formation.pack.oci.registry_auth import find_credentials
 from formation.pack.oci.schema import parse_document
 from formation.pack.store.blobs import PartialBlob
 

@@ -14,7 +14,6 @@ import ipaddress
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from types import TracebackType
 from typing import Annotated, TypeVar
 
 import httpx
@@ -22,12 +21,13 @@ import msgspec
 import structlog
 import trio
 
+from formation.core.crypto.registry_login import ANONYMOUS, Credentials
 from formation.core.crypto.trust_store import trust_store
 from formation.core.errors import DeniedError, FormationError, NotFoundError, RemoteFault, UnavailableError, UsageError
 from formation.core.ids import Digest, digest_of
 from formation.core.linux.proxy import proxy_for
 from formation.core.units import KIB, MIB
-from formation.pack.oci.registry_auth import ANONYMOUS, Challenge, Credentials, parse_challenge
+from formation.pack.oci.registry_auth import Challenge, parse_challenge
 from formation.pack.oci.schema import DOCUMENT_SIZE_MAX_BYTES, INDEX_TYPES, MANIFEST_TYPES
 from formation.pack.store.blobs import PartialBlob
 
@@ -104,7 +104,7 @@ class Registry:
     async def __aenter__(self) -> Registry:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None) -> None:
+    async def __aexit__(self, *_: object) -> None:
         for client in self._clients.values():
             await client.aclose()
 

@@ -16,24 +16,8 @@ from pathlib import Path
 
 import trio
 
-from formation.core.crypto.registry_login import (
-    ANONYMOUS,
-    CREDENTIALS_VARIABLE,
-    HELPER_TIMEOUT_S,
-    Credentials,
-    read_credentials,
-)
+from formation.core.crypto.registry_login import ANONYMOUS, CREDENTIALS_VARIABLE, Credentials, read_credentials
 from formation.core.units import KIB
-
-__all__ = [
-    "ANONYMOUS",
-    "CREDENTIALS_VARIABLE",
-    "HELPER_TIMEOUT_S",
-    "Challenge",
-    "Credentials",
-    "find_credentials",
-    "parse_challenge",
-]
 
 _CHALLENGE_SIZE_MAX = 4 * KIB
 _PARAMETER = re.compile(r'([A-Za-z_]+)="([^"]*)"')

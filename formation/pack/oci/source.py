@@ -72,19 +72,15 @@ class ImageSource(Protocol):
 
     async def find(self, tag: str, digest: str) -> bytes:
         """Return the manifest or index for a tag or digest, or for the default image if both are empty."""
-        ...
 
     async def available(self, entries: Sequence[Descriptor]) -> Sequence[Descriptor]:
         """Return the entries of an index that are worth choosing from."""
-        ...
 
     async def read(self, descriptor: Descriptor) -> bytes:
         """Return a manifest, index or config, verified against its digest."""
-        ...
 
     async def fetch(self, descriptor: Descriptor) -> BlobFile:
         """Return a blob's location on disk. The caller must verify its content."""
-        ...
 
 
 class RegistrySource:

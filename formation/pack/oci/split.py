@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
 from formation.pack.oci.merge import Directory, File, Name
 
@@ -38,4 +39,4 @@ def _part(directory: Directory, index_of: Mapping[File, int], index: int) -> Dir
                 entries[name] = part
         elif entry is not None and index_of[entry.file] == index:
             entries[name] = entry
-    return directory.copy(state=directory.state, entries=entries)
+    return replace(directory, entries=entries)

@@ -43,7 +43,6 @@ class Readable(Protocol):
 
     def read(self, size: int, /) -> bytes:
         """Return up to `size` bytes; empty only at the end."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,29 +45,23 @@ class _ReceivedPart:
     part: BlobPart
 
 
+@dataclass(eq=False, repr=False)
 class BlobPull:
-    """The download of one blob.
+    """The download of one blob."""
 
-    Args:
-      line: the bandwidth limit for receiving.
-      partial: the partly downloaded file.
-      on_bytes: called with the provider, the bytes received, and the bytes of new chunks.
-      on_failure: called for each provider that fails.
-    """
+    p2p: P2pService
+    bandwidth: BandwidthLimit
+    """For receiving."""
+    digest: Digest
+    chunks: ChunkList
+    partial: ChunkedBlob
+    on_bytes: Callable[[NodeId, int, int], None]
+    """Called with the provider, the bytes received, and the bytes of new chunks."""
+    on_failure: Callable[[NodeId, FormationError], None]
+    """Called for each provider that fails."""
 
-    def __init__(
-        self,
-        p2p: P2pService,
-        line: BandwidthLimit,
-        digest: Digest,
-        chunks: ChunkList,
-        partial: ChunkedBlob,
-        on_bytes: Callable[[NodeId, int, int], None],
-        on_failure: Callable[[NodeId, FormationError], None],
-    ) -> None:
-        self._p2p, self._bandwidth, self._digest, self._chunks, self._partial = p2p, line, digest, chunks, partial
-        self._on_bytes, self._on_failure = on_bytes, on_failure
-        self._schedule = Schedule(chunks, partial.missing)
+    def __post_init__(self) -> None:
+        self._schedule = Schedule(self.chunks, self.partial.missing)
         self._changed = trio.Event()
         self._scopes: dict[NodeId, trio.CancelScope] = {}
         self._host_error: HostError | None = None
@@ -121,7 +115,7 @@ class BlobPull:
                 try:
                     await self._download(holder, arrived)
                 except (UnavailableError, RemoteFault) as exc:
-                    self._on_failure(holder, exc)
+                    self.on_failure(holder, exc)
                 finally:
                     del self._scopes[holder]
                     self._schedule.give_back(holder)
@@ -129,14 +123,14 @@ class BlobPull:
 
     async def _download(self, holder: NodeId, arrived: trio.MemorySendChannel[_ReceivedPart]) -> None:
         asked: deque[Run] = deque()
-        async with open_blobs(self._p2p, holder) as stream:
+        async with open_blobs(self.p2p, holder) as stream:
             while not self._schedule.is_done:
                 while self._schedule.has_room(holder):
                     run = self._schedule.take(holder, now_s=trio.current_time())
                     if run is None:
                         break
-                    offset = self._chunks.offsets[run.first]
-                    await stream.request(self._digest, offset=offset, size_bytes=self._chunks.offsets[run.end] - offset)
+                    offset = self.chunks.offsets[run.first]
+                    await stream.request(self.digest, offset=offset, size_bytes=self.chunks.offsets[run.end] - offset)
                     asked.append(run)
                 if not asked:
                     with trio.move_on_after(IDLE_POLL_S):
@@ -146,7 +140,7 @@ class BlobPull:
                 run = asked.popleft()
                 self._schedule.received(holder, run, now_s=trio.current_time())
                 await arrived.send(_ReceivedPart(holder, run, part))
-                await self._bandwidth.wait(len(part.sent))
+                await self.bandwidth.wait(len(part.sent))
 
     async def _write_all(
         self,
@@ -176,7 +170,7 @@ class BlobPull:
         with suppress(HostError):
             async for _ in written:
                 # A step that ends early has caught up with the writer.
-                while await trio.to_thread.run_sync(self._partial.hash_next) >= HASH_STEP_BYTES:
+                while await trio.to_thread.run_sync(self.partial.hash_next) >= HASH_STEP_BYTES:
                     pass
 
     async def _write(self, each: _ReceivedPart) -> None:
@@ -190,20 +184,20 @@ class BlobPull:
         else:
             if wrong:
                 self._drop(each.holder, RemoteFault(f"{len(wrong)} chunks of a blob do not match their hashes"))
-        new_bytes = sum(self._chunks.sizes[index] for index in indices if index not in wrong and self._schedule.have(index))
+        new_bytes = sum(self.chunks.sizes[index] for index in indices if index not in wrong and self._schedule.have(index))
         if wrong:
-            self._schedule.spoiled(wrong)
-        self._on_bytes(each.holder, len(each.part.sent), new_bytes)
+            self._schedule.release(wrong)
+        self.on_bytes(each.holder, len(each.part.sent), new_bytes)
         self._notify_change()
 
     def _unpack_and_write(self, each: _ReceivedPart) -> list[int]:
-        return self._partial.write(each.run, each.part.content(self._size_of(each.run)))
+        return self.partial.write(each.run, each.part.content(self._size_of(each.run)))
 
     def _size_of(self, run: Run) -> int:
-        return self._chunks.offsets[run.end] - self._chunks.offsets[run.first]
+        return self.chunks.offsets[run.end] - self.chunks.offsets[run.first]
 
     def _drop(self, holder: NodeId, exc: RemoteFault) -> None:
-        self._on_failure(holder, exc)
+        self.on_failure(holder, exc)
         if holder in self._scopes:
             self._scopes[holder].cancel()
 

@@ -10,6 +10,7 @@ for more. A round without progress ends the pull, and partial data is kept for t
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import InitVar, dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -38,31 +39,26 @@ FindChunks = Callable[[set[Hash]], Mapping[Hash, tuple[Path, int]]]
 """Returns the local file and offset of each of these chunks that is present. Blocks."""
 
 
+@dataclass(eq=False, repr=False)
 class Pull:
-    """The download of one image.
+    """The download of one image."""
 
-    Args:
-      line: the bandwidth limit for receiving.
-      holders: the known providers, best first.
-      on_bytes: called with the number of newly available bytes.
-      find_more: looks up more providers. It is called at most once.
-      find_chunks: finds chunks in local blobs.
-    """
+    p2p: P2pService
+    store: BlobStore
+    bandwidth: BandwidthLimit
+    """For receiving."""
+    holders: InitVar[Sequence[NodeId]]
+    """The known providers, best first."""
+    on_bytes: Callable[[int], None]
+    """Called with the number of newly available bytes."""
+    find_providers: Callable[[], Awaitable[Sequence[NodeId]]]
+    """Looks up more providers. It is called at most once."""
+    find_chunks: FindChunks
+    """Finds chunks in local blobs."""
 
-    def __init__(
-        self,
-        p2p: P2pService,
-        store: BlobStore,
-        line: BandwidthLimit,
-        holders: Sequence[NodeId],
-        on_bytes: Callable[[int], None],
-        find_more: Callable[[], Awaitable[Sequence[NodeId]]],
-        find_chunks: FindChunks,
-    ) -> None:
-        self._p2p, self._store, self._bandwidth, self._on_bytes = p2p, store, line, on_bytes
-        self._find_providers, self._find_chunks = find_more, find_chunks
+    def __post_init__(self, holders: Sequence[NodeId]) -> None:
         self._has_searched = False
-        self._holders = [holder for holder in dict.fromkeys(holders) if holder != p2p.node_id]
+        self._holders = [holder for holder in dict.fromkeys(holders) if holder != self.p2p.node_id]
         self._last_error = "no node is known to have it"
         self.received_bytes = 0
         """Bytes received, before decompression."""
@@ -89,7 +85,7 @@ class Pull:
             return whole_blob(Digest(blob.digest), size_bytes=blob.size_bytes)
         digest = Digest(blob.chunks)
         parse = partial(parse_chunk_list, size_bytes=blob.size_bytes)
-        data = await trio.to_thread.run_sync(self._store.read_small, digest)
+        data = await trio.to_thread.run_sync(self.store.read_small, digest)
         if data is not None:
             try:
                 return parse(data)
@@ -111,14 +107,14 @@ class Pull:
             except DecodeError as exc:
                 # The data matches the requested digest, so the provider is not at fault.
                 raise UnavailableError(f"the image is invalid: {exc.message}", hint="build it again") from exc
-            await trio.to_thread.run_sync(self._store.add_bytes, data)
+            await trio.to_thread.run_sync(self.store.add_bytes, data)
             return value
         raise self._unavailable(digest)
 
     async def _download_whole(self, holder: NodeId, digest: Digest, size_max_bytes: int) -> bytes:
         data = b""
         size_bytes = 1
-        async with open_blobs(self._p2p, holder) as stream:
+        async with open_blobs(self.p2p, holder) as stream:
             while len(data) < size_bytes:
                 await stream.request(digest, offset=len(data), size_bytes=RUN_SIZE_MAX_BYTES)
                 part = await stream.response()
@@ -153,12 +149,11 @@ class Pull:
         """
         digest = Digest(blob.digest)
         chunks = await self.fetch_chunk_list(blob)
-        with await trio.to_thread.run_sync(self._store.open_chunked, digest, chunks) as here:
-            copied_bytes = await trio.to_thread.run_sync(
-                lambda: here.copy_from(self._find_chunks(self._wanted(chunks, here.missing)))
-            )
-            pull = BlobPull(self._p2p, self._bandwidth, digest, chunks, here, self._count, self._failed)
-            self._on_bytes(chunks.size_bytes - pull.missing_bytes)
+        with await trio.to_thread.run_sync(self.store.open_chunked, digest, chunks) as here:
+            wanted = (chunks.hashes[index] for index in here.missing)
+            copied_bytes = await trio.to_thread.run_sync(lambda: here.copy_from(self.find_chunks(set(wanted))))
+            pull = BlobPull(self.p2p, self.bandwidth, digest, chunks, here, self._count, self._failed)
+            self.on_bytes(chunks.size_bytes - pull.missing_bytes)
             log.info("blob.begun", digest=digest, missing_bytes=pull.missing_bytes, copied_bytes=copied_bytes)
             for _ in range(ROUND_COUNT_MAX):
                 before_bytes = pull.missing_bytes
@@ -170,10 +165,6 @@ class Pull:
                 if pull.missing_bytes == before_bytes and not await self._find_more():
                     break
         raise self._unavailable(digest)
-
-    @staticmethod
-    def _wanted(chunks: ChunkList, missing: set[int]) -> set[Hash]:
-        return {chunks.hashes[index] for index in missing}
 
     async def _finish(self, finish: Callable[[], None]) -> None:
         try:
@@ -190,7 +181,7 @@ class Pull:
             return ()
         self._has_searched = True
         found = tuple(
-            holder for holder in await self._find_providers() if holder not in self._holders and holder != self._p2p.node_id
+            holder for holder in await self.find_providers() if holder not in self._holders and holder != self.p2p.node_id
         )
         self._holders += found
         log.info("image.providers_found", count=len(found))
@@ -200,7 +191,7 @@ class Pull:
         if holder not in self.used:
             self.used.append(holder)
         self.received_bytes += sent_bytes
-        self._on_bytes(new_bytes)
+        self.on_bytes(new_bytes)
 
     def _failed(self, holder: NodeId, exc: FormationError) -> None:
         self._last_error = exc.message
@@ -208,7 +199,7 @@ class Pull:
         # Try a failed provider last from now on. Otherwise each of the image's blobs would wait for it.
         self._holders = [other for other in self._holders if other != holder] + ([] if is_faulty else [holder])
         if is_faulty:
-            self._p2p.report(holder, Offence.REJECTED)
+            self.p2p.report(holder, Offence.REJECTED)
         log.info("blob.holder_failed", holder=holder, error=exc.message, dropped=is_faulty)
 
     def _unavailable(self, digest: Digest) -> UnavailableError:

@@ -74,32 +74,25 @@ class VerifyResult:
     """Bytes downloaded for the repair."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Resolver:
-    """Resolves and verifies images.
+    """Resolves and verifies images."""
 
-    Args:
-      cache_dir: holds the kernel and initramfs that this host built.
-      line: the bandwidth limit for receiving.
-      hold: called when an image becomes complete.
-      forget: called when an image turns out to be incomplete.
-    """
+    p2p: P2pService
+    store: BlobStore
+    images: ImageIndex
+    collector: ImageCollector
+    cache_dir: Path
+    """Holds the kernel and initramfs that this host built."""
+    debian_mirror: Sequence[str]
+    bandwidth: BandwidthLimit
+    """For receiving."""
+    hold: Callable[[Digest, ImageManifest], None]
+    """Called when an image becomes complete."""
+    forget: Callable[[Digest], None]
+    """Called when an image turns out to be incomplete."""
 
-    def __init__(
-        self,
-        *,
-        p2p: P2pService,
-        store: BlobStore,
-        images: ImageIndex,
-        collector: ImageCollector,
-        cache_dir: Path,
-        debian_mirror: Sequence[str],
-        line: BandwidthLimit,
-        hold: Callable[[Digest, ImageManifest], None],
-        forget: Callable[[Digest], None],
-    ) -> None:
-        self._p2p, self._store, self._images, self._collector = p2p, store, images, collector
-        self._cache_dir, self._line, self._hold, self._forget = cache_dir, line, hold, forget
-        self._debian_mirror = debian_mirror
+    def __post_init__(self) -> None:
         self._locks: dict[Digest, trio.Lock] = {}
         self._watchers: list[tuple[Digest, Callable[[PullProgress], None]]] = []
         """One for each call of `resolve`. A caller that waits for another's pull gets the progress of that one."""
@@ -120,24 +113,24 @@ class Resolver:
     async def verify(self, digest: Digest, *, holders: Sequence[NodeId] | None) -> VerifyResult:
         """See `PackService.verify_image`. The image must be local."""
         async with self.lock_digest(digest):
-            checked_bytes, blobs = self._images.held[digest].size_bytes, self._images.marks[digest].blobs
+            checked_bytes, blobs = self.images.held[digest].size_bytes, self.images.marks[digest].blobs
             damaged = await trio.to_thread.run_sync(self._find_damaged, blobs)
             if damaged:
-                self._forget(digest)
+                self.forget(digest)
         pulled_bytes = 0
         if damaged and holders is not None:
             pulled_bytes = (await self.resolve(digest, holders=holders, progress=lambda _: None)).pulled_bytes
         return VerifyResult(
             checked_bytes=checked_bytes,
             damaged=damaged,
-            is_whole=digest in self._images.held,
+            is_whole=digest in self.images.held,
             pulled_bytes=pulled_bytes,
         )
 
     def _find_damaged(self, blobs: Mapping[Digest, int]) -> tuple[Digest, ...]:
         """Read every blob again, evict the corrupt ones, and return those that are corrupt or missing."""
-        self._store.distrust()
-        return tuple(name for name, size_bytes in blobs.items() if not self._store.check_blob(name, size_bytes=size_bytes))
+        self.store.distrust()
+        return tuple(name for name, size_bytes in blobs.items() if not self.store.check_blob(name, size_bytes=size_bytes))
 
     @asynccontextmanager
     async def lock_digest(self, digest: Digest) -> AsyncIterator[None]:
@@ -161,19 +154,19 @@ class Resolver:
                     progress(PullProgress(done_bytes=done_bytes, total_bytes=max(total_bytes, done_bytes)))
 
         async def find_holders() -> tuple[NodeId, ...]:
-            return await self._p2p.find_providers(image_key(digest), count_max=HOLDER_COUNT_MAX)
+            return await self.p2p.find_providers(image_key(digest), count_max=HOLDER_COUNT_MAX)
 
-        pull = Pull(self._p2p, self._store, self._line, holders, on_bytes, find_holders, self._images.find_chunks)
+        pull = Pull(self.p2p, self.store, self.bandwidth, holders, on_bytes, find_holders, self.images.find_chunks)
         try:
-            manifest = self._images.held.get(digest) or await trio.to_thread.run_sync(self._images.read_manifest, digest)
+            manifest = self.images.held.get(digest) or await trio.to_thread.run_sync(self.images.read_manifest, digest)
             if manifest is None:
                 manifest = await pull.fetch_manifest(digest)
             total_bytes = manifest.size_bytes
-            with self._collector.working_on(names_of(digest, manifest)):
+            with self.collector.working_on(names_of(digest, manifest)):
                 await self._get_blobs(digest, manifest, pull, on_bytes)
-                await trio.to_thread.run_sync(self._images.mark, digest)
-                if digest not in self._images.held:
-                    self._hold(digest, manifest)
+                await trio.to_thread.run_sync(self.images.mark, digest)
+                if digest not in self.images.held:
+                    self.hold(digest, manifest)
         finally:
             self.pulled_bytes += pull.received_bytes
         initrd_paths = self._paths_of(manifest.initramfs)
@@ -181,7 +174,7 @@ class Resolver:
         return LocalImage(
             digest=digest,
             manifest=manifest,
-            kernel_path=self._store.path_of(Digest(manifest.kernel.digest)),
+            kernel_path=self.store.path_of(Digest(manifest.kernel.digest)),
             initrd_paths=(*initrd_paths, *upgrade),
             layer_paths=self._paths_of(manifest.layers),
             pulled_bytes=pull.received_bytes,
@@ -193,28 +186,28 @@ class Resolver:
         """A node that only stores the images of another architecture must not download a compiler for them."""
         if architecture is not NATIVE and not shutil.which(architecture.qemu_program):
             return ()
-        return runtime_upgrade(initramfs, self._cache_dir, architecture, mirror=self._debian_mirror)
+        return runtime_upgrade(initramfs, self.cache_dir, architecture, mirror=self.debian_mirror)
 
     async def _get_blobs(self, digest: Digest, manifest: ImageManifest, pull: Pull, on_bytes: Callable[[int], None]) -> None:
-        missing_bytes = sum(blob.size_bytes for blob in manifest.blobs if not self._store.has_blob(Digest(blob.digest)))
+        missing_bytes = sum(blob.size_bytes for blob in manifest.blobs if not self.store.has_blob(Digest(blob.digest)))
         if missing_bytes:
-            await self._collector.make_room(missing_bytes)
+            await self.collector.make_room(missing_bytes)
         for blob in manifest.blobs:
             async with self.lock_digest(Digest(blob.digest)):
                 if await trio.to_thread.run_sync(self._have, blob):
                     on_bytes(blob.size_bytes)
                 else:
-                    self._forget(digest)
+                    self.forget(digest)
                     await pull.fetch(blob)
 
     def _have(self, blob: BlobRef) -> bool:
         """Whether a blob is present and intact, after taking it from the base cache if possible."""
         digest = Digest(blob.digest)
-        if not self._store.check_blob(digest, size_bytes=blob.size_bytes):
-            candidates = find_base_file(self._cache_dir, size_bytes=blob.size_bytes)
+        if not self.store.check_blob(digest, size_bytes=blob.size_bytes):
+            candidates = find_base_file(self.cache_dir, size_bytes=blob.size_bytes)
             if not any(self._take(path, digest) for path in candidates):
                 return False
-        if blob.chunks and self._images.list_chunks(blob).chunks != blob.chunks:
+        if blob.chunks and self.images.list_chunks(blob).chunks != blob.chunks:
             # Peers that pulled this blob from us would report us for sending corrupt chunks.
             raise UnavailableError(
                 f"the image is invalid: the chunk list of blob {digest[:19]} does not match its content", hint="build it again"
@@ -224,9 +217,9 @@ class Resolver:
     def _take(self, path: Path, digest: Digest) -> bool:
         """Store a cached file if it has this digest. It may be evicted meanwhile, and the pull reports a real disk error."""
         try:
-            return digest_of_file(path) == digest and self._store.add_file(path, digest=digest)
+            return digest_of_file(path) == digest and self.store.add_file(path, digest=digest)
         except (OSError, HostError):
             return False
 
     def _paths_of(self, blobs: Sequence[BlobRef]) -> tuple[Path, ...]:
-        return tuple(self._store.path_of(Digest(blob.digest)) for blob in blobs)
+        return tuple(self.store.path_of(Digest(blob.digest)) for blob in blobs)

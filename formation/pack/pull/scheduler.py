@@ -111,7 +111,7 @@ class Schedule:
         return None
 
     def received(self, node_id: NodeId, run: Run, *, now_s: float) -> None:
-        """Record a run's arrival. Call `have` or `spoiled` after verifying its chunks."""
+        """Record a run's arrival. Call `have` or `release` after verifying its chunks."""
         holder = self._holders[node_id]
         asked_s = holder.asked.pop(run)
         since_s = max((asked_s, *holder.given_s))
@@ -133,11 +133,8 @@ class Schedule:
         """Remove a provider and release its outstanding runs."""
         holder = self._holders.pop(node_id, None)
         if holder is not None:
-            self._free_again(index for run in holder.asked for index in range(run.first, run.end))
+            self.release(index for run in holder.asked for index in range(run.first, run.end))
 
-    def spoiled(self, indices: Iterable[int]) -> None:
-        """Release corrupt chunks, so that they are requested again."""
-        self._free_again(indices)
-
-    def _free_again(self, indices: Iterable[int]) -> None:
+    def release(self, indices: Iterable[int]) -> None:
+        """Release corrupt or abandoned chunks, so that they are requested again."""
         self._free = sorted({*self._free, *indices} & self._missing, reverse=True)

@@ -116,7 +116,7 @@ class BlobStore:
 
     def add_bytes(self, data: bytes) -> Digest:
         """Store `data` and return its digest. Raises HostError on a disk error."""
-        digest = Digest("sha256:" + hashlib.sha256(data).hexdigest())
+        digest = digest_of(data)
         if not self._touch(digest):
             self._require_space(len(data))
             with disk_errors(self.root), self._new_file() as (file, path):

@@ -93,7 +93,7 @@ class ImageIndex:
         on failure.
         """
         path = self._path_of(digest)
-        try:
+        with disk_errors(self._directory):
             if is_pinned is not None or not path.exists():
                 replace_durably(path, PINNED if is_pinned else b"")
             else:
@@ -102,10 +102,6 @@ class ImageIndex:
                 status = path.stat()
                 used_ms, is_pinned = status.st_mtime_ns // NS_PER_MS, status.st_size > 0
                 self.marks[digest] = replace(self.marks[digest], used_ms=used_ms, is_pinned=is_pinned)
-        except OSError as exc:
-            raise HostError(
-                f"disk error at {self._directory}: {exc.strerror}", hint="check that the disk is writable and not full"
-            ) from exc
 
     def unmark(self, digest: Digest) -> None:
         """Remove an image's marker. Raises HostError on a disk error."""

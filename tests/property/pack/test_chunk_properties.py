@@ -192,7 +192,7 @@ def test_schedule_completes_with_few_duplicates_despite_failing_providers(
             for index in range(run.first, run.end):
                 if rng.random() < 0.05:
                     repeated += 1
-                    schedule.spoiled([index])
+                    schedule.release([index])
                 else:
                     given_count += not schedule.have(index)
         assert now_s < 10_000

@@ -19,6 +19,7 @@ import pytest
 
 from formation.core.ids import Digest, digest_of
 from formation.core.linux.architecture import NATIVE
+from formation.pack.oci.layout import ImageBundle
 
 MEDIA_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 MEDIA_INDEX = "application/vnd.oci.image.index.v1+json"
@@ -169,3 +170,11 @@ def _wait_for_address(process: subprocess.Popen[bytes], log: Path) -> str:
         assert process.poll() is None, log.read_text()
         time.sleep(0.02)
     raise TimeoutError(log.read_text())
+
+
+def write_bundle(bundle: ImageBundle, directory: Path) -> None:
+    """Write an exported image as a layout in a new directory."""
+    for file in bundle.files:
+        target = directory / file.name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(file.data if file.path is None else file.path.read_bytes())

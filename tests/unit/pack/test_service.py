@@ -27,7 +27,8 @@ from formation.pack.pull.protocol import (
     _send_frame,
     open_blobs,
 )
-from formation.pack.service import BuiltImage, LocalImage, PackService, PullProgress
+from formation.pack.pull.resolver import LocalImage, PullProgress
+from formation.pack.service import BuiltImage, PackService
 from formation.pack.store.chunks import CHUNK_SIZE_MAX_BYTES
 from tests.unit.pack.images import HELLO, OTHER, Node, build, make_node, network, running
 

@@ -28,4 +28,4 @@ def check_sandbox(parent: Path | None) -> None:
         for path in (folder, folder / "job"):
             chown_to_image_root(path)
         job = Job(folder="job", action=WriteFiles(owner="0", group="0"))
-        run_job(folder, job, on_output=lambda _: None, keep_going=lambda: None, feed=[_EMPTY_ARCHIVE])
+        run_job(folder, job, feed=[_EMPTY_ARCHIVE])

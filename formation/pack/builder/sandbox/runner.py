@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
@@ -17,9 +16,8 @@ from formation.core.linux.syscalls import memfd_create
 from formation.core.units import KIB
 from formation.pack.builder.sandbox import worker as build_worker
 from formation.pack.builder.sandbox.job import Job, Outcome
+from formation.pack.host_tools import read_output
 
-# How often to check whether the build was cancelled.
-_CHECK_EVERY_S = 0.25
 _READ_SIZE_BYTES = 64 * KIB
 _OUTCOME_SIZE_MAX_BYTES = 64 * KIB
 
@@ -28,8 +26,8 @@ def run_job(
     folder: Path,
     job: Job,
     *,
-    on_output: Callable[[bytes], None],
-    keep_going: Callable[[], None],
+    on_output: Callable[[bytes], None] = lambda _: None,
+    keep_going: Callable[[], None] = lambda: None,
     feed: Iterable[bytes] = (),
 ) -> Outcome:
     """Run `job` in a worker whose working directory is `folder`.
@@ -64,9 +62,11 @@ def run_job(
         os.close(job_fd)
         os.close(worker_outcome_fd)
     with os.fdopen(outcome_fd, "rb") as outcome_file, worker:
+        assert worker.stdout is not None
         try:
             _feed(worker, feed, keep_going)
-            _read_output(worker, on_output, keep_going)
+            for piece in read_output(worker.stdout.fileno(), keep_going):
+                on_output(piece)
         except BaseException:
             _end(worker)
             raise
@@ -97,16 +97,3 @@ def _feed(worker: subprocess.Popen[bytes], pieces: Iterable[bytes], keep_going: 
             worker.stdin.write(piece)
     with contextlib.suppress(BrokenPipeError):
         worker.stdin.close()
-
-
-def _read_output(worker: subprocess.Popen[bytes], on_output: Callable[[bytes], None], keep_going: Callable[[], None]) -> None:
-    assert worker.stdout is not None
-    there = select.poll()
-    there.register(worker.stdout, select.POLLIN | select.POLLHUP)
-    while True:
-        keep_going()
-        if there.poll(_CHECK_EVERY_S * 1000):
-            piece = os.read(worker.stdout.fileno(), _READ_SIZE_BYTES)
-            if not piece:
-                return
-            on_output(piece)

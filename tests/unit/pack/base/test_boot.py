@@ -20,7 +20,8 @@ from formation.pack.base.rootfs import prepare_base
 from formation.pack.builder.image import BuildProgress
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import AGENT_PORT_NAME, AGENT_PROGRAM, VmGuestConfig, kernel_arguments, layer_serial, vm_config_cpio
-from formation.pack.service import LocalImage, PackService, PullProgress
+from formation.pack.pull.resolver import LocalImage, PullProgress
+from formation.pack.service import PackService
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.health import check_program
 from tests.cache import CACHE

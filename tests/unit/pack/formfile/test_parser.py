@@ -5,12 +5,10 @@ import pytest
 from formation.core.errors import UsageError
 from formation.core.health import HealthCheck
 from formation.pack.formfile.lexer import LINE_LENGTH_MAX
+from formation.pack.formfile.model import Copy, Install, Run
 from formation.pack.formfile.parser import (
     FORMFILE_SIZE_MAX_BYTES,
     MISTAKE_COUNT_MAX,
-    Copy,
-    Install,
-    Run,
     check_formfile,
     decode_formfile,
     parse_formfile,

@@ -11,11 +11,12 @@ from formation.core.crypto.keys import KeyPair
 from formation.pack.base.rootfs import prepare_base
 from formation.pack.builder.image import BuildProgress
 from formation.pack.fs.cpio import read_cpio
+from formation.pack.pull.resolver import LocalImage
 from formation.pack.reference import parse_base
-from formation.pack.service import LocalImage, PackService
+from formation.pack.service import PackService
 from tests.cache import CACHE
 from tests.unit.pack.base.test_boot import CONFIG, booted, free_port, pytestmark
-from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, folder, link, make_tar, member
+from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, folder, link, make_tar, member, write_bundle
 from tests.unit.pack.images import NoPeers
 
 __all__ = ["pytestmark"]
@@ -65,7 +66,7 @@ async def test_a_container_image_boots_after_export_and_import(tmp_path: Path) -
     await trio.run_process(["skopeo", "copy", "--quiet", f"oci:{tmp_path}/layout", f"docker-archive:{tmp_path}/web.tar:web:1"])
     pack, image, was_container = await take(tmp_path, "here", "oci:./web.tar")
     assert was_container
-    (await pack.export_image(image.digest, key=KEY, built_by=KEY.node_id)).write(tmp_path / "out")
+    write_bundle(await pack.export_image(image.digest, key=KEY, built_by=KEY.node_id), tmp_path / "out")
     _, again, was_container = await take(tmp_path, "there", "oci:./out")
     assert (again.digest, was_container) == (image.digest, False)
     with trio.fail_after(100):

@@ -38,7 +38,7 @@ from formation.pack.reference import parse_base
 from formation.pack.service_options import ServiceOptions, with_options
 from formation.pack.store.blobs import BlobStore
 from formation.testing.transport import LoopbackNetwork
-from tests.unit.pack.container_images import NEEDS_REGISTRY, running_registry
+from tests.unit.pack.container_images import NEEDS_REGISTRY, running_registry, write_bundle
 from tests.unit.pack.images import build, make_node, running
 
 KEY, BUILDER = KeyPair(bytes(32)), KeyPair(bytes([1]) * 32)
@@ -131,7 +131,7 @@ async def test_an_image_round_trips_through_a_directory_and_a_tar(tmp_path: Path
     here, there, third = (Node(tmp_path / name) for name in ("here", "there", "third"))
     manifest = make_image(here.store)
     bundle = await export(here, manifest)
-    bundle.write(tmp_path / "layout")
+    write_bundle(bundle, tmp_path / "layout")
     await write_tar(bundle, tmp_path / "image.tar")
     assert (tmp_path / "image.tar").stat().st_size == sum(512 + f.size_bytes + -f.size_bytes % 512 for f in bundle.files) + 1024
     said = Provenance(
@@ -150,7 +150,7 @@ async def test_an_image_round_trips_through_a_directory_and_a_tar(tmp_path: Path
         assert all(node.store.check_blob(digest_of(data), size_bytes=len(data)) for data in small)
     # Imported provenance is included in the next export.
     passed_on = await there.exchange.export(bundle.digest, manifest, key=BUILDER, built_by=BUILDER.node_id)
-    passed_on.write(tmp_path / "again")
+    write_bundle(passed_on, tmp_path / "again")
     taken = await take(third, tmp_path, "oci:./again")
     assert taken is not None
     assert {each.signed_by for each in taken.provenance} == {KEY.node_id, BUILDER.node_id}
@@ -174,7 +174,7 @@ async def test_skopeo_umoci_and_a_registry_accept_an_export(tmp_path: Path) -> N
     here, there = Node(tmp_path / "here"), Node(tmp_path / "there")
     manifest = make_image(here.store)
     bundle = await export(here, manifest)
-    bundle.write(tmp_path / "layout")
+    write_bundle(bundle, tmp_path / "layout")
     await write_tar(bundle, tmp_path / "image.tar")
     for place in ("oci:layout", "oci-archive:image.tar"):
         done = await trio.run_process(["skopeo", "inspect", place], cwd=tmp_path, capture_stdout=True)
@@ -196,7 +196,7 @@ async def changed_layout(tmp_path: Path) -> AsyncIterator[tuple[Node, Path, Imag
     """Yield an exported layout to corrupt, then check that its manifest was not imported."""
     here, there = Node(tmp_path / "here"), Node(tmp_path / "there")
     manifest = make_image(here.store)
-    (await export(here, manifest)).write(tmp_path / "layout")
+    write_bundle(await export(here, manifest), tmp_path / "layout")
     yield there, tmp_path / "layout" / "blobs" / "sha256", manifest
     assert not there.store.has_blob(manifest_digest(manifest))
 
@@ -242,7 +242,9 @@ async def test_a_node_imports_another_nodes_export_with_its_provenance(tmp_path:
     giver, taker = make_node(network, tmp_path, 1), make_node(network, tmp_path, 2)
     async with running([giver, taker]):
         built = await build(giver.pack, tmp_path / "context")
-        (await giver.pack.export_image(built.digest, key=KEY, built_by=giver.p2p.node_id)).write(tmp_path / "out" / "image")
+        write_bundle(
+            await giver.pack.export_image(built.digest, key=KEY, built_by=giver.p2p.node_id), tmp_path / "out" / "image"
+        )
         found = await taker.pack.import_image(parse_base("oci:./image"), context_dir=tmp_path / "out", progress=lambda _: None)
         assert (found.digest, found.was_container, taker.pack.has_image(built.digest)) == (built.digest, False, True)
         assert [each.built_by for each in found.provenance] == [giver.p2p.node_id]

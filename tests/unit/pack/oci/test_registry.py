@@ -13,11 +13,12 @@ from urllib.parse import parse_qsl
 import pytest
 import trio
 
+from formation.core.crypto.registry_login import ANONYMOUS, Credentials
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import Digest, digest_of
 from formation.pack.oci import registry as registry_module
 from formation.pack.oci.registry import Registry
-from formation.pack.oci.registry_auth import ANONYMOUS, Credentials, parse_challenge
+from formation.pack.oci.registry_auth import parse_challenge
 from formation.pack.store.blobs import BlobStore
 from tests.unit.node.http.test_remote_api import authoritys_certificate
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, make_tar, member, running_registry

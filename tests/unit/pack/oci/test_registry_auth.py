@@ -6,8 +6,9 @@ import os
 
 import pytest
 
+from formation.core.crypto.registry_login import ANONYMOUS, Credentials
 from formation.core.errors import UsageError
-from formation.pack.oci.registry_auth import ANONYMOUS, Credentials, find_credentials
+from formation.pack.oci.registry_auth import find_credentials
 
 HUB = "https://index.docker.io/v1/"
 HELPER = f"""#!/bin/sh

@@ -17,7 +17,8 @@ from formation.core.errors import UnavailableError
 from formation.core.linux.architecture import NATIVE, Architecture, find_architecture
 from formation.p2p.service import P2pService
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
-from formation.pack.service import LocalImage, PackService
+from formation.pack.pull.resolver import LocalImage
+from formation.pack.service import PackService
 from formation.vmm.hypervisor.detect import PROGRAM, choose_hypervisor
 from formation.vmm.hypervisor.hardware import Feature, Size, Volume
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor

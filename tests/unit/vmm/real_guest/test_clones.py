@@ -20,7 +20,7 @@ import trio
 
 from formation.net.lease import NicLease
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
-from formation.pack.service import LocalImage
+from formation.pack.pull.resolver import LocalImage
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Size, Volume
