@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from formation.core.errors import UsageError
-from formation.p2p.transport import GOSSIP_SIZE_MAX_BYTES, Transport
+from formation.p2p.transport import Transport
 
 # A topic is `formation/<16 hex>/<name>`. Peers ignore longer topics.
 TOPIC_LENGTH_MAX = 200
@@ -25,10 +25,6 @@ class Publisher:
         """
         if not 0 < len(topic) <= TOPIC_LENGTH_MAX:
             raise UsageError(f"invalid topic name of {len(topic)} characters", hint=f"use 1 to {TOPIC_LENGTH_MAX} characters")
-        if len(data) > GOSSIP_SIZE_MAX_BYTES:
-            raise UsageError(
-                f"gossip message of {len(data)} bytes exceeds the limit of {GOSSIP_SIZE_MAX_BYTES}", hint="send it as a stream"
-            )
         await self._transport.publish(topic, data)
         self.published_count += 1
         self.published_bytes += len(data)

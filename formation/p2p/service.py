@@ -466,14 +466,9 @@ class P2pService:
 
     def traffic(self) -> Mapping[str, Traffic]:
         """Return the traffic of links, gossip and each request protocol."""
-        links, gossip = self._links.counters, self._subscriber.counters
+        gossip = self._subscriber.counters
         return {
-            LINK_PROTOCOL: Traffic(
-                sent_count=links.sent_count,
-                sent_bytes=links.sent_bytes,
-                received_count=links.received_count,
-                received_bytes=links.received_bytes,
-            ),
+            LINK_PROTOCOL: replace(self._links.counters),
             "gossip": Traffic(
                 sent_count=self._publisher.published_count,
                 sent_bytes=self._publisher.published_bytes,

@@ -22,8 +22,6 @@ class GossipCounters:
     delivered_bytes: int = 0
     rejected_count: int = 0
     ignored_count: int = 0
-    failed_count: int = 0
-    """Messages whose validator or receiver raised an unexpected exception."""
 
 
 class Subscriber:
@@ -53,7 +51,6 @@ class Subscriber:
             try:
                 deliver(author, data)
             except Exception as exc:
-                self.counters.failed_count += 1
                 _logger.error("gossip receiver failed", topic=topic, author=author, exc_info=exc)
 
         self._transport.subscribe(topic, judge, receive)
@@ -70,6 +67,5 @@ class Subscriber:
             return Verdict.REJECT
         except Exception as exc:
             # This is a local bug, so drop the message without penalising the author.
-            self.counters.failed_count += 1
             _logger.error("gossip validator failed", topic=topic, author=author, exc_info=exc)
             return Verdict.IGNORE

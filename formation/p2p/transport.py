@@ -105,10 +105,6 @@ class TransportStatistics:
     connection_count: int
     stream_failed_count: int
     """Stream handlers that ended with an exception."""
-    gossip_published_count: int
-    gossip_delivered_count: int
-    gossip_rejected_count: int
-    gossip_ignored_count: int
     gossip_malformed_count: int = 0
     gossip_bad_signature_count: int = 0
     gossip_duplicate_count: int = 0

@@ -200,8 +200,6 @@ class LoopbackTransport:
         self._seen: dict[tuple[NodeId, int], None] = {}
         self._sequence = network.rng.getrandbits(48)
         self._stream_failed_count = 0
-        self._published_count = 0
-        self._verdict_counts = dict.fromkeys(Verdict, 0)
 
     @property
     def node_id(self) -> NodeId:
@@ -317,7 +315,6 @@ class LoopbackTransport:
             raise UsageError(
                 f"gossip message of {len(data)} bytes exceeds the limit of {GOSSIP_SIZE_MAX_BYTES}", hint="send it as a stream"
             )
-        self._published_count += 1
         self._sequence += 1
         message = _Message(author=self._node_id, sequence=self._sequence, topic=topic, data=data)
         self._mark_seen(message)
@@ -363,7 +360,6 @@ class LoopbackTransport:
         self._mark_seen(message)
         validate, deliver = self._topics[message.topic]
         verdict = validate(message.author, message.data)
-        self._verdict_counts[verdict] += 1
         if verdict is Verdict.ACCEPT:
             deliver(message.author, message.data)
             self._forward(message)
@@ -378,10 +374,6 @@ class LoopbackTransport:
         return TransportStatistics(
             connection_count=len(self.connected()),
             stream_failed_count=self._stream_failed_count,
-            gossip_published_count=self._published_count,
-            gossip_delivered_count=self._verdict_counts[Verdict.ACCEPT],
-            gossip_rejected_count=self._verdict_counts[Verdict.REJECT],
-            gossip_ignored_count=self._verdict_counts[Verdict.IGNORE],
         )
 
 

@@ -108,7 +108,7 @@ def figures(transport: Any, heard: Heard, service: P2pService) -> dict[str, Any]
         rss_bytes = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     statistics = transport.statistics()
     return {
-        "rejected_count": statistics.gossip_rejected_count,
+        "rejected_count": service.statistics().gossip_rejected_count,
         "bad_signature_count": statistics.gossip_bad_signature_count,
         "duplicate_count": statistics.gossip_duplicate_count,
         "handshake_displaced_count": statistics.handshake_displaced_count,

@@ -22,13 +22,13 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Protocol
 
 import structlog
 import trio
 
 from formation.core.errors import UnavailableError
 from formation.core.ids import NodeId
+from formation.p2p.kad.dht import Kad
 from formation.p2p.limits.backoff import Backoff
 from formation.p2p.peers.address_book import PeerBook, is_dialable
 from formation.p2p.peers.presence import Presence
@@ -102,49 +102,23 @@ class VoterVisibility:
     """Seconds for which half or more have been disconnected; None if they are not, or only briefly."""
 
 
-class Finder(Protocol):
-    """Looks up peers for discovery; implemented by `Kad`."""
-
-    async def find_addresses(self, node_id: NodeId) -> tuple[str, ...]:
-        """Return a peer's multiaddrs as reported by other peers, or () if there are none."""
-        ...
-
-    async def find_peers(self) -> dict[NodeId, tuple[str, ...]]:
-        """Return a random sample of the peers that other peers know, with their addresses."""
-        ...
-
-
+@dataclass(eq=False, kw_only=True)
 class Discovery:
-    """Keeps the known peers connected, and enough other peers.
+    """Keeps the known peers connected, and enough other peers."""
 
-    Args:
-      finder: looks up addresses.
-      save: persists the address book after a change; must not raise.
-      now_ms: the wall clock, for the address book.
-    """
+    transport: Transport
+    finder: Kad
+    table: PeerTable
+    presence: Presence
+    scores: PeerScores
+    book: PeerBook
+    save: Callable[[bytes], Awaitable[None]]
+    """Persists the address book after a change; must not raise."""
+    now_ms: Callable[[], int]
+    """The wall clock, for the address book."""
+    rng: random.Random
 
-    def __init__(
-        self,
-        *,
-        transport: Transport,
-        finder: Finder,
-        table: PeerTable,
-        presence: Presence,
-        scores: PeerScores,
-        book: PeerBook,
-        save: Callable[[bytes], Awaitable[None]],
-        now_ms: Callable[[], int],
-        rng: random.Random,
-    ) -> None:
-        self._transport = transport
-        self._finder = finder
-        self._table = table
-        self._presence = presence
-        self._scores = scores
-        self._book = book
-        self._save = save
-        self._now_ms = now_ms
-        self._rng = rng
+    def __post_init__(self) -> None:
         self._nursery: trio.Nursery | None = None
         self._attempts: dict[NodeId, _Attempt] = {}
         self._limiter = trio.CapacityLimiter(DIAL_CONCURRENCY_MAX)
@@ -169,7 +143,7 @@ class Discovery:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                for node_id in self._table.known():
+                for node_id in self.table.known():
                     nursery.start_soon(self._keep_connected, node_id)
                 nursery.start_soon(self._seek_loop)
                 nursery.start_soon(self._trim_loop)
@@ -203,12 +177,12 @@ class Discovery:
 
     def set_voters(self, voters: frozenset[NodeId]) -> None:
         """Set the voters that this node should be connected to."""
-        self._voters = voters - {self._transport.node_id}
+        self._voters = voters - {self.transport.node_id}
         self._poll()
 
     def sight(self) -> VoterVisibility:
         """Return which voters are connected."""
-        unseen = tuple(sorted(v for v in self._voters if not self._presence.is_up(v)))
+        unseen = tuple(sorted(v for v in self._voters if not self.presence.is_up(v)))
         since_s = self._unseen_since_s
         out_s = 0.0 if since_s is None else trio.current_time() - since_s
         return VoterVisibility(
@@ -223,7 +197,7 @@ class Discovery:
         return self.sight().partitioned_s is not None
 
     def _poll(self) -> None:
-        unseen_count = sum(not self._presence.is_up(voter) for voter in self._voters)
+        unseen_count = sum(not self.presence.is_up(voter) for voter in self._voters)
         if not self._voters or 2 * unseen_count < len(self._voters):
             self._unseen_since_s = None
         elif self._unseen_since_s is None:
@@ -237,7 +211,7 @@ class Discovery:
         Raises:
           UnavailableError: the peer cannot be found or reached, or is blocked on this node.
         """
-        if self._presence.is_up(node_id):
+        if self.presence.is_up(node_id):
             return
         self._check_refused(node_id)
         addresses = self._addresses(node_id)
@@ -246,19 +220,19 @@ class Discovery:
             try:
                 await self._dial(node_id, addresses)
             except UnavailableError as exc:
-                if self._presence.is_up(node_id):  # the peer dialled this node meanwhile
+                if self.presence.is_up(node_id):  # the peer dialled this node meanwhile
                     return
                 failure = exc
             else:
                 return
-        found = tuple(address for address in await self._finder.find_addresses(node_id) if address not in addresses)
+        found = tuple(address for address in await self.finder.find_addresses(node_id) if address not in addresses)
         if failure is not None and not found:
             raise failure
-        self._table.learn_addresses(node_id, found)
+        self.table.learn_addresses(node_id, found)
         await self._dial(node_id, found)
 
     def _check_refused(self, node_id: NodeId) -> None:
-        refusal = self._scores.refusal(node_id, now_s=trio.current_time())
+        refusal = self.scores.refusal(node_id, now_s=trio.current_time())
         if refusal is not None:
             raise UnavailableError(f"peer {node_id} is blocked on this node", hint=refusal_hint(node_id, refusal))
 
@@ -267,11 +241,11 @@ class Discovery:
 
         Unverified addresses come last and are limited, because each false one may cost a full dial timeout.
         """
-        book = self._book.addresses(node_id)
-        reached = book[:1] if self._book.is_proven(node_id) else ()
-        unverified = (*self._table.addresses(node_id), *self._unverified.get(node_id, ()))
+        book = self.book.addresses(node_id)
+        reached = book[:1] if self.book.is_proven(node_id) else ()
+        unverified = (*self.table.addresses(node_id), *self._unverified.get(node_id, ()))
         names = [address for address in book if address.startswith("/dns")][:NAME_COUNT_MAX]
-        return best_first((*reached, *names, *self._table.given_addresses(node_id), *book, *unverified), ADDRESS_COUNT_MAX)
+        return best_first((*reached, *names, *self.table.given_addresses(node_id), *book, *unverified), ADDRESS_COUNT_MAX)
 
     async def connect_at(self, node_id: NodeId, addresses: tuple[str, ...]) -> bool:
         """Connect to any node at these addresses only. Return False if it was already connected.
@@ -279,17 +253,17 @@ class Discovery:
         Raises:
           UnavailableError: the node cannot be reached there, or is blocked on this node.
         """
-        if self._presence.is_up(node_id):
+        if self.presence.is_up(node_id):
             return False
         self._check_refused(node_id)
-        if self._table.is_known(node_id):
+        if self.table.is_known(node_id):
             await self._dial(node_id, addresses)
             return True
         self._visited.add(node_id)
         try:
             await self._dial(node_id, addresses, is_kept=False)
         finally:
-            if not self._presence.is_up(node_id):
+            if not self.presence.is_up(node_id):
                 self._visited.discard(node_id)
         return True
 
@@ -307,47 +281,47 @@ class Discovery:
         """
         while (attempt := self._attempts.get(node_id)) is not None:
             await attempt.done.wait()
-            if self._presence.is_up(node_id):
+            if self.presence.is_up(node_id):
                 return
             if attempt.error is not None and attempt.addresses.issuperset(addresses):
                 raise UnavailableError(attempt.error.message, hint=attempt.error.hint)
             # The attempt was cancelled, which says nothing about the peer.
-        if self._presence.is_up(node_id):
+        if self.presence.is_up(node_id):
             return
         attempt = self._attempts[node_id] = _Attempt(frozenset(addresses))
         try:
             async with self._limiter:
-                address = await self._transport.dial(node_id, addresses)
+                address = await self.transport.dial(node_id, addresses)
             if address and is_kept:
-                self._book.note_reached(node_id, address, now_ms=self._now_ms())
+                self.book.note_reached(node_id, address, now_ms=self.now_ms())
         except UnavailableError as exc:
             attempt.error = exc
             # A failure at unverified addresses does not count against the address book's entry.
-            if not attempt.addresses.isdisjoint(self._book.addresses(node_id)):
-                self._book.note_failed(node_id, now_ms=self._now_ms())
+            if not attempt.addresses.isdisjoint(self.book.addresses(node_id)):
+                self.book.note_failed(node_id, now_ms=self.now_ms())
             raise
         finally:
             del self._attempts[node_id]
             attempt.done.set()
 
     async def _keep_connected(self, node_id: NodeId) -> None:
-        backoff = Backoff(self._rng, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S)
+        backoff = Backoff(self.rng, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S)
         failure_count = 0
         while True:
-            if not dials_first(self._transport.node_id, node_id):
-                with trio.move_on_after(COURTESY_S * (0.5 + self._rng.random())):
-                    await self._presence.wait_up(node_id)
-            if not self._presence.is_up(node_id):
+            if not dials_first(self.transport.node_id, node_id):
+                with trio.move_on_after(COURTESY_S * (0.5 + self.rng.random())):
+                    await self.presence.wait_up(node_id)
+            if not self.presence.is_up(node_id):
                 failure_count = 0 if await self._try(node_id, failure_count) else failure_count + 1
-            if self._presence.is_up(node_id):
+            if self.presence.is_up(node_id):
                 up_since = trio.current_time()
-                await self._presence.wait_down(node_id)
+                await self.presence.wait_down(node_id)
                 if trio.current_time() - up_since >= STABLE_AFTER_S:
                     backoff.reset()
             # Stop waiting if the peer connects first.
             wait_s = backoff.next_wait_s()
             with trio.move_on_after(min(wait_s, BACKOFF_PARTITIONED_MAX_S) if self._is_partitioned else wait_s):
-                await self._presence.wait_up(node_id)
+                await self.presence.wait_up(node_id)
 
     async def _try(self, node_id: NodeId, failure_count: int) -> bool:
         addresses = self._addresses(node_id)
@@ -369,18 +343,18 @@ class Discovery:
     # --- seeking others ----------------------------------------------------------------------------------------------
 
     async def _seek_loop(self) -> None:
-        await trio.sleep(SEEK_FIRST_S * (0.5 + self._rng.random()))
+        await trio.sleep(SEEK_FIRST_S * (0.5 + self.rng.random()))
         while True:
             await self._look_up_if_due()
-            missing = LOW_WATER - len(self._transport.connected())
+            missing = LOW_WATER - len(self.transport.connected())
             if missing > 0:
                 await self._seek(min(missing, SEEK_DIAL_COUNT))
-            await trio.sleep(SEEK_INTERVAL_S * (0.5 + self._rng.random()))
+            await trio.sleep(SEEK_INTERVAL_S * (0.5 + self.rng.random()))
 
     async def _seek(self, count: int) -> None:
-        unverified = [node_id for node_id in self._unverified if node_id not in self._book]
-        self._rng.shuffle(unverified)
-        queues = [deque(filter(self._may_seek, self._book.candidates())), deque(filter(self._may_seek, unverified))]
+        unverified = [node_id for node_id in self._unverified if node_id not in self.book]
+        self.rng.shuffle(unverified)
+        queues = [deque(filter(self._may_seek, self.book.candidates())), deque(filter(self._may_seek, unverified))]
         wanted: list[NodeId] = []
         while len(wanted) < count and any(queues):
             # Alternate, so that neither a stale address book nor many false reports starve the other source.
@@ -392,16 +366,16 @@ class Discovery:
     def _may_seek(self, node_id: NodeId) -> bool:
         now_s = trio.current_time()
         return (
-            not self._table.is_known(node_id)
-            and not self._presence.is_up(node_id)
-            and self._scores.refusal(node_id, now_s=now_s) is None
+            not self.table.is_known(node_id)
+            and not self.presence.is_up(node_id)
+            and self.scores.refusal(node_id, now_s=now_s) is None
             and self._retry_at_s.get(node_id, (0.0, 0.0))[0] <= now_s
         )
 
     async def _seek_one(self, node_id: NodeId) -> None:
         wait_s = self._retry_at_s.get(node_id, (0.0, RETRY_FIRST_S))[1]
         self._retry_at_s[node_id] = (
-            trio.current_time() + wait_s * (0.5 + 0.5 * self._rng.random()),
+            trio.current_time() + wait_s * (0.5 + 0.5 * self.rng.random()),
             min(2 * wait_s, RETRY_MAX_S),
         )
         try:
@@ -414,30 +388,30 @@ class Discovery:
                 self._unverified.pop(node_id, None)
 
     async def _look_up_if_due(self) -> None:
-        connected = self._transport.connected()
+        connected = self.transport.connected()
         is_lonely = len(connected) < LOW_WATER or self._is_partitioned
         now_s = trio.current_time()
         if not connected or now_s - self._asked_at_s < (self._ask_wait_s if is_lonely else ASK_INTERVAL_S):
             return
         self._asked_at_s = now_s
-        found = await self._finder.find_peers()
+        found = await self.finder.find_peers()
         told = {
             node_id: addresses
             for node_id, addresses in found.items()
-            if addresses and node_id != self._transport.node_id and not self._presence.is_up(node_id)
+            if addresses and node_id != self.transport.node_id and not self.presence.is_up(node_id)
         }
         is_news = any(node_id not in self._unverified for node_id in told)
         is_calm = not is_news and not self._is_partitioned
         self._ask_wait_s = min(2 * self._ask_wait_s, ASK_INTERVAL_LONELY_MAX_S) if is_calm else ASK_INTERVAL_LONELY_S
         for node_id, addresses in told.items():
             self.note_unverified(node_id, addresses)
-        for node_id in [n for n in self._retry_at_s if n not in self._unverified and n not in self._book]:
+        for node_id in [n for n in self._retry_at_s if n not in self._unverified and n not in self.book]:
             del self._retry_at_s[node_id]
 
     def note_unverified(self, node_id: NodeId, addresses: tuple[str, ...]) -> None:
         """Record unverified addresses of a peer, to try when this peer or more peers are needed."""
         usable = best_first(filter(is_dialable, addresses), SEEK_ADDRESS_COUNT_MAX)
-        if not usable or node_id == self._transport.node_id or self._presence.is_up(node_id):
+        if not usable or node_id == self.transport.node_id or self.presence.is_up(node_id):
             return
         self._unverified.pop(node_id, None)
         self._unverified[node_id] = usable
@@ -447,23 +421,23 @@ class Discovery:
     def note_nearby(self, node_id: NodeId, addresses: tuple[str, ...]) -> None:
         """Record the unverified addresses that a peer announced on the LAN."""
         self.note_unverified(node_id, addresses)
-        is_wanted = self._table.is_known(node_id) or node_id in self._book
-        if is_wanted and self._nursery is not None and node_id not in self._nearby and not self._presence.is_up(node_id):
+        is_wanted = self.table.is_known(node_id) or node_id in self.book
+        if is_wanted and self._nursery is not None and node_id not in self._nearby and not self.presence.is_up(node_id):
             self._nearby.add(node_id)
             self._nursery.start_soon(self._dial_nearby, node_id, addresses[:SEEK_ADDRESS_COUNT_MAX])
 
     def misses_peer(self) -> bool:
         """Return whether a known peer is disconnected."""
-        return not all(map(self._presence.is_up, self._table.known()))
+        return not all(map(self.presence.is_up, self.table.known()))
 
     async def _dial_nearby(self, node_id: NodeId, addresses: tuple[str, ...]) -> None:
         try:
-            if not dials_first(self._transport.node_id, node_id):
+            if not dials_first(self.transport.node_id, node_id):
                 await trio.sleep(COURTESY_S)
             self._check_refused(node_id)
             async with self._limiter:
-                if address := await self._transport.dial(node_id, addresses):
-                    self._book.note_reached(node_id, address, now_ms=self._now_ms())
+                if address := await self.transport.dial(node_id, addresses):
+                    self.book.note_reached(node_id, address, now_ms=self.now_ms())
                     self._save_wanted.set()
         except UnavailableError as exc:
             _logger.debug("nearby peer not reached", peer=node_id, error=exc.message)
@@ -473,16 +447,16 @@ class Discovery:
     async def _trim_loop(self) -> None:
         while True:
             await trio.sleep(TRIM_INTERVAL_S)
-            connected = self._transport.connected()
+            connected = self.transport.connected()
             surplus = len(connected) - HIGH_WATER
             if surplus > 0:
                 for node_id in self._least_useful(connected)[:surplus]:
                     _logger.debug("let go: too many peers", peer=node_id)
-                    await self._transport.close_peer(node_id)
+                    await self.transport.close_peer(node_id)
 
     def _least_useful(self, connected: frozenset[NodeId]) -> list[NodeId]:
         now_s = trio.current_time()
-        states = {state.node_id: state for state in self._table.states(now_s=now_s)}
+        states = {state.node_id: state for state in self.table.states(now_s=now_s)}
         # A peer that is missing from the table connected when the table was full, so it counts as the newest.
         spare = [
             node_id
@@ -492,7 +466,7 @@ class Discovery:
 
         def use(node_id: NodeId) -> tuple[float, bool, float, NodeId]:
             since_s = states[node_id].since_s if node_id in states else 0.0
-            return (self._scores.score_of(node_id, now_s=now_s).score, self._book.is_proven(node_id), since_s, node_id)
+            return (self.scores.score_of(node_id, now_s=now_s).score, self.book.is_proven(node_id), since_s, node_id)
 
         return sorted(spare, key=use)
 
@@ -500,23 +474,23 @@ class Discovery:
 
     async def _remember_soon(self, node_id: NodeId) -> None:
         await trio.sleep(REMEMBER_FIRST_S)
-        is_new = node_id not in self._book
+        is_new = node_id not in self.book
         self._remember(node_id)
-        if is_new and node_id in self._book:
+        if is_new and node_id in self.book:
             # Save soon, so that the peer is remembered even if the node is killed.
             self._save_wanted.set()
 
     async def _remember_loop(self) -> None:
         while True:
             await trio.sleep(REMEMBER_INTERVAL_S)
-            for node_id in self._transport.connected():
+            for node_id in self.transport.connected():
                 self._remember(node_id)
             self._save_wanted.set()
 
     def _remember(self, node_id: NodeId) -> None:
         # Peers from the manifest are remembered too, because they may move.
-        if self._presence.is_up(node_id) and node_id not in self._visited:
-            self._book.note_seen(node_id, self._transport.advertised_addresses(node_id), now_ms=self._now_ms())
+        if self.presence.is_up(node_id) and node_id not in self._visited:
+            self.book.note_seen(node_id, self.transport.advertised_addresses(node_id), now_ms=self.now_ms())
 
     async def _save_loop(self) -> None:
         while True:
@@ -528,8 +502,8 @@ class Discovery:
     async def save_address_book(self) -> None:
         """Persist the address book if it has changed."""
         async with self._saving:
-            if self._book.is_changed:
-                await self._save(self._book.encode())
+            if self.book.is_changed:
+                await self.save(self.book.encode())
 
 
 def refusal_hint(node_id: NodeId, refusal: Refusal) -> str:

@@ -27,7 +27,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal
 
 import structlog
@@ -62,7 +62,7 @@ from formation.p2p.kad.wire import (
 )
 from formation.p2p.peers.table import ADDRESS_COUNT_MAX
 from formation.p2p.score import Offence
-from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream, OffenceCallback, Transport
+from formation.p2p.transport import READ_SIZE_MAX_BYTES, OffenceCallback, Transport
 
 # One query including its dial: four round trips of 300 ms, plus a busy peer.
 ASK_TIMEOUT_S = 3.0
@@ -102,16 +102,6 @@ def kad_protocol(network_id: bytes) -> str:
     return f"/formation/{network_id[:4].hex()}/kad/1.0.0"
 
 
-@dataclass(slots=True)
-class KadCounters:
-    """Counters since startup."""
-
-    asked_count: int = 0
-    ask_failed_count: int = 0
-    lookup_counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("found", "ended", "timed_out"), 0))
-    """By outcome: the target was found early, all closest peers were queried, or the lookup timed out."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KadStatistics:
     """Gauges, and counters since startup."""
@@ -125,6 +115,7 @@ class KadStatistics:
     asked_count: int
     ask_failed_count: int
     lookup_counts: Mapping[str, int]
+    """By outcome: the target was found early, all closest peers were queried, or the lookup timed out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,41 +128,30 @@ class _Response:
     """The network that the peer connected from (`group_of_address`)."""
 
 
+@dataclass(eq=False, kw_only=True)
 class Kad:
-    """One node's Kademlia client and server.
+    """One node's Kademlia client and server."""
 
-    Args:
-      visit: opens a transient connection for a query.
-      is_known: whether a peer is a known peer, which has priority in the routing table.
-      on_unverified: called with peers and addresses that other peers report.
-    """
+    transport: Transport
+    network_id: bytes
+    mode: KadMode
+    visit: Visit
+    """Opens a transient connection for a query."""
+    is_known: Callable[[NodeId], bool]
+    """Whether a peer is a known peer, which has priority in the routing table."""
+    on_unverified: Callable[[NodeId, tuple[str, ...]], None]
+    """Called with peers and addresses that other peers report."""
+    on_offence: OffenceCallback
+    rng: random.Random
 
-    def __init__(
-        self,
-        *,
-        transport: Transport,
-        network_id: bytes,
-        mode: KadMode,
-        visit: Visit,
-        is_known: Callable[[NodeId], bool],
-        on_unverified: Callable[[NodeId, tuple[str, ...]], None],
-        on_offence: OffenceCallback,
-        rng: random.Random,
-    ) -> None:
-        self._transport = transport
-        self._protocol = kad_protocol(network_id)
-        self._mode: KadMode = mode
-        self._visit = visit
-        self._is_known = is_known
-        self._on_unverified = on_unverified
-        self._on_offence = on_offence
-        self._rng = rng
-        self._table = RoutingTable(transport.node_id)
+    def __post_init__(self) -> None:
+        self._protocol = kad_protocol(self.network_id)
+        self._table = RoutingTable(self.transport.node_id)
         self._records = ProviderStore()
         self._own_keys = OwnKeys()
         self._reachable: bool | None = None
         self._is_serving = False
-        self._server = KadServer(transport, self._table, self._records, self._own_keys, on_offence)
+        self._server = KadServer(self.transport, self._table, self._records, self._own_keys, self.on_offence)
         self._probing: set[NodeId] = set()
         self._probes = trio.CapacityLimiter(PROBE_CONCURRENCY_MAX)
         self._lookups = trio.CapacityLimiter(LOOKUP_CONCURRENCY_MAX)
@@ -181,7 +161,8 @@ class Kad:
         self._grown = trio.Event()
         self._keys_changed = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self.counters = KadCounters()
+        self._asked_count = self._ask_failed_count = 0
+        self._lookup_counts = dict.fromkeys(("found", "ended", "timed_out"), 0)
         self._apply_mode()
 
     # --- mode --------------------------------------------------------------------------------------------------------
@@ -189,7 +170,7 @@ class Kad:
     @property
     def is_server(self) -> bool:
         """Whether this node responds to queries."""
-        return self._mode == "server" or (self._mode == "auto" and self._reachable is not False)
+        return self.mode == "server" or (self.mode == "auto" and self._reachable is not False)
 
     def set_reachable(self, reachable: bool | None) -> None:
         """Set whether other nodes can dial this one; None means unknown."""
@@ -201,9 +182,9 @@ class Kad:
             return
         self._is_serving = self.is_server
         if self._is_serving:
-            self._transport.serve_stream(self._protocol, self._server.serve)
+            self.transport.serve_stream(self._protocol, self._server.serve)
         else:
-            self._transport.unserve_stream(self._protocol)
+            self.transport.unserve_stream(self._protocol)
         _logger.debug("kad mode", is_server=self._is_serving)
 
     # --- running -----------------------------------------------------------------------------------------------------
@@ -213,7 +194,7 @@ class Kad:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                for node_id in self._transport.connected():
+                for node_id in self.transport.connected():
                     self.note_connection(node_id, True)
                 nursery.start_soon(self._refresh_loop)
                 nursery.start_soon(self._probe_loop)
@@ -232,8 +213,8 @@ class Kad:
         """Query a new peer for this node's neighbours. A response shows that it is a server of this cluster."""
         try:
             for delay_s in PROBE_DELAYS_S:
-                await trio.sleep(delay_s * (1 + self._rng.random()))
-                if node_id not in self._transport.connected():
+                await trio.sleep(delay_s * (1 + self.rng.random()))
+                if node_id not in self.transport.connected():
                     return
                 async with self._probes:
                     if await self._try_query(PeerEntry(node_id=node_id, addresses=()), self._own_id_query()) is not None:
@@ -244,9 +225,9 @@ class Kad:
     async def _probe_loop(self) -> None:
         """Periodically expire records and probe peers again, because a client may have become a server."""
         while True:
-            await trio.sleep(REFRESH_INTERVAL_S * (0.75 + 0.5 * self._rng.random()))
+            await trio.sleep(REFRESH_INTERVAL_S * (0.75 + 0.5 * self.rng.random()))
             self._records.expire(now_s=trio.current_time())
-            for node_id in sorted(self._transport.connected()):
+            for node_id in sorted(self.transport.connected()):
                 if node_id not in self._table:
                     self.note_connection(node_id, True)
 
@@ -257,7 +238,7 @@ class Kad:
 
     def _own_id_query(self) -> Message:
         try:
-            return Message(kind=Kind.FIND_NODE, key=peer_id_bytes(self._transport.node_id))
+            return Message(kind=Kind.FIND_NODE, key=peer_id_bytes(self.transport.node_id))
         except UsageError:  # a test node without a real id
             return Message(kind=Kind.PING)
 
@@ -266,7 +247,7 @@ class Kad:
             while not len(self._table):
                 await self._grown.wait()
             # The first peers connect together, so wait for a few more.
-            await trio.sleep(1 + self._rng.random())
+            await trio.sleep(1 + self.rng.random())
             self._own_keys.again(now_s=trio.current_time())
             self._keys_changed.set()
             while len(self._table):
@@ -274,11 +255,11 @@ class Kad:
                 for index in self._table.stale_buckets(now_s=trio.current_time()):
                     if index <= REFRESH_BUCKET_MAX:
                         await self._lookup(Message(kind=Kind.FIND_NODE, key=self._key_in_bucket(index)))
-                await trio.sleep(REFRESH_INTERVAL_S * (0.75 + 0.5 * self._rng.random()))
+                await trio.sleep(REFRESH_INTERVAL_S * (0.75 + 0.5 * self.rng.random()))
 
     def _key_in_bucket(self, index: int) -> bytes:
         while True:
-            key = self._rng.randbytes(32)
+            key = self.rng.randbytes(32)
             if self._table.bucket_of(position_of(key)) == index:
                 return key
 
@@ -306,21 +287,21 @@ class Kad:
     async def find_peers(self) -> dict[NodeId, tuple[str, ...]]:
         """Query a few connected peers for the peers near a random key, without dialling."""
         found: dict[NodeId, tuple[str, ...]] = {}
-        question = Message(kind=Kind.FIND_NODE, key=self._rng.randbytes(32))
+        question = Message(kind=Kind.FIND_NODE, key=self.rng.randbytes(32))
         # Prefer servers, which are the peers in the routing table.
-        connected = sorted(self._transport.connected())
+        connected = sorted(self.transport.connected())
         serving = [node_id for node_id in connected if node_id in self._table] or connected
 
         async def ask(node_id: NodeId) -> None:
             answer = await self._try_query(PeerEntry(node_id=node_id, addresses=()), question)
             for told in () if answer is None else answer.closer:
-                if told.node_id != self._transport.node_id:
+                if told.node_id != self.transport.node_id:
                     # Interleave, so that the last response cannot displace earlier addresses.
                     known = found.get(told.node_id, ())
                     found[told.node_id] = tuple(dict.fromkeys((*known[:1], *told.addresses[:1], *known[1:], *told.addresses)))
 
         async with trio.open_nursery() as nursery:
-            for node_id in self._rng.sample(serving, min(ASKED_COUNT, len(serving))):
+            for node_id in self.rng.sample(serving, min(ASKED_COUNT, len(serving))):
                 nursery.start_soon(ask, node_id)
         return found
 
@@ -331,7 +312,7 @@ class Kad:
           UsageError: the key is empty or longer than KEY_SIZE_MAX_BYTES.
         """
         _check_key(key)
-        tally = ProviderTally(self._transport.node_id)
+        tally = ProviderTally(self.transport.node_id)
         tally.hear("", self._records.get(key, now_s=trio.current_time(), count_max=PROVIDER_COUNT_MAX))
 
         def hear(node_id: NodeId, answer: _Response) -> bool:
@@ -340,10 +321,10 @@ class Kad:
             return False
 
         await self._lookup(Message(kind=Kind.GET_PROVIDERS, key=key), hear)
-        chosen = tally.best(count_max=count_max, shuffle=self._rng.shuffle)
+        chosen = tally.best(count_max=count_max, shuffle=self.rng.shuffle)
         for told in reversed(chosen):  # report the best last, so that it is evicted last
             if told.addresses:
-                self._on_unverified(told.node_id, told.addresses)
+                self.on_unverified(told.node_id, told.addresses)
         return tuple(told.node_id for told in chosen)
 
     async def _lookup(
@@ -365,9 +346,9 @@ class Kad:
             seeds = [as_peer_entry(contact) for contact in self._table.closest(place) if contact.node_id != without]
             if len(seeds) < ASKED_COUNT:
                 # Just after startup the table is nearly empty, and any connected peer may be a server.
-                others = sorted(self._transport.connected() - {without, *(seed.node_id for seed in seeds)})
+                others = sorted(self.transport.connected() - {without, *(seed.node_id for seed in seeds)})
                 seeds += [PeerEntry(node_id=other, addresses=()) for other in others if other not in self._table][:K]
-            lookup = Lookup(place, seeds, own_id=self._transport.node_id)
+            lookup = Lookup(place, seeds, own_id=self.transport.node_id)
             changed = trio.Event()
             is_over = False
 
@@ -393,14 +374,14 @@ class Kad:
                         # Let the task that set the event exit, along with any others that have finished.
                         await trio.lowlevel.checkpoint()
                     nursery.cancel_scope.cancel()
-            self.counters.lookup_counts["found" if is_over else "timed_out" if limit.cancelled_caught else "ended"] += 1
+            self._lookup_counts["found" if is_over else "timed_out" if limit.cancelled_caught else "ended"] += 1
             return lookup.closest()
 
     # --- queries ---
 
     async def _try_query(self, told: PeerEntry, question: Message) -> _Response | None:
         """Query a peer, dialling it if necessary, and update the routing table. Return None on failure."""
-        if told.node_id in self._transport.connected():
+        if told.node_id in self.transport.connected():
             return await self._query_with_timeout(told, question)
         async with self._walks:  # outside the timeout: time spent in the queue is not the peer's fault
             return await self._query_with_timeout(told, question)
@@ -410,16 +391,16 @@ class Kad:
         # Try existing addresses first, so that false reports cannot cost a peer its entry.
         contact = self._table.get(node_id)
         addresses = told.addresses if contact is None else tuple(dict.fromkeys((*contact.addresses, *told.addresses)))
-        self.counters.asked_count += 1
+        self._asked_count += 1
         try:
             with trio.fail_after(ASK_TIMEOUT_S):
-                async with self._visit(node_id, addresses[:ADDRESS_COUNT_MAX]):
+                async with self.visit(node_id, addresses[:ADDRESS_COUNT_MAX]):
                     answer = self._filter_addresses(node_id, await self._query(node_id, question))
                     self._note_alive(node_id, addresses)
         except (FormationError, trio.TooSlowError) as exc:
             if isinstance(exc, DecodeError):
-                self._on_offence(node_id, Offence.MALFORMED)
-            self.counters.ask_failed_count += 1
+                self.on_offence(node_id, Offence.MALFORMED)
+            self._ask_failed_count += 1
             _logger.debug("kad: no answer", peer=node_id, error=str(exc) or "timed out")
             self._table.failed(node_id)
             return None
@@ -427,7 +408,7 @@ class Kad:
 
     def _filter_addresses(self, node_id: NodeId, answer: Message) -> _Response:
         """Drop the addresses that the responding peer is not entitled to report."""
-        seen_at, own = self._transport.seen_at(node_id), self._transport.own_addresses()
+        seen_at, own = self.transport.seen_at(node_id), self.transport.own_addresses()
 
         def weigh(peers: tuple[PeerEntry, ...]) -> tuple[PeerEntry, ...]:
             return tuple(
@@ -445,7 +426,7 @@ class Kad:
         )
 
     async def _query(self, node_id: NodeId, question: Message) -> Message:
-        stream = await self._transport.open_stream(node_id, self._protocol)
+        stream = await self.transport.open_stream(node_id, self._protocol)
         try:
             await stream.send_all(encode_message(question))
             await stream.send_eof()
@@ -453,7 +434,8 @@ class Kad:
                 # There is no response. Wait for the close, so that a reset does not discard the message; a timeout is not an
                 # error.
                 with trio.move_on_after(GOODBYE_S):
-                    await _wait_for_close(stream)
+                    while await stream.receive_some(READ_SIZE_MAX_BYTES):
+                        pass
                 return Message(kind=Kind.ADD_PROVIDER)
             answer = await receive_message(stream, MessageDecoder())
             if answer is None:
@@ -468,16 +450,16 @@ class Kad:
             await stream.aclose()
 
     def _note_alive(self, node_id: NodeId, tried: tuple[str, ...]) -> None:
-        reached = self._transport.seen_at(node_id)
+        reached = self.transport.seen_at(node_id)
         # Of the reported addresses, keep only the one that worked. The rest come from the peer's own signed record.
         proven = (reached,) if reached in tried else ()
-        addresses = tuple(dict.fromkeys((*proven, *announced_addresses(self._transport, node_id))))[:ADDRESS_COUNT_MAX]
+        addresses = tuple(dict.fromkeys((*proven, *announced_addresses(self.transport, node_id))))[:ADDRESS_COUNT_MAX]
         self._add(node_id, addresses, reached)
 
     def _add(self, node_id: NodeId, addresses: tuple[str, ...], seen_at: str) -> None:
         was_empty = not len(self._table)
         has_place, doubtful = self._table.add(
-            node_id, addresses, seen_at=seen_at, now_s=trio.current_time(), is_pinned=self._is_known(node_id)
+            node_id, addresses, seen_at=seen_at, now_s=trio.current_time(), is_pinned=self.is_known(node_id)
         )
         if has_place and was_empty:
             self._grown.set()
@@ -517,7 +499,7 @@ class Kad:
         async with trio.open_nursery() as nursery:
             while True:
                 self._keys_changed = trio.Event()
-                while (key := self._own_keys.take_due(now_s=trio.current_time(), jitter=self._rng.random())) is not None:
+                while (key := self._own_keys.take_due(now_s=trio.current_time(), jitter=self.rng.random())) is not None:
                     if key in self._providing:  # the previous announcement is still running; retry when the key is next due
                         continue
                     await self._provides.acquire_on_behalf_of(key)
@@ -530,14 +512,13 @@ class Kad:
     async def _provide(self, key: bytes) -> None:
         try:
             nearest = iter(await self._lookup(Message(kind=Kind.FIND_NODE, key=key)))
-            own = peer_entries([(self._transport.node_id, self._transport.own_addresses())])
+            own = peer_entries([(self.transport.node_id, self.transport.own_addresses())])
 
             async def say() -> None:
                 for node_id in nearest:
                     if key in self._own_keys:
-                        told = PeerEntry(
-                            node_id=node_id, addresses=()
-                        )  # the peer has responded, so the table has its addresses
+                        # The peer has responded, so the table has its addresses.
+                        told = PeerEntry(node_id=node_id, addresses=())
                         await self._try_query(told, Message(kind=Kind.ADD_PROVIDER, key=key, providers=own))
 
             with trio.move_on_after(SAY_TIMEOUT_S):
@@ -556,16 +537,15 @@ class Kad:
 
     def statistics(self) -> KadStatistics:
         """Return gauges and counters."""
-        counters = self.counters
         return KadStatistics(
             is_server=self.is_server,
             contact_count=len(self._table),
             record_count=len(self._records),
             own_key_count=len(self._own_keys),
             served_count=self._server.served_count,
-            asked_count=counters.asked_count,
-            ask_failed_count=counters.ask_failed_count,
-            lookup_counts=dict(counters.lookup_counts),
+            asked_count=self._asked_count,
+            ask_failed_count=self._ask_failed_count,
+            lookup_counts=dict(self._lookup_counts),
         )
 
 
@@ -574,9 +554,3 @@ def _check_key(key: bytes) -> None:
         raise UsageError(
             f"invalid Kademlia key of {len(key)} bytes", hint=f"use a multihash of 1 to {KEY_SIZE_MAX_BYTES} bytes"
         )
-
-
-async def _wait_for_close(stream: ByteStream) -> None:
-    """Wait for the peer to close the stream, discarding any data."""
-    while await stream.receive_some(READ_SIZE_MAX_BYTES):
-        pass

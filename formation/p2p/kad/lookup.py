@@ -68,7 +68,7 @@ class Lookup:
     """The state of one lookup.
 
     Args:
-      place: the target's position in the key space (`place_of`).
+      place: the target's position in the key space (`position_of`).
       seeds: the initial peers, closest first.
       own_id: this node, which is never queried.
     """

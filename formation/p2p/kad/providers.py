@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice, zip_longest
 
 from formation.core.ids import NodeId
 from formation.p2p.kad.wire import PeerEntry
@@ -103,7 +103,6 @@ class ProviderStore:
             known.told, known.expires_s = told, record.expires_s
             return True
         if self._per_provider[told.node_id] >= PER_PROVIDER_COUNT_MAX or not self._evict_if_full(key, record, now_s):
-            self._per_provider += Counter()  # drops zero counts
             return False
         self._keys.setdefault(key, {})[told.node_id] = record
         self._per_provider[told.node_id] += 1
@@ -133,8 +132,7 @@ class ProviderStore:
         networks: dict[str, dict[str, list[PeerEntry]]] = {}
         for record in self._keys.get(key, {}).values():
             networks.setdefault(record.network, {}).setdefault(record.host, []).append(record.told)
-        turns = (_in_turn(iter(told) for told in hosts.values()) for hosts in networks.values())
-        return tuple(islice(_in_turn(turns), count_max))
+        return tuple(islice(_in_turn(_in_turn(hosts.values()) for hosts in networks.values()), count_max))
 
     def forget(self, node_id: NodeId) -> None:
         """Remove all records of a peer."""
@@ -165,16 +163,9 @@ def _is_of(record: _Record, owner: tuple[str, ...]) -> bool:
     return owner in _owners(record)
 
 
-def _in_turn(each: Iterable[Iterator[PeerEntry]]) -> Iterator[PeerEntry]:
-    """Interleave the iterators round-robin."""
-    turn = list(each)
-    while turn:
-        left: list[Iterator[PeerEntry]] = []
-        for one in turn:
-            if (told := next(one, None)) is not None:
-                yield told
-                left.append(one)
-        turn = left
+def _in_turn(each: Iterable[Iterable[PeerEntry]]) -> Iterator[PeerEntry]:
+    """Interleave the entries round-robin."""
+    return filter(None, chain.from_iterable(zip_longest(*each)))
 
 
 @dataclass(slots=True)

@@ -84,7 +84,7 @@ class RoutingTable:
           seen_at: the remote multiaddr of its connection; "" if unknown.
 
         Returns:
-          Whether the peer is in the table, and otherwise a contact to probe (call `failed` or `seen`, then add again).
+          Whether the peer is in the table, and otherwise a contact to probe (if that fails, `remove` it and add again).
         """
         place = position_of_node(node_id)
         if place is None or self._own_place is None or place == self._own_place:
@@ -123,15 +123,6 @@ class RoutingTable:
             return False
         self.remove(next(contact for contact in reversed(loose) if contact.group == largest).node_id)
         return True
-
-    def seen(self, node_id: NodeId, *, now_s: float) -> None:
-        """Record that a contact responded."""
-        for index, bucket in self._buckets.items():
-            if (contact := bucket.pop(node_id, None)) is not None:
-                bucket[node_id] = contact
-                self._touched_s[index] = now_s
-                contact.seen_s, contact.failure_count = now_s, 0
-                return
 
     def failed(self, node_id: NodeId) -> bool:
         """Record that a contact did not respond. Return whether it was removed as a result."""

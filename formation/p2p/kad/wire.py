@@ -203,10 +203,7 @@ class MessageDecoder:
           DecodeError: a message is malformed or too long; the stream is unusable afterwards.
         """
         self.push(data)
-        messages: list[Message] = []
-        while (message := self.next_message()) is not None:
-            messages.append(message)
-        return messages
+        return list(iter(self.next_message, None))
 
 
 def _encode_peer(told: PeerEntry) -> bytes:

@@ -123,7 +123,7 @@ class Libp2pTransport:
         self._key = key
         self._security = security
         self._network_key = network_key
-        self._node_id = key.node_id
+        self.node_id = key.node_id
         self._listeners = listeners
         self._announce = list(announce)
         self._handlers: dict[str, StreamHandler] = {}
@@ -141,15 +141,6 @@ class Libp2pTransport:
         self._subscribing = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._stream_failed_count = 0
-        self._published_count = 0
-        self._delivered_count = 0
-        self._rejected_count = 0
-        self._ignored_count = 0
-
-    @property
-    def node_id(self) -> NodeId:
-        """Implements `Transport`."""
-        return self._node_id
 
     # --- running -----------------------------------------------------------------------------------------------------
 
@@ -307,7 +298,7 @@ class Libp2pTransport:
     async def _dial_circuit(self, node_id: NodeId, text: str) -> str:
         """Connect through a relay, dialling the relay first if necessary."""
         circuit = parse_circuit(text)
-        if circuit is None or circuit.relay_id in (node_id, self._node_id):
+        if circuit is None or circuit.relay_id in (node_id, self.node_id):
             raise UsageError(f"{text!r} is not a valid relay circuit address", hint="use /ip4/…/tcp/…/p2p/RELAY/p2p-circuit")
         if self._is_refused(circuit.relay_id):
             raise UnavailableError("the relay is blocked on this node", hint="formation peer list")
@@ -397,7 +388,7 @@ class Libp2pTransport:
 
     def own_addresses(self) -> tuple[str, ...]:
         """Implements `Transport`."""
-        return () if self._host is None else dialable(self._node_id, self._host.get_addrs())
+        return () if self._host is None else dialable(self.node_id, self._host.get_addrs())
 
     def advertised_addresses(self, node_id: NodeId) -> tuple[str, ...]:
         """Implements `Transport`."""
@@ -477,7 +468,6 @@ class Libp2pTransport:
             raise UsageError(
                 f"gossip message of {len(data)} bytes exceeds the limit of {GOSSIP_SIZE_MAX_BYTES}", hint="send it as a stream"
             )
-        self._published_count += 1
         if self._gossip is None:  # gossip is restarting, and delivery is never guaranteed
             await trio.lowlevel.checkpoint()
             return
@@ -522,12 +512,7 @@ class Libp2pTransport:
         validate, deliver = self._topics[topic]
         verdict = validate(author, data)
         if verdict is Verdict.ACCEPT:
-            self._delivered_count += 1
             deliver(author, data)
-        elif verdict is Verdict.REJECT:
-            self._rejected_count += 1
-        else:
-            self._ignored_count += 1
         return verdict
 
     def statistics(self) -> TransportStatistics:
@@ -539,10 +524,6 @@ class Libp2pTransport:
         return TransportStatistics(
             connection_count=0 if network is None else len(network.get_connections()),
             stream_failed_count=self._stream_failed_count,
-            gossip_published_count=self._published_count,
-            gossip_delivered_count=self._delivered_count,
-            gossip_rejected_count=self._rejected_count,
-            gossip_ignored_count=self._ignored_count,
             gossip_malformed_count=0 if gossip is None else gossip.malformed_count,
             gossip_bad_signature_count=0 if gossip is None else gossip.bad_signature_count,
             gossip_duplicate_count=0 if gossip is None else gossip.duplicate_count,
@@ -590,20 +571,10 @@ class _Notifee(INotifee):  # type: ignore[misc] # the library is untyped here
         except Exception as exc:
             _logger.error("disconnection not reported", exc_info=exc)
 
-    async def disconnected(self, network: Any, conn: Any) -> None:
+    async def _ignore(self, network: Any, subject: Any) -> None:
         pass
 
-    async def opened_stream(self, network: Any, stream: Any) -> None:
-        pass
-
-    async def closed_stream(self, network: Any, stream: Any) -> None:
-        pass
-
-    async def listen(self, network: Any, multiaddr: Any) -> None:
-        pass
-
-    async def listen_close(self, network: Any, multiaddr: Any) -> None:
-        pass
+    disconnected = opened_stream = closed_stream = listen = listen_close = _ignore
 
 
 def _announce_circuits(host: Any, routes: Libp2pRoutes) -> None:

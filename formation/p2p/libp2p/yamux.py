@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from formation.core.errors import DecodeError
 
@@ -48,45 +49,27 @@ Send = Callable[[bytes], None]
 """Receives one complete frame per call, in sending order."""
 
 
+@dataclass(slots=True, eq=False)
 class Channel:
     """One stream's state. The owner sets `wake`, which is called after every change."""
 
-    __slots__ = (
-        "incoming",
-        "is_eof",
-        "is_finished",
-        "is_reset",
-        "number",
-        "receive_window",
-        "released",
-        "send_window",
-        "updated_s",
-        "wake",
-        "window_target",
-    )
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.incoming = bytearray()
-        """Received and not yet read."""
-        self.is_eof = False
-        """The peer has finished sending."""
-        self.is_finished = False
-        """This side has finished sending."""
-        self.is_reset = False
-        """The stream was reset by either side, or its connection closed."""
-        self.send_window = WINDOW_FIRST_BYTES
-        self.receive_window = WINDOW_FIRST_BYTES
-        self.window_target = WINDOW_FIRST_BYTES
-        self.released = 0
-        """Bytes read since the last window update."""
-        self.updated_s = 0.0
-        """The time of the last window update."""
-        self.wake: Callable[[], None] = _nothing
-
-
-def _nothing() -> None:
-    pass
+    number: int
+    incoming: bytearray = field(default_factory=bytearray)
+    """Received and not yet read."""
+    is_eof: bool = False
+    """The peer has finished sending."""
+    is_finished: bool = False
+    """This side has finished sending."""
+    is_reset: bool = False
+    """The stream was reset by either side, or its connection closed."""
+    send_window: int = WINDOW_FIRST_BYTES
+    receive_window: int = WINDOW_FIRST_BYTES
+    window_target: int = WINDOW_FIRST_BYTES
+    released: int = 0
+    """Bytes read since the last window update."""
+    updated_s: float = 0.0
+    """The time of the last window update."""
+    wake: Callable[[], None] = lambda: None
 
 
 class Session:

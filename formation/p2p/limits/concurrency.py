@@ -18,14 +18,13 @@ class Slots:
       per_peer_max: the slots that one peer may hold, so that it cannot lock out the others.
     """
 
-    __slots__ = ("_count_max", "_held", "_per_peer_max", "refused_count")
+    __slots__ = ("_count_max", "_held", "_per_peer_max")
 
     def __init__(self, *, count_max: int, per_peer_max: int) -> None:
         assert 0 < per_peer_max <= count_max
         self._count_max = count_max
         self._per_peer_max = per_peer_max
         self._held: Counter[NodeId] = Counter()
-        self.refused_count = 0
 
     def __len__(self) -> int:
         return self._held.total()
@@ -38,8 +37,6 @@ class Slots:
           UnavailableError: the peer has reached its limit, or all slots are in use.
         """
         if self._held[node_id] >= self._per_peer_max or len(self) >= self._count_max:
-            self._forget(node_id)
-            self.refused_count += 1
             raise UnavailableError(
                 "too many streams of this kind are open on the remote node", hint="close one, or try again later"
             )
@@ -48,9 +45,6 @@ class Slots:
             yield
         finally:
             self._held[node_id] -= 1
-            self._forget(node_id)
-
-    def _forget(self, node_id: NodeId) -> None:
-        # Keep no state for idle peers.
-        if not self._held[node_id]:
-            del self._held[node_id]
+            # Keep no state for idle peers.
+            if not self._held[node_id]:
+                del self._held[node_id]

@@ -52,16 +52,12 @@ class SlotTable(Generic[K]):
         displaced: K | None = None
         if len(self._of) + len(self._reserved) >= self._count_max:
             largest = self._largest(group)
-            if not self._gives_way_oldest and not is_reserved and largest == group:
+            members = self._groups.get(largest)
+            # The largest group has no members if all slots are reserved.
+            if not is_reserved and (not members or (not self._gives_way_oldest and largest == group)):
                 self.refused_count += 1
                 return False, None
-            members = self._groups.get(largest)
-            if not members:
-                # All slots are reserved.
-                if not is_reserved:
-                    self.refused_count += 1
-                    return False, None
-            else:
+            if members:
                 displaced = next(iter(members)) if self._gives_way_oldest else next(reversed(members))
                 self.release(displaced)
                 self.displaced_count += 1

@@ -13,6 +13,7 @@ Only public addresses are dialled, PUNCHED_PER_PEER_MAX times a minute per peer 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import structlog
 import trio
@@ -52,26 +53,18 @@ IN_PROGRESS, PUNCHED = "being tried", ""
 _logger = structlog.get_logger(__name__)
 
 
+@dataclass(eq=False)
 class Puncher:
-    """Upgrades relayed connections to direct ones.
+    """Upgrades relayed connections to direct ones."""
 
-    Args:
-      own_addresses: returns the observed addresses of this node's listen port.
-      hopeless: returns why hole punching cannot work from this node, or "" if it may.
-    """
+    transport: Transport
+    routes: Routes
+    own_addresses: Callable[[], tuple[str, ...]]
+    """Returns the observed addresses of this node's listen port."""
+    hopeless: Callable[[], str]
+    """Returns why hole punching cannot work from this node, or "" if it may."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        routes: Routes,
-        *,
-        own_addresses: Callable[[], tuple[str, ...]],
-        hopeless: Callable[[], str],
-    ) -> None:
-        self._transport = transport
-        self._routes = routes
-        self._own_addresses = own_addresses
-        self._hopeless = hopeless
+    def __post_init__(self) -> None:
         self._nursery: trio.Nursery | None = None
         self._rate = Rate(count_max=PUNCHED_MAX, per_key_max=PUNCHED_PER_PEER_MAX)
         self._trying: set[NodeId] = set()
@@ -80,8 +73,8 @@ class Puncher:
         """For each relayed peer, the reason that it is still relayed."""
         self.punched_count = 0
         self.failed_count = 0
-        transport.serve_stream(DCUTR_PROTOCOL, self._serve)
-        routes.on_route(self._note_route)
+        self.transport.serve_stream(DCUTR_PROTOCOL, self._serve)
+        self.routes.on_route(self._note_route)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -97,7 +90,7 @@ class Puncher:
         if self._nursery is None:
             return
         if not is_up:
-            if not self._routes.routes(node_id):
+            if not self.routes.routes(node_id):
                 self.outcomes.pop(node_id, None)
             if not self._is_relayed(node_id) and (retry := self._retries.pop(node_id, None)) is not None:
                 retry.cancel()
@@ -111,23 +104,23 @@ class Puncher:
 
     def note_nearby(self, node_id: NodeId, address: str) -> None:
         """Dial a relayed peer that has announced itself on the LAN. Few routers let two of their machines punch holes."""
-        is_wanted = dials_first(self._transport.node_id, node_id) and self._is_relayed(node_id) and not self._is_direct(node_id)
+        is_wanted = dials_first(self.transport.node_id, node_id) and self._is_relayed(node_id) and not self._is_direct(node_id)
         if self._nursery is not None and is_wanted and self._may_punch(node_id):
             self._nursery.start_soon(self._dial, node_id, address)
 
     async def _dial(self, node_id: NodeId, address: str) -> bool:
         try:
-            await self._routes.punch(node_id, address, is_initiator=True)
+            await self.routes.punch(node_id, address, is_initiator=True)
         except UnavailableError as exc:
             _logger.debug("not dialled directly", peer=node_id, address=address, why=exc.message)
             return False
         return True
 
     def _is_relayed(self, node_id: NodeId) -> bool:
-        return any(route.is_relayed for route in self._routes.routes(node_id))
+        return any(route.is_relayed for route in self.routes.routes(node_id))
 
     def _is_direct(self, node_id: NodeId) -> bool:
-        return any(not route.is_relayed for route in self._routes.routes(node_id))
+        return any(not route.is_relayed for route in self.routes.routes(node_id))
 
     async def _close_relayed(self, node_id: NodeId) -> None:
         await trio.sleep(LET_GO_AFTER_S)
@@ -135,7 +128,7 @@ class Puncher:
             self.outcomes.pop(node_id, None)
             _logger.info("direct connection in place of the relayed one", peer=node_id)
             try:
-                await self._routes.close_relayed(node_id)
+                await self.routes.close_relayed(node_id)
             except UnavailableError as exc:
                 _logger.debug("relayed connection not closed", peer=node_id, why=exc.message)
 
@@ -174,12 +167,12 @@ class Puncher:
                 self.punched_count += 1
 
     async def _try_all(self, node_id: NodeId) -> str:
-        for address in _usable(self._transport.advertised_addresses(node_id)):
+        for address in _usable(self.transport.advertised_addresses(node_id)):
             if not self._may_punch(node_id):
                 break
             if await self._dial(node_id, address):
                 return PUNCHED
-        if why := self._hopeless():
+        if why := self.hopeless():
             return why
         why = ""
         for _ in range(TRY_COUNT_MAX):
@@ -196,11 +189,11 @@ class Puncher:
 
     async def _try_once(self, node_id: NodeId) -> str:
         with in_time(MESSAGE_TIMEOUT_S):
-            stream = await self._transport.open_stream(node_id, DCUTR_PROTOCOL)
+            stream = await self.transport.open_stream(node_id, DCUTR_PROTOCOL)
         try:
             with in_time(MESSAGE_TIMEOUT_S):
                 begun_s = trio.current_time()
-                ours = PunchMessage(kind=PunchKind.CONNECT, addresses=self._own_addresses())
+                ours = PunchMessage(kind=PunchKind.CONNECT, addresses=self.own_addresses())
                 await send_message(stream, encode_punch(ours))
                 theirs = _expect(decode_punch(await receive_message(stream)), PunchKind.CONNECT)
                 round_trip_s = trio.current_time() - begun_s
@@ -217,7 +210,7 @@ class Puncher:
             raise UnavailableError("no relayed connection to upgrade")
         with in_time(2 * MESSAGE_TIMEOUT_S):
             theirs = _expect(decode_punch(await receive_message(stream)), PunchKind.CONNECT)
-            await send_message(stream, encode_punch(PunchMessage(kind=PunchKind.CONNECT, addresses=self._own_addresses())))
+            await send_message(stream, encode_punch(PunchMessage(kind=PunchKind.CONNECT, addresses=self.own_addresses())))
             _expect(decode_punch(await receive_message(stream)), PunchKind.SYNC)
         why = await self._punch(node_id, theirs.addresses, is_initiator=True)
         # The peer may have disconnected meanwhile, and no state is kept for disconnected peers.
@@ -235,7 +228,7 @@ class Puncher:
             if self._is_direct(node_id):
                 return PUNCHED
             try:
-                await self._routes.punch(node_id, address, is_initiator=is_initiator)
+                await self.routes.punch(node_id, address, is_initiator=is_initiator)
             except UnavailableError as exc:
                 why = f"{address}: {exc.message}"
             else:

@@ -63,34 +63,24 @@ class RelayCounters:
     """Circuits closed at their time limit."""
 
 
+@dataclass(eq=False)
 class RelayServer:
-    """Relays for other peers while `is_serving` is set.
+    """Relays for other peers while `is_serving` is set."""
 
-    Args:
-      is_favoured: whether a peer belongs to this cluster.
-      own_addresses: returns the addresses to include in reservations.
-      now_ms: the wall clock.
-    """
+    transport: Transport
+    routes: Routes
+    limits: RelayLimits
+    is_favoured: Callable[[NodeId], bool]
+    """Whether a peer belongs to this cluster."""
+    own_addresses: Callable[[], tuple[str, ...]]
+    """Returns the addresses to include in reservations."""
+    now_ms: Callable[[], int]
 
-    def __init__(
-        self,
-        transport: Transport,
-        routes: Routes,
-        *,
-        limits: RelayLimits,
-        is_favoured: Callable[[NodeId], bool],
-        own_addresses: Callable[[], tuple[str, ...]],
-        now_ms: Callable[[], int],
-    ) -> None:
-        self._transport = transport
-        self._routes = routes
-        self._is_favoured = is_favoured
-        self._own_addresses = own_addresses
-        self._now_ms = now_ms
-        self.book = ReservationTable(limits)
+    def __post_init__(self) -> None:
+        self.book = ReservationTable(self.limits)
         self.counters = RelayCounters()
         self.is_serving = False
-        transport.serve_stream(HOP_PROTOCOL, self._serve_hop)
+        self.transport.serve_stream(HOP_PROTOCOL, self._serve_hop)
 
     def note_connection(self, node_id: NodeId, is_up: bool) -> None:
         """Release a peer's reservation when its last connection closes."""
@@ -104,7 +94,7 @@ class RelayServer:
             except DecodeError:
                 await _refuse(stream, Status.MALFORMED_MESSAGE)
                 raise
-        direct = next((route for route in self._routes.routes(node_id) if not route.is_relayed), None)
+        direct = next((route for route in self.routes.routes(node_id) if not route.is_relayed), None)
         if not self.is_serving or direct is None:
             await _refuse(stream, Status.PERMISSION_DENIED)
         elif message.kind is HopKind.RESERVE:
@@ -115,11 +105,11 @@ class RelayServer:
             await _refuse(stream, Status.UNEXPECTED_MESSAGE)
 
     async def _reserve(self, node_id: NodeId, stream: ByteStream, route: Route) -> None:
-        is_favoured = self._is_favoured(node_id)
+        is_favoured = self.is_favoured(node_id)
         status = self.book.reserve(node_id, group_of(route.host), is_favoured=is_favoured, now_s=trio.current_time())
         reserved = None
         if status is Status.OK:
-            expires_s = self._now_ms() // 1000 + int(self.book.limits.reservation_ttl_s)
+            expires_s = self.now_ms() // 1000 + int(self.book.limits.reservation_ttl_s)
             reserved = RelayReservation(expires_s=expires_s, addresses=await self._addresses_for(node_id, route))
         answer = HopMessage(kind=HopKind.STATUS, status=status, reserved=reserved, limit=self._limit(node_id))
         await send_message(stream, encode_hop(answer))
@@ -127,21 +117,21 @@ class RelayServer:
     async def _addresses_for(self, node_id: NodeId, route: Route) -> tuple[str, ...]:
         """Return this relay's addresses for a reservation, each with the relay's peer id as the specification requires."""
         # A relay that is not known to be public may listen only on wildcard addresses, and rust-libp2p rejects an empty list.
-        bare = (self._own_addresses() or self._local_addresses(route))[: ADDRESS_COUNT_MAX // 2]
-        specified = tuple(f"{address}/p2p/{self._transport.node_id}" for address in bare)
+        bare = (self.own_addresses() or self._local_addresses(route))[: ADDRESS_COUNT_MAX // 2]
+        specified = tuple(f"{address}/p2p/{self.transport.node_id}" for address in bare)
         # Earlier Formation versions ignore an address with a peer id, while rust-libp2p would announce one without it.
-        agent = await self._routes.agent_of(node_id)
+        agent = await self.routes.agent_of(node_id)
         return specified + bare if not agent or agent.startswith(_OWN_AGENT) else specified
 
     def _local_addresses(self, route: Route) -> tuple[str, ...]:
         """Return the listen ports at the local IP address of a connection."""
         if not route.local_host:
             return ()
-        local = ((each, address_of(route.local_host, int(each.split("/")[4]))) for each in self._routes.listening())
+        local = ((each, address_of(route.local_host, int(each.split("/")[4]))) for each in self.routes.listening())
         return tuple(address for listen, address in local if family_of(listen) == family_of(address))
 
     def _limit(self, *node_ids: NodeId) -> Limit:
-        is_favoured = any(map(self._is_favoured, node_ids))
+        is_favoured = any(map(self.is_favoured, node_ids))
         return self.book.limits.favoured_circuit if is_favoured else self.book.limits.circuit
 
     async def _connect(self, source: NodeId, route: Route, target: NodeId, stream: ByteStream) -> None:
@@ -149,7 +139,7 @@ class RelayServer:
             source=source,
             source_group=group_of(route.host),
             target=target,
-            is_favoured=self._is_favoured(source) and self._is_favoured(target),
+            is_favoured=self.is_favoured(source) and self.is_favoured(target),
         )
         status = self.book.open(ends, now_s=trio.current_time())
         if status is not Status.OK:
@@ -172,9 +162,9 @@ class RelayServer:
             self.book.close(ends)
 
     async def _stop(self, source: NodeId, target: NodeId, limit: Limit) -> ByteStream:
-        if all(route.is_relayed for route in self._routes.routes(target)):
+        if all(route.is_relayed for route in self.routes.routes(target)):
             raise UnavailableError(f"no direct connection to {target}, and circuits cannot be nested")
-        stream = await self._transport.open_stream(target, STOP_PROTOCOL)
+        stream = await self.transport.open_stream(target, STOP_PROTOCOL)
         try:
             await send_message(stream, encode_stop(StopMessage(kind=StopKind.CONNECT, peer=source, limit=limit)))
             answer = decode_stop(await receive_message(stream))

@@ -69,17 +69,6 @@ class CircuitEnds:
 class ReservationTable:
     """Tracks one relay's reservations and circuits."""
 
-    __slots__ = (
-        "_circuits",
-        "_connects",
-        "_per_group",
-        "_per_peer",
-        "_places",
-        "circuit_refused_count",
-        "limits",
-        "reservation_refused_count",
-    )
-
     def __init__(self, limits: RelayLimits) -> None:
         self.limits = limits
         self._places: dict[NodeId, _Reservation] = {}

@@ -100,31 +100,20 @@ class _Refused:
     why: str
 
 
+@dataclass(eq=False)
 class ReachService:
-    """Tests and maintains one node's reachability.
+    """Tests and maintains one node's reachability."""
 
-    Args:
-      is_favoured: whether a peer is known or a voter. Such peers are preferred as relays and get higher relay limits.
-      now_ms: the wall clock.
-    """
+    transport: Transport
+    routes: Routes
+    mode: RelayMode
+    limits: RelayLimits
+    is_favoured: Callable[[NodeId], bool]
+    """Whether a peer is known or a voter. Such peers are preferred as relays and get higher relay limits."""
+    now_ms: Callable[[], int]
+    rng: random.Random
 
-    def __init__(
-        self,
-        transport: Transport,
-        routes: Routes,
-        *,
-        mode: RelayMode,
-        limits: RelayLimits,
-        is_favoured: Callable[[NodeId], bool],
-        now_ms: Callable[[], int],
-        rng: random.Random,
-    ) -> None:
-        self._transport = transport
-        self._routes = routes
-        self._mode = mode
-        self._is_favoured = is_favoured
-        self._now_ms = now_ms
-        self._rng = rng
+    def __post_init__(self) -> None:
         self._families: tuple[FamilyReach, ...] = ()
         self._sightings: tuple[Sighting, ...] = ()
         self._verdict = Reach.UNKNOWN
@@ -142,15 +131,20 @@ class ReachService:
         self._keep_again = trio.Event()
         self._testing = trio.Lock()
         self._callbacks: list[Callable[[Reachability], None]] = []
-        self.autonat = AutoNat(transport, routes)
+        self.autonat = AutoNat(self.transport, self.routes)
         self.relay = RelayServer(
-            transport, routes, limits=limits, is_favoured=is_favoured, own_addresses=self._own_addresses, now_ms=now_ms
+            self.transport,
+            self.routes,
+            limits=self.limits,
+            is_favoured=self.is_favoured,
+            own_addresses=self._own_addresses,
+            now_ms=self.now_ms,
         )
-        self.relay.is_serving = mode is RelayMode.ON
-        self.puncher = Puncher(transport, routes, own_addresses=self._seen_addresses, hopeless=self._hopeless)
-        transport.serve_stream(STOP_PROTOCOL, self._serve_stop)
-        transport.on_connection(self._note_connection)
-        routes.on_route(self._note_route)
+        self.relay.is_serving = self.mode is RelayMode.ON
+        self.puncher = Puncher(self.transport, self.routes, own_addresses=self._seen_addresses, hopeless=self._hopeless)
+        self.transport.serve_stream(STOP_PROTOCOL, self._serve_stop)
+        self.transport.on_connection(self._note_connection)
+        self.routes.on_route(self._note_route)
 
     async def run(self) -> None:
         """Test reachability and maintain relay reservations until cancelled."""
@@ -212,17 +206,12 @@ class ReachService:
 
     def _note_route(self, route: Route, is_up: bool) -> None:
         """Schedule a test when a connection uses a local address that the last test did not see."""
+        if route.is_relayed or not is_up:
+            return
         known = {sighting.local_host for sighting in self._sightings}
-        if (
-            is_up
-            and not route.is_relayed
-            and known
-            and route.local_host not in known
-            and route.local_host not in self._local_hosts
-        ):
+        if known and route.local_host not in known and route.local_host not in self._local_hosts:
             self._look_again.set()
-        if not route.is_relayed and is_up:
-            self._local_hosts.add(route.local_host)
+        self._local_hosts.add(route.local_host)
 
     # --- the test ----------------------------------------------------------------------------------------------------
 
@@ -230,7 +219,7 @@ class ReachService:
         return max((family.asked_count for family in self._families), default=0)
 
     async def _test_loop(self) -> None:
-        await trio.sleep(FIRST_TEST_AFTER_S * (0.5 + self._rng.random()))
+        await trio.sleep(FIRST_TEST_AFTER_S * (0.5 + self.rng.random()))
         settle_s, interval_s = SETTLE_S, 0.0
         while True:
             self._look_again = trio.Event()
@@ -240,7 +229,7 @@ class ReachService:
             is_confirmed = is_same and (self._verdict is Reach.UNKNOWN or self._checked_at_s != checked_at_s)
             first_s = TEST_INTERVAL_S if self._asked_count() >= 2 else TEST_INTERVAL_UNSURE_S
             interval_s = min(max(first_s, 2 * interval_s * is_confirmed), TEST_INTERVAL_MAX_S)
-            with trio.move_on_after(interval_s * (0.75 + 0.5 * self._rng.random())) as scope:
+            with trio.move_on_after(interval_s * (0.75 + 0.5 * self.rng.random())) as scope:
                 await self._look_again.wait()
                 await trio.sleep(settle_s)
             settle_s = SETTLE_S if scope.cancelled_caught else min(2 * settle_s, SETTLE_MAX_S)
@@ -259,9 +248,9 @@ class ReachService:
 
     def _choose_testers(self) -> list[NodeId]:
         """Choose one peer per network, widest scope first, preferring known peers."""
-        direct = [route for route in self._routes.routes() if not route.is_relayed and route.host]
-        self._rng.shuffle(direct)
-        direct.sort(key=lambda r: (-scope_of(r.host), not self._is_favoured(r.node_id), not r.is_from_listener))
+        direct = [route for route in self.routes.routes() if not route.is_relayed and route.host]
+        self.rng.shuffle(direct)
+        direct.sort(key=lambda r: (-scope_of(r.host), not self.is_favoured(r.node_id), not r.is_from_listener))
         chosen: dict[NodeId, Route] = {}
         groups: dict[tuple[int, str], int] = {}
         for route in direct:
@@ -283,7 +272,7 @@ class ReachService:
         self, node_id: NodeId, sightings: list[Sighting], dial_backs: list[DialBack], silent: dict[NodeId, str]
     ) -> None:
         try:
-            route, seen = await self._routes.sight(node_id)
+            route, seen = await self.routes.sight(node_id)
         except UnavailableError as exc:
             silent[node_id] = exc.message
             return
@@ -300,7 +289,7 @@ class ReachService:
                 is_from_listener=route.is_from_listener,
             )
         )
-        ports = [int(a.split("/")[4]) for a in self._routes.listening() if family_of(a) == family_of(seen)]
+        ports = [int(a.split("/")[4]) for a in self.routes.listening() if family_of(a) == family_of(seen)]
         candidates = [seen] if route.is_from_listener else []
         candidates += [address for address in self._mapped() if address.split("/")[2] == end[0]]
         candidates += [address_of(end[0], port) for port in ports]
@@ -340,8 +329,8 @@ class ReachService:
             _logger.info("reachability", verdict=verdict.value, was=self._verdict.value)
         self._verdict = verdict
         # Public nodes do not need to dial from the listen port, and simultaneous dials from it would collide.
-        self._routes.dial_from_listener(verdict is not Reach.PUBLIC)
-        if self._mode is RelayMode.AUTO:
+        self.routes.dial_from_listener(verdict is not Reach.PUBLIC)
+        if self.mode is RelayMode.AUTO:
             self.relay.is_serving = verdict is Reach.PUBLIC
         if verdict is Reach.PUBLIC:
             self._held.clear()
@@ -358,17 +347,18 @@ class ReachService:
 
     def _announce(self) -> None:
         circuits = tuple(str(circuit) for held in self._held.values() for circuit in held.circuits)
-        reached = tuple(address for family in self._families for address in _reached(family))
         tested = {each.address for family in self._families for each in family.addresses}
-        self._routes.announce((*reached, *(address for address in self._mapped() if address not in tested), *circuits))
+        self.routes.announce((*self._reached(), *(address for address in self._mapped() if address not in tested), *circuits))
+
+    def _reached(self) -> tuple[str, ...]:
+        return tuple(each.address for family in self._families for each in family.addresses if each.is_reachable)
 
     def _mapped(self) -> tuple[str, ...]:
         return () if self._mapping is None else self._mapping.addresses
 
     def _own_addresses(self) -> tuple[str, ...]:
         """Return the direct addresses to send to peers that hold a reservation here."""
-        reached = tuple(address for family in self._families for address in _reached(family))
-        return reached or tuple(a for a in self._routes.listening() if is_direct(a))
+        return self._reached() or tuple(a for a in self.routes.listening() if is_direct(a))
 
     def _seen_addresses(self) -> tuple[str, ...]:
         """Return the most frequently observed addresses of the listen port, so that one false report cannot redirect dials."""
@@ -409,11 +399,11 @@ class ReachService:
     def _candidates(self) -> list[NodeId]:
         """Return candidate relays: widest scope first, then networks without a reservation, then known peers."""
         now_s = trio.current_time()
-        held_groups = {group_of(r.host) for node_id in self._held for r in self._routes.routes(node_id)}
-        direct = {r.node_id: r for r in self._routes.routes() if not r.is_relayed and self._may_reserve(r.node_id, now_s)}
+        held_groups = {group_of(r.host) for node_id in self._held for r in self.routes.routes(node_id)}
+        direct = {r.node_id: r for r in self.routes.routes() if not r.is_relayed and self._may_reserve(r.node_id, now_s)}
         ids = list(direct)
-        self._rng.shuffle(ids)
-        ids.sort(key=lambda n: (-scope_of(direct[n].host), group_of(direct[n].host) in held_groups, not self._is_favoured(n)))
+        self.rng.shuffle(ids)
+        ids.sort(key=lambda n: (-scope_of(direct[n].host), group_of(direct[n].host) in held_groups, not self.is_favoured(n)))
         return ids
 
     def _may_reserve(self, node_id: NodeId, now_s: float) -> bool:
@@ -423,7 +413,7 @@ class ReachService:
     async def _reserve(self, node_id: NodeId) -> None:
         try:
             with in_time(PLACE_TIMEOUT_S):
-                stream = await self._transport.open_stream(node_id, HOP_PROTOCOL)
+                stream = await self.transport.open_stream(node_id, HOP_PROTOCOL)
                 try:
                     answer = await request_reservation(stream)
                 finally:
@@ -435,11 +425,11 @@ class ReachService:
             return
         assert answer.reserved is not None
         circuits = self._circuits(node_id, answer.reserved.addresses)
-        if not circuits or node_id not in self._transport.connected():
+        if not circuits or node_id not in self.transport.connected():
             self._note_refused(node_id, "the relay reported no dialable address")
             return
         # The relay's clock may be wrong, so cap the lifetime at a day and renew by the local clock.
-        left_s = min(max(answer.reserved.expires_s - self._now_ms() / 1000, KEEP_INTERVAL_S), 24 * 3600.0)
+        left_s = min(max(answer.reserved.expires_s - self.now_ms() / 1000, KEEP_INTERVAL_S), 24 * 3600.0)
         now_s = trio.current_time()
         self._refused.pop(node_id, None)
         is_new = node_id not in self._held
@@ -453,13 +443,13 @@ class ReachService:
         before = self._refused.get(node_id)
         log = _logger.info if before is None or before.why != why else _logger.debug
         log("no place at a peer", peer=node_id, why=why)
-        if node_id in self._transport.connected():
+        if node_id in self.transport.connected():
             wait_s = REFUSED_FOR_S if before is None else min(2 * before.wait_s, REFUSED_FOR_MAX_S)
-            until_s = trio.current_time() + wait_s * (0.5 + self._rng.random())
+            until_s = trio.current_time() + wait_s * (0.5 + self.rng.random())
             self._refused[node_id] = _Refused(until_s=until_s, wait_s=wait_s, why=why)
 
     def _circuits(self, node_id: NodeId, told: Iterable[str]) -> tuple[Circuit, ...]:
-        dialled = (address_of(r.host, r.port) for r in self._routes.routes(node_id) if r.is_outbound and not r.is_relayed)
+        dialled = (address_of(r.host, r.port) for r in self.routes.routes(node_id) if r.is_outbound and not r.is_relayed)
         addresses = [*dialled, *filter(is_direct, told)]
         ends = {address: end for address in addresses if (end := endpoint_of(address)) is not None}
         widest = max((scope_of(end[0]) for end in ends.values()), default=0)
@@ -472,9 +462,5 @@ class ReachService:
         if held is None:
             raise UnavailableError("this node has no reservation at that relay")
         peer, limit = await accept_circuit(stream)
-        over = await self._routes.enter_circuit(peer, stream, held.circuits[0], limit=limit, is_initiator=False)
+        over = await self.routes.enter_circuit(peer, stream, held.circuits[0], limit=limit, is_initiator=False)
         await over.wait()
-
-
-def _reached(family: FamilyReach) -> tuple[str, ...]:
-    return tuple(address.address for address in family.addresses if address.is_reachable)

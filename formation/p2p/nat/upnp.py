@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -64,29 +65,20 @@ async def _run_worker(request: dict[str, Any]) -> bytes:
     return done.stdout
 
 
+@dataclass(eq=False)
 class PortMapper:
-    """Maps one node's ports.
+    """Maps one node's ports."""
 
-    Args:
-      ports: returns the port to map for each protocol, TCP and UDP.
-      seen_as: returns the multiaddrs from which peers see this node.
-      report: receives each new state.
-    """
+    node_id: NodeId
+    ports: Callable[[], Mapping[str, int]]
+    """Returns the port to map for each protocol, TCP and UDP."""
+    seen_as: Callable[[], tuple[str, ...]]
+    """Returns the multiaddrs from which peers see this node."""
+    report: Callable[[PortMapping], None]
+    """Receives each new state."""
+    exchange: Exchange = _run_worker
 
-    def __init__(
-        self,
-        node_id: NodeId,
-        *,
-        ports: Callable[[], Mapping[str, int]],
-        seen_as: Callable[[], tuple[str, ...]],
-        report: Callable[[PortMapping], None],
-        exchange: Exchange = _run_worker,
-    ) -> None:
-        self._node_id = node_id
-        self._ports = ports
-        self._seen_as = seen_as
-        self._report = report
-        self._exchange = exchange
+    def __post_init__(self) -> None:
         self._state = PortMapping()
         self._held: dict[str, int] = {}
         """The latest external port for each protocol, which is kept so that tokens stay valid."""
@@ -101,7 +93,7 @@ class PortMapper:
 
     async def run(self) -> None:
         """Keep the ports mapped until cancelled."""
-        self._report(self._state)
+        self.report(self._state)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_addresses)
@@ -109,7 +101,7 @@ class PortMapper:
         finally:
             if self._held or self._state.status is MappingStatus.PENDING:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + REMOVE_TIMEOUT_S):
-                    await self._exchange(self._request(self._ports(), removes=True))
+                    await self.exchange(self._request(self.ports(), removes=True))
 
     async def _watch_addresses(self) -> None:
         with AddressWatch() as watch:
@@ -125,20 +117,20 @@ class PortMapper:
             if state != self._state:
                 self._state, wait_s = state, CHECK_INTERVAL_MIN_S
                 (_logger.warning if state.hint else _logger.info)("port mapping", state=state.text, hint=state.hint)
-                self._report(state)
+                self.report(state)
             with trio.move_on_after(CHECK_INTERVAL_S if state.status is MappingStatus.MAPPED else wait_s):
                 await trio.sleep(CHECK_INTERVAL_MIN_S)
                 await self._due.wait()
             wait_s = min(2 * wait_s, CHECK_INTERVAL_S)
 
     async def _check(self) -> PortMapping:
-        wanted, output = self._ports(), b""
+        wanted, output = self.ports(), b""
         if "TCP" not in wanted:
             text, hint = "the node listens on no IPv4 address of the LAN", "add /ip4/0.0.0.0/tcp/4700 to node.listen"
             return PortMapping(status=MappingStatus.FAILED, text=text, hint=hint)
         request = self._request(wanted, removes=False)
         with trio.move_on_after(EXCHANGE_TIMEOUT_S):
-            output = await self._exchange(request)
+            output = await self.exchange(request)
         try:
             result = msgspec.json.decode(output, type=_Result)
         except msgspec.DecodeError:
@@ -155,14 +147,14 @@ class PortMapper:
             self._renew_s = trio.current_time() + RENEW_AFTER_S
         if result.external != self._host:
             self._former_host, self._host = self._host, result.external
-        seen_as = (each for each in self._seen_as() if each.split("/")[2] != self._former_host)
+        seen_as = (each for each in self.seen_as() if each.split("/")[2] != self._former_host)
         return assess_mapping(result.external, ports, seen_as=seen_as)
 
     def _request(self, wanted: Mapping[str, int], *, removes: bool) -> dict[str, Any]:
-        first = int.from_bytes(hashlib.sha256(self._node_id.encode()).digest()[:4])
+        first = int.from_bytes(hashlib.sha256(self.node_id.encode()).digest()[:4])
         spare = [_SPARE_PORTS[(first + index) % len(_SPARE_PORTS)] for index in range(SPARE_PORT_COUNT)]
         return {
-            "description": f"formation {self._node_id[-12:]}",
+            "description": f"formation {self.node_id[-12:]}",
             "lease_s": LEASE_S,
             "renews": trio.current_time() >= self._renew_s,
             "removes": removes,

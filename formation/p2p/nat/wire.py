@@ -9,6 +9,8 @@
 A missing required field is a DecodeError, and unknown fields are ignored. Reservation vouchers are omitted, because other
 implementations accept a reservation without one. The peer id at the end of an address is dropped when decoding: the connection
 already identifies the peer, and every handshake checks it.
+
+Encoders and decoders work without the length prefix. Each decoder raises DecodeError if its message is malformed.
 """
 
 from __future__ import annotations
@@ -185,11 +187,7 @@ def encode_hop(message: HopMessage) -> bytes:
 
 
 def decode_hop(data: bytes) -> HopMessage:
-    """Decode a message without its length prefix.
-
-    Raises:
-      DecodeError: the message is malformed.
-    """
+    """Decode a message without its length prefix."""
     fields = decode_fields(data)
     kind = _kind(varint_of(fields, 1), HopKind, "hop")
     reserved = bytes_of(fields, 3)
@@ -220,11 +218,7 @@ def encode_stop(message: StopMessage) -> bytes:
 
 
 def decode_stop(data: bytes) -> StopMessage:
-    """Decode a message without its length prefix.
-
-    Raises:
-      DecodeError: the message is malformed.
-    """
+    """Decode a message without its length prefix."""
     fields = decode_fields(data)
     kind = _kind(varint_of(fields, 1), StopKind, "stop")
     peer = _decode_peer(bytes_of(fields, 2))
@@ -265,11 +259,7 @@ def encode_dial_request(request: DialRequest) -> bytes:
 
 
 def decode_dial_request(data: bytes) -> DialRequest:
-    """Decode a dial-back request.
-
-    Raises:
-      DecodeError: the message is not a valid request.
-    """
+    """Decode a dial-back request."""
     fields = decode_fields(data)
     dial = bytes_of(fields, 2)
     if varint_of(fields, 1) != _DIAL or dial is None:
@@ -289,11 +279,7 @@ def encode_dial_response(answer: DialAnswer) -> bytes:
 
 
 def decode_dial_response(data: bytes) -> DialAnswer:
-    """Decode a dial-back response.
-
-    Raises:
-      DecodeError: the message is not a valid response.
-    """
+    """Decode a dial-back response."""
     fields = decode_fields(data)
     body = bytes_of(fields, 3)
     if varint_of(fields, 1) != _DIAL_RESPONSE or body is None:
@@ -318,11 +304,7 @@ def encode_punch(message: PunchMessage) -> bytes:
 
 
 def decode_punch(data: bytes) -> PunchMessage:
-    """Decode a message without its length prefix.
-
-    Raises:
-      DecodeError: the message is malformed.
-    """
+    """Decode a message without its length prefix."""
     fields = decode_fields(data)
     kind = _kind(varint_of(fields, 1), PunchKind, "dcutr")
     return PunchMessage(kind=kind, addresses=_decode_addresses(all_bytes_of(fields, 2)))
@@ -332,20 +314,12 @@ def decode_punch(data: bytes) -> PunchMessage:
 
 
 def observed_in_identify(data: bytes) -> str:
-    """Return the observed address (field 4) of an identify message, or "" if it is missing or unsupported.
-
-    Raises:
-      DecodeError: the message is malformed.
-    """
+    """Return the observed address (field 4) of an identify message, or "" if it is missing or unsupported."""
     return _decode_address(bytes_of(decode_fields(data), 4))
 
 
 def agent_in_identify(data: bytes) -> str:
-    """Return the agent version (field 6) of an identify message, or "" if it is missing.
-
-    Raises:
-      DecodeError: the message is malformed.
-    """
+    """Return the agent version (field 6) of an identify message, or "" if it is missing."""
     return (bytes_of(decode_fields(data), 6) or b"").decode(errors="replace")[:TEXT_LENGTH_MAX]
 
 

@@ -114,11 +114,6 @@ class PeerTable:
         peer = self._peers.get(node_id)
         return () if peer is None else peer.given
 
-    def is_connected(self, node_id: NodeId) -> bool:
-        """Return whether a peer is connected."""
-        peer = self._peers.get(node_id)
-        return peer is not None and peer.connected
-
     def states(self, *, now_s: float) -> tuple[PeerState, ...]:
         """Return the state of all peers, sorted by id."""
         return tuple(

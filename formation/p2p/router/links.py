@@ -28,6 +28,7 @@ from formation.core.errors import DecodeError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.p2p.limits.backoff import Backoff
 from formation.p2p.peers.presence import Presence
+from formation.p2p.router.traffic import Traffic
 from formation.p2p.score import Offence
 from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream, ConnectionCallback, OffenceCallback, Transport
 from formation.p2p.wire.frames import FRAME_SIZE_MAX_BYTES, FrameDecoder, encode_frame
@@ -130,15 +131,10 @@ class _LastReceived:
 
 
 @dataclass(slots=True)
-class LinkCounters:
-    """Frame counters since startup."""
+class LinkCounters(Traffic):
+    """Frame counters since startup. The byte counts include frame headers and keep-alives."""
 
-    sent_count: int = 0
-    sent_bytes: int = 0
-    """Includes frame headers and keep-alives."""
-    received_bytes: int = 0
     dropped_count: int = 0
-    received_count: int = 0
     fault_count: int = 0
     """Frames that the handler rejected, and streams with invalid framing."""
 
@@ -165,7 +161,7 @@ class Links:
         self._inbound: dict[NodeId, trio.CancelScope] = {}
         self._handler: FrameHandler | None = None
         self._callbacks: list[ConnectionCallback] = []
-        self._on_offence: OffenceCallback = _ignore_offence
+        self._on_offence: OffenceCallback = lambda _node_id, _offence: None
         self.counters = LinkCounters()
         transport.serve_stream(protocol, self._accept)
 
@@ -377,7 +373,3 @@ class Links:
         except Exception as exc:
             self.counters.fault_count += 1
             _logger.error("frame handler failed", peer=node_id, exc_info=exc)
-
-
-def _ignore_offence(node_id: NodeId, offence: Offence) -> None:
-    """Do nothing; the default offence callback."""

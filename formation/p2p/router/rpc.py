@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -65,7 +66,7 @@ class Requests:
         self._transport = transport
         self._asking: dict[NodeId, trio.CapacityLimiter] = {}
         self._serving: Counter[NodeId] = Counter()
-        self._on_offence: OffenceCallback | None = None
+        self._on_offence: OffenceCallback = lambda _node_id, _offence: None
         self.counters = RequestCounters()
 
     def on_offence(self, callback: OffenceCallback) -> None:
@@ -162,8 +163,7 @@ class Requests:
             try:
                 frames = decoder.feed(data)
             except DecodeError:
-                if self._on_offence is not None:
-                    self._on_offence(node_id, Offence.MALFORMED)
+                self._on_offence(node_id, Offence.MALFORMED)
                 raise
             if frames:
                 return frames[0]
@@ -179,16 +179,10 @@ async def _receive_response(stream: ByteStream, node_id: NodeId, size_max_bytes:
             )
         payload = decoder.feed(data)
         if payload is not None:
-            with trio.move_on_after(GOODBYE_S):
-                await _wait_for_close(stream)
+            # The response is complete, so the way that the stream ends does not matter.
+            with trio.move_on_after(GOODBYE_S), suppress(UnavailableError):
+                await stream.receive_some(1)
             return payload
-
-
-async def _wait_for_close(stream: ByteStream) -> None:
-    try:
-        await stream.receive_some(1)
-    except UnavailableError:
-        return  # the response is complete, so the way that the stream ends does not matter
 
 
 async def _respond(stream: ByteStream, answer: bytes) -> None:

@@ -41,13 +41,7 @@ class TransientDialer:
     async def request(
         self, node_id: NodeId, addresses: tuple[str, ...], protocol: str, payload: bytes, *, response_size_max_bytes: int
     ) -> bytes:
-        """Send a request to a node at these addresses and return the response. The caller sets the timeout.
-
-        Raises:
-          UnavailableError: the node is unreachable there, does not serve the protocol, or disconnected.
-          DecodeError: the response is malformed or too long.
-          FormationError: the remote handler's error, as the same class.
-        """
+        """Send a request to a node at these addresses. The caller sets the timeout. Raises as `Requests.request` does."""
         async with self._limiter, self._connected(node_id, addresses):
             return await self._requests.request(node_id, protocol, payload, response_size_max_bytes=response_size_max_bytes)
 

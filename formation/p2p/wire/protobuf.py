@@ -3,6 +3,8 @@
 It is stricter than protobuf, because the input is untrusted: a varint has at most 10 bytes and 64 bits, a length must stay
 within the message, and a message has at most FIELD_COUNT_MAX fields. Unknown and fixed-width fields are skipped for forward
 compatibility, and groups are rejected. Source: protobuf.dev, "Encoding".
+
+The functions that read a field raise DecodeError if it has a different wire type.
 """
 
 from __future__ import annotations
@@ -97,11 +99,7 @@ def decode_fields(data: bytes) -> Fields:
 
 
 def varint_of(fields: Fields, number: int) -> int | None:
-    """Return a field's last value, or None if it is absent.
-
-    Raises:
-      DecodeError: the field has a different wire type.
-    """
+    """Return a field's last value, or None if it is absent."""
     if number not in fields:
         return None
     value = fields[number][-1]
@@ -111,21 +109,13 @@ def varint_of(fields: Fields, number: int) -> int | None:
 
 
 def bytes_of(fields: Fields, number: int) -> bytes | None:
-    """Return a field's last value, or None if it is absent.
-
-    Raises:
-      DecodeError: the field has a different wire type.
-    """
+    """Return a field's last value, or None if it is absent."""
     several = all_bytes_of(fields, number)
     return several[-1] if several else None
 
 
 def all_bytes_of(fields: Fields, number: int) -> tuple[bytes, ...]:
-    """Return all values of a length-delimited field.
-
-    Raises:
-      DecodeError: a value has a different wire type.
-    """
+    """Return all values of a length-delimited field."""
     values = fields.get(number, [])
     if not all(isinstance(value, bytes) for value in values):
         raise DecodeError(f"protobuf: field {number} is not length-delimited")

@@ -108,8 +108,8 @@ def test_the_table_stays_within_its_bounds(seed: int, count: int) -> None:
         match rng.randrange(4):
             case 0:
                 table.failed(node_id)
-            case 1:
-                table.seen(node_id, now_s=step)
+            case 1 if node_id in table:
+                table.add(node_id, (), seen_at="", now_s=step)
             case _:
                 where = rng.choice((public(rng.randrange(6)), lan(rng.randrange(9))))
                 table.add(node_id, (where,), seen_at=where, now_s=step, is_pinned=rng.random() < 0.1)

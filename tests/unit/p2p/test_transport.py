@@ -338,8 +338,10 @@ async def test_a_message_that_is_not_accepted_is_neither_delivered_nor_forwarded
     async with running(kind, 3) as (a, b, c):
         got_a: list[bytes] = []
         got_c: list[bytes] = []
+        validated: list[bytes] = []
 
         def validate(author: NodeId, data: bytes) -> Verdict:
+            validated.append(data)
             return verdict if data.startswith(b"bad") else Verdict.ACCEPT
 
         a.subscribe("topic", validate, lambda author, data: got_a.append(data))
@@ -354,9 +356,7 @@ async def test_a_message_that_is_not_accepted_is_neither_delivered_nor_forwarded
         assert got_a
         assert got_c
         assert all(data.startswith(b"good") for data in got_a + got_c)
-        statistics = a.statistics()
-        counted = statistics.gossip_rejected_count if verdict is Verdict.REJECT else statistics.gossip_ignored_count
-        assert counted > 0
+        assert any(data.startswith(b"bad") for data in validated)
 
 
 @pytest.mark.parametrize("kind", KINDS)

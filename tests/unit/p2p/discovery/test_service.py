@@ -20,9 +20,8 @@ from formation.p2p.discovery.service import (
     SEEK_TIMEOUT_S,
     TRIM_INTERVAL_S,
     UNVERIFIED_COUNT_MAX,
-    Finder,
 )
-from formation.p2p.kad.dht import REFRESH_INTERVAL_S
+from formation.p2p.kad.dht import REFRESH_INTERVAL_S, Kad
 from formation.p2p.kad.wire import K
 from formation.p2p.peers.store import MemoryPeerStore
 from formation.p2p.peers.table import ADDRESS_COUNT_MAX
@@ -52,7 +51,7 @@ class SlowTransport(LoopbackTransport):
 class LyingFinder:
     """A finder that also reports nonexistent peers."""
 
-    def __init__(self, finder: Finder, unverified: dict[NodeId, tuple[str, ...]]) -> None:
+    def __init__(self, finder: Kad, unverified: dict[NodeId, tuple[str, ...]]) -> None:
         self._finder = finder
         self._unverified = unverified
 
@@ -162,7 +161,7 @@ async def test_false_peer_reports_cost_few_dials_and_hide_no_real_peer(autojump_
     hub, seeker = make(network, 0), make(network, 1, (0,))
     real = [make(network, index, (0,)) for index in range(2, 5)]
     invented = {IDS[index]: tuple(f"/ip4/192.0.2.{index}/tcp/{port}" for port in range(1, 20)) for index in range(20, 220)}
-    seeker._discovery._finder = LyingFinder(seeker._discovery._finder, invented)
+    seeker._discovery.finder = LyingFinder(seeker._discovery.finder, invented)
     async with running(hub, seeker, *real):
         started_at = trio.current_time()
         await until(lambda: len(connected(seeker)) == 4)

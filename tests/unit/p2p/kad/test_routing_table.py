@@ -62,14 +62,14 @@ def test_closest_peers_are_sorted_by_xor_distance() -> None:
 def test_a_full_bucket_keeps_its_live_peers() -> None:
     """The least recently seen peer is replaced only after it fails."""
     table = filled()
-    table.seen(FAR[0], now_s=100)
+    table.add(FAR[0], (), seen_at="", now_s=100)
     has_place, doubtful = table.add(FAR[K], (), seen_at=public(K), now_s=101)
     assert not has_place
     assert doubtful is not None
     assert doubtful.node_id == FAR[1]
     for _ in range(FAILURE_COUNT_MAX - 1):
         assert not table.failed(FAR[1])
-    table.seen(FAR[2], now_s=102)
+    table.add(FAR[2], (), seen_at="", now_s=102)
     assert table.failed(FAR[1])
     assert not table.failed(FAR[1])
     assert table.add(FAR[K], (), seen_at=public(K), now_s=103) == (True, None)
@@ -111,7 +111,6 @@ def test_our_own_id_and_invalid_ids_are_not_added() -> None:
     odd = RoutingTable(NodeId("a"))
     assert odd.add(IDS[0], (), seen_at="", now_s=0) == (False, None)
     odd.touch(1, now_s=0)
-    table.seen(IDS[0], now_s=0)
     table.remove(IDS[0])
     assert not table.failed(IDS[0])
 

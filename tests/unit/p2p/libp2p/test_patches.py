@@ -213,7 +213,6 @@ async def delivered_of(*messages: Any) -> list[bytes]:
         while not got:  # noqa: ASYNC110 - the library has no event for it
             await trio.sleep(0.01)
         await stream.aclose()
-    assert victim.statistics().gossip_delivered_count == len(got)
     return sorted(data for data in got if data != LAST)
 
 

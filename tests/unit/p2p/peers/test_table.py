@@ -31,7 +31,7 @@ def test_a_known_peer_stays_listed_with_the_time_since_its_last_change() -> None
     (state,) = table.states(now_s=15)
     assert (state.connected, state.linked, state.since_s, state.addresses) == (True, True, 5, ("/y",))
     table.set_connected(B, False, now_s=20)
-    assert not table.is_connected(B)
+    assert not table.states(now_s=21)[0].connected
     assert table.states(now_s=21)[0].since_s == 1
 
 
