@@ -119,8 +119,6 @@ class CellReader:
         self._limiter = trio.CapacityLimiter(SERVED_COUNT_MAX)
         self._seen: OrderedDict[tuple[NetworkId, Committee], int] = OrderedDict()
         """(cluster, trusted committee) → highest proven checkpoint height."""
-        self.served_count = 0
-        self.refused_count = 0
         p2p.serve_requests(PROTOCOL, self.serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES, is_bulk=True)
 
     def now_ms(self) -> int:
@@ -151,11 +149,9 @@ class CellReader:
                 self._callers.popitem(last=False)
         self._callers.move_to_end(node_id)
         if not bucket.take(1, now_ns=now_ns) or self._limiter.statistics().tasks_waiting >= WAITING_COUNT_MAX:
-            self.refused_count += 1
             raise UnavailableError(
                 "too many proof requests", hint="send requests more slowly, or use another node of this cluster"
             )
-        self.served_count += 1
 
     async def _respond(self, request: ProofRequest) -> ProofResponse:
         replica = self._state.replica

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
+from operator import attrgetter
 
 import msgspec
 
@@ -98,7 +99,7 @@ class ChangeFilter:
             return False
         return entry.judged is None or any(map(self._is_about, entry.judged))
 
-    def _is_about(self, op: ValidatedOp) -> bool:
+    def _is_about(self, op: ValidatedOp | Change) -> bool:
         return (
             (self.topics is None or op.topic in self.topics)
             and (self.records is None or op.record in self.records)
@@ -111,13 +112,8 @@ class ChangeFilter:
     def passes(self, change: Change) -> bool:
         """Whether the change matches."""
         return (
-            (self.topics is None or change.topic in self.topics)
-            and (self.records is None or change.record in self.records)
+            self._is_about(change)
             and (self.levels is None or change.level in self.levels)
-            and (self.accounts is None or change.account in self.accounts)
-            and (self.node_ids is None or change.node_id in self.node_ids)
-            and (not self.object_id or change.object_id == self.object_id)
-            and (not self.key_prefix or change.object_id.partition("/")[2].startswith(self.key_prefix))
             and (not self.trace_id or change.trace_id == self.trace_id)
         )
 
@@ -262,7 +258,7 @@ class Feed:
         if since + 1 < first:
             found.append(Gap(missed_count=first - 1 - since, position=first - 1))
             since = first - 1
-        start = bisect_right(self._rows, since + 1, key=_position) - 1
+        start = bisect_right(self._rows, since + 1, key=attrgetter("position")) - 1
         position, look_count = since, 0
         for at in range(max(0, start), len(self._rows)):
             row = self._rows[at]
@@ -279,10 +275,6 @@ class Feed:
 def _key_of(node_id: str) -> bytes:
     """Cached, because decoding base58 costs more than the rest of a row's filter."""
     return public_key_of_node(node_id)
-
-
-def _position(row: Row) -> int:
-    return row.position
 
 
 # The topics that can carry each kind of record, so that a block can be filtered out without decoding it. An undecodable

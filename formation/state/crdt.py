@@ -1,10 +1,10 @@
-"""CRDTs: registers, sets, maps and counters whose value does not depend on the order in which writes arrive.
+"""CRDTs: registers, sets and counters whose value does not depend on the order in which writes arrive.
 
 A stamp (hlc, tie) orders writes. The tie is lane ‖ seq ‖ index for a node's write, and the digest for a signed intent, so
 distinct writes never share a stamp. The tie is also the write's **dot**, by which a later write says that it saw this one. Each
 class is a join semilattice: writes commute and are idempotent, and `merge` is also associative.
 
-In the observed-remove types (`MultiValue`, `ORSet`, `ORValue`, `ORMap`) a write is live unless a removal names its dot or the
+In the observed-remove types (`MultiValue`, `ORSet`, `ORValue`) a write is live unless a removal names its dot or the
 same author wrote again later. The second rule keeps one write per author (Bieniusa et al. 2012, "An optimized conflict-free
 replicated set"). An author is anyone sure to have seen its own earlier writes: an account for intents, or node key ‖ account
 under a delegation (not the lane, so that restarts leave no entries behind).
@@ -24,8 +24,8 @@ the order on every replica. A dot is settled when it and all older writes by its
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from operator import gt
-from typing import Any
+from operator import gt, itemgetter
+from typing import Any, Self
 
 from formation.core.codec import ARRAY, UNSIGNED, bytes_head, encode, item_head
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
@@ -68,8 +68,8 @@ def _lower(writes: dict[Any, tuple[Stamp, Any]], hlc: int) -> None:
     writes.update({key: ((hlc + ranks[at], tie), value) for key, ((at, tie), value) in writes.items() if at in ranks})
 
 
-class Fields:
-    """A map of last-writer-wins registers: each field keeps the write with the highest stamp."""
+class _Registers:
+    """Last-writer-wins registers by name: each keeps the write with the highest stamp."""
 
     __slots__ = ("_cells",)
 
@@ -81,6 +81,23 @@ class Fields:
         cell = self._cells.get(name)
         if cell is None or wins(stamp, cell[0]):
             self._cells[name] = (stamp, value)
+
+    def merge(self, other: Self) -> None:
+        """Merge another replica's state."""
+        for name, (stamp, value) in other._cells.items():
+            self.write(name, value, stamp)
+
+    def copy(self) -> Self:
+        """Return an independent copy. The immutable entries are shared."""
+        clone = type(self)()
+        clone._cells = dict(self._cells)
+        return clone
+
+
+class Fields(_Registers):
+    """A map of last-writer-wins fields."""
+
+    __slots__ = ()
 
     def lower_stamps(self, hlc: int) -> None:
         """Let writes from the millisecond after `hlc` on replace all present ones."""
@@ -95,11 +112,6 @@ class Fields:
         """Remove a field in final order. Only for a field that no later commutative operation writes."""
         self._cells.pop(name, None)
 
-    def merge(self, other: Fields) -> None:
-        """Merge another replica's state."""
-        for name, (stamp, value) in other._cells.items():
-            self.write(name, value, stamp)
-
     def read(self) -> dict[str, Any]:
         """Return the field values."""
         return {name: cell[1] for name, cell in self._cells.items()}
@@ -109,15 +121,9 @@ class Fields:
         cell = self._cells.get(name)
         return None if cell is None else cell[0]
 
-    def copy(self) -> Fields:
-        """Return an independent copy. The immutable entries are shared."""
-        clone = Fields()
-        clone._cells = dict(self._cells)
-        return clone
-
     def dump(self) -> list[Any]:
         """Return [name, hlc, tie, value] per field, sorted by name."""
-        return [[name, *stamp, value] for name, (stamp, value) in sorted(self._cells.items(), key=_first)]
+        return [[name, *stamp, value] for name, (stamp, value) in sorted(self._cells.items(), key=itemgetter(0))]
 
     @classmethod
     def load(cls, plain: list[Any]) -> Fields:
@@ -127,27 +133,13 @@ class Fields:
         return made
 
 
-class Elements:
+class Elements(_Registers):
     """A set in which each element has a single writer (a node adds and removes itself).
 
-    With one writer per element, an observed-remove set reduces to last-writer-wins.
+    With one writer per element, an observed-remove set reduces to last-writer-wins. An addition writes True, a removal False.
     """
 
-    __slots__ = ("_cells",)
-
-    def __init__(self) -> None:
-        self._cells: dict[str, tuple[Stamp, bool]] = {}
-
-    def write(self, element: str, present: bool, stamp: Stamp, wins: Wins = gt) -> None:
-        """Join one add or remove."""
-        cell = self._cells.get(element)
-        if cell is None or wins(stamp, cell[0]):
-            self._cells[element] = (stamp, present)
-
-    def merge(self, other: Elements) -> None:
-        """Merge another replica's state."""
-        for element, (stamp, present) in other._cells.items():
-            self.write(element, present, stamp)
+    __slots__ = ()
 
     @property
     def count(self) -> int:
@@ -162,15 +154,9 @@ class Elements:
         """Return the present elements, sorted."""
         return tuple(sorted(e for e, cell in self._cells.items() if cell[1]))
 
-    def copy(self) -> Elements:
-        """Return an independent copy."""
-        clone = Elements()
-        clone._cells = dict(self._cells)
-        return clone
-
     def dump(self) -> list[Any]:
         """Return [element, hlc, tie, 1 if present else 0], sorted by element."""
-        return [[element, *stamp, int(present)] for element, (stamp, present) in sorted(self._cells.items(), key=_first)]
+        return [[element, *stamp, int(present)] for element, (stamp, present) in sorted(self._cells.items(), key=itemgetter(0))]
 
     @classmethod
     def load(cls, plain: list[Any]) -> Elements:
@@ -229,12 +215,12 @@ class _Writes:
     def dump(self) -> list[Any]:
         """Return [[[author, hlc, tie, value]…], [[dot, mark]…]], both sorted."""
         return [
-            [[author, *stamp, value] for author, (stamp, value) in sorted(self._newest.items(), key=_first)],
+            [[author, *stamp, value] for author, (stamp, value) in sorted(self._newest.items(), key=itemgetter(0))],
             [[dot, mark] for dot, mark in sorted(self._removed.items())],
         ]
 
     def _live(self) -> list[tuple[Stamp, Any]]:
-        return sorted((write for write in self._newest.values() if write[0][1] not in self._removed), key=_first)
+        return sorted((write for write in self._newest.values() if write[0][1] not in self._removed), key=itemgetter(0))
 
     def _join(self, value: Any, stamp: Stamp, author: bytes) -> None:
         held = self._newest.get(author)
@@ -249,18 +235,25 @@ class _Writes:
             if value is not None and stamp[1] in self._removed:
                 self._newest[author] = (stamp, None)
 
-    def _merge(self, other: _Writes) -> None:
+    def merge(self, other: Self) -> None:
+        """Merge another replica's state."""
         self._hide(other._removed.items())
         for author, (stamp, value) in other._newest.items():
             self._join(value, stamp, author)
 
-    def _take(self, source: _Writes) -> None:
-        self._newest = dict(source._newest)
-        self._removed = dict(source._removed)
+    def copy(self) -> Self:
+        """Return an independent copy."""
+        clone = type(self)()
+        clone._newest, clone._removed = dict(self._newest), dict(self._removed)
+        return clone
 
-    def _fill(self, plain: list[Any]) -> None:
-        self._newest = {author: ((hlc, tie), value) for author, hlc, tie, value in plain[0]}
-        self._removed = dict(plain[1])
+    @classmethod
+    def load(cls, plain: list[Any]) -> Self:
+        """Load a value produced by `dump`."""
+        made = cls()
+        made._newest = {author: ((hlc, tie), value) for author, hlc, tie, value in plain[0]}
+        made._removed = dict(plain[1])
+        return made
 
 
 class MultiValue(_Writes):
@@ -277,23 +270,6 @@ class MultiValue(_Writes):
     def read(self) -> tuple[Any, ...]:
         """Return the live values, oldest first."""
         return tuple(value for _, value in self._live())
-
-    def merge(self, other: MultiValue) -> None:
-        """Merge another replica's state."""
-        self._merge(other)
-
-    def copy(self) -> MultiValue:
-        """Return an independent copy."""
-        clone = MultiValue()
-        clone._take(self)
-        return clone
-
-    @classmethod
-    def load(cls, plain: list[Any]) -> MultiValue:
-        """Load a value produced by `dump`."""
-        made = cls()
-        made._fill(plain)
-        return made
 
 
 class ORValue(_Writes):
@@ -319,7 +295,7 @@ class ORValue(_Writes):
     def encoded(self) -> bytes | None:
         """Return the deterministic CBOR of `dump`, four times faster than the encoder; None if a value is not bytes."""
         parts = [_PAIR, item_head(ARRAY, len(self._newest))]
-        for author, ((hlc, tie), value) in sorted(self._newest.items(), key=_first):
+        for author, ((hlc, tie), value) in sorted(self._newest.items(), key=itemgetter(0)):
             parts += (_WRITE, bytes_head(len(author)), author, item_head(UNSIGNED, hlc), bytes_head(len(tie)), tie)
             if value is None:
                 parts.append(_NOTHING)
@@ -347,55 +323,42 @@ class ORValue(_Writes):
         live = self._live()
         return live[-1][0] if live else None
 
-    def merge(self, other: ORValue) -> None:
-        """Merge another replica's state."""
-        self._merge(other)
 
-    def copy(self) -> ORValue:
-        """Return an independent copy."""
-        clone = ORValue()
-        clone._take(self)
-        return clone
-
-    @classmethod
-    def load(cls, plain: list[Any]) -> ORValue:
-        """Load a value produced by `dump`."""
-        made = cls()
-        made._fill(plain)
-        return made
-
-
-class ORMap:
-    """An observed-remove map of last-writer-wins values, for maps inside one record."""
+class ORSet:
+    """An observed-remove set: an addition wins over a removal that did not see it."""
 
     __slots__ = ("_cells",)
 
     def __init__(self) -> None:
         self._cells: dict[str, ORValue] = {}
 
-    def put(self, key: str, value: Any, stamp: Stamp, author: bytes) -> None:
-        """Join one put of a key."""
-        self._cell(key).put(value, stamp, author)
+    def add(self, element: str, stamp: Stamp, author: bytes) -> None:
+        """Join one addition; several elements may share one operation's stamp."""
+        self._cell(element).put(1, stamp, author)
 
-    def remove(self, keys: Iterable[str], seen: Iterable[bytes], mark: int = 0) -> None:
-        """Remove the puts with these dots from each key. Limited as in `ORSet.remove`."""
-        wanted, dots = tuple(keys), tuple(seen)
+    def remove(self, elements: Iterable[str], seen: Iterable[bytes], mark: int = 0) -> None:
+        """Remove the additions with these dots from each element.
+
+        Does nothing if there are more than `REMOVE_PAIR_COUNT_MAX` (element, dot) pairs. The caller voids such an operation
+        first, so that its author gets an error.
+        """
+        wanted, dots = tuple(elements), tuple(seen)
         if dots and len(wanted) * len(dots) <= REMOVE_PAIR_COUNT_MAX:
-            for key in wanted:
-                self._cell(key).remove(dots, mark)
+            for element in wanted:
+                self._cell(element).remove(dots, mark)
 
-    def read(self) -> dict[str, Any]:
-        """Return the present keys with their latest live values, sorted."""
-        return {key: cell.read() for key, cell in sorted(self._cells.items()) if cell.is_present}
+    def read(self) -> tuple[str, ...]:
+        """Return the present elements, sorted."""
+        return tuple(sorted(element for element, cell in self._cells.items() if cell.is_present))
 
     @property
     def has_tombstones(self) -> bool:
         """Whether there are tombstones that `forget` might drop."""
         return any(cell.has_tombstones for cell in self._cells.values())
 
-    def dots(self, key: str) -> tuple[bytes, ...]:
-        """Return the dots of a key's live puts."""
-        cell = self._cells.get(key)
+    def dots(self, element: str) -> tuple[bytes, ...]:
+        """Return the dots of an element's live additions."""
+        cell = self._cells.get(element)
         return () if cell is None else cell.dots()
 
     def forget(self, is_settled: Settled) -> None:
@@ -410,23 +373,23 @@ class ORMap:
         for cell in self._cells.values():
             cell.lower_stamps(hlc)
 
-    def merge(self, other: ORMap) -> None:
+    def merge(self, other: ORSet) -> None:
         """Merge another replica's state."""
         for key, cell in other._cells.items():
             self._cell(key).merge(cell)
 
-    def copy(self) -> ORMap:
+    def copy(self) -> ORSet:
         """Return an independent copy."""
-        clone = ORMap()
+        clone = ORSet()
         clone._cells = {key: cell.copy() for key, cell in self._cells.items()}
         return clone
 
     def dump(self) -> list[Any]:
-        """Return [key, `ORValue` dump] pairs, sorted by key."""
+        """Return [element, `ORValue` dump of its additions] pairs, sorted by element."""
         return [[key, cell.dump()] for key, cell in sorted(self._cells.items())]
 
     @classmethod
-    def load(cls, plain: list[Any]) -> ORMap:
+    def load(cls, plain: list[Any]) -> ORSet:
         """Load a value produced by `dump`."""
         made = cls()
         made._cells = {key: ORValue.load(cell) for key, cell in plain}
@@ -437,69 +400,6 @@ class ORMap:
         if cell is None:
             cell = self._cells[key] = ORValue()
         return cell
-
-
-class ORSet:
-    """An observed-remove set: an addition wins over a removal that did not see it."""
-
-    __slots__ = ("_map",)
-
-    def __init__(self) -> None:
-        self._map = ORMap()
-
-    def add(self, element: str, stamp: Stamp, author: bytes) -> None:
-        """Join one addition; several elements may share one operation's stamp."""
-        self._map.put(element, 1, stamp, author)
-
-    def remove(self, elements: Iterable[str], seen: Iterable[bytes], mark: int = 0) -> None:
-        """Remove the additions with these dots from each element.
-
-        Does nothing if there are more than `REMOVE_PAIR_COUNT_MAX` (element, dot) pairs. The caller voids such an operation
-        first, so that its author gets an error.
-        """
-        self._map.remove(elements, seen, mark)
-
-    def read(self) -> tuple[str, ...]:
-        """Return the present elements, sorted."""
-        return tuple(self._map.read())
-
-    @property
-    def has_tombstones(self) -> bool:
-        """Whether there are tombstones that `forget` might drop."""
-        return self._map.has_tombstones
-
-    def dots(self, element: str) -> tuple[bytes, ...]:
-        """Return the dots of an element's live additions."""
-        return self._map.dots(element)
-
-    def forget(self, is_settled: Settled) -> None:
-        """Drop settled tombstones."""
-        self._map.forget(is_settled)
-
-    def lower_stamps(self, hlc: int) -> None:
-        """As `Fields.lower_stamps`."""
-        self._map.lower_stamps(hlc)
-
-    def merge(self, other: ORSet) -> None:
-        """Merge another replica's state."""
-        self._map.merge(other._map)
-
-    def copy(self) -> ORSet:
-        """Return an independent copy."""
-        clone = ORSet()
-        clone._map = self._map.copy()
-        return clone
-
-    def dump(self) -> list[Any]:
-        """Return [element, dump of its additions] pairs, sorted by element."""
-        return self._map.dump()
-
-    @classmethod
-    def load(cls, plain: list[Any]) -> ORSet:
-        """Load a value produced by `dump`."""
-        made = cls()
-        made._map = ORMap.load(plain)
-        return made
 
 
 class PNCounter:
@@ -560,7 +460,3 @@ class PNCounter:
 
 def _saturated(total: int) -> int:
     return max(-SUM_MAX, min(SUM_MAX, total))
-
-
-def _first(pair: tuple[Any, Any]) -> Any:
-    return pair[0]

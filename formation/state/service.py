@@ -35,7 +35,7 @@ from formation.core.intent import SignedIntent
 from formation.core.manifest import Manifest
 from formation.p2p.service import Offence, P2pService
 from formation.p2p.transport import TaskStatus
-from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor, Feed, Gap, Level, Row
+from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor, Feed, Gap, Level
 from formation.state.driver.broadcast import Broadcaster
 from formation.state.driver.checks import WriteChecks
 from formation.state.driver.clocks import ClockWatch
@@ -323,14 +323,12 @@ class StateService:
                 "this node's key is banned for signing conflicting messages, which happens when two machines share a key",
                 hint="find the other machine that uses the key, create a new key, and replace this voter",
             )
-        if self.replica.own_lane is None:
-            if self._is_ready and not self.replica.state.may_write(self._key.public_key):
-                raise DeniedError(
-                    "this node is read-only: it is not a voter and has not been admitted",
-                    hint="send the request to a voter, or ask a voter's operator to run: formation voter admit",
-                )
-            raise UnavailableError("the node is not ready yet", hint="try again in a moment")
-        if not self._is_ready:
+        if self.replica.own_lane is None and self._is_ready and not self.replica.state.may_write(self._key.public_key):
+            raise DeniedError(
+                "this node is read-only: it is not a voter and has not been admitted",
+                hint="send the request to a voter, or ask a voter's operator to run: formation voter admit",
+            )
+        if self.replica.own_lane is None or not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
         if (event := EVENT_BY_VERB[verb]).since:
             self.view.check_known(event)
@@ -649,7 +647,8 @@ class StateService:
             case Stage(height, buckets):
                 self._disk.begin_staging(height, buckets)
             case Notify(rows):
-                self._publish(rows)
+                self._feed.publish(rows)
+                self._readers.note_published(rows, last_position=self._feed.last_position)
             case Certified(lanes):
                 self._note_certified(lanes)
             case Finalised():
@@ -677,10 +676,6 @@ class StateService:
                 # Log only the 1st, 2nd, 4th, 8th … fault, so that a hostile peer cannot fill the disk.
                 if self._fault_count & (self._fault_count - 1) == 0:
                     _logger.warning("state.peer_fault", peer=node_id, reason=reason, count=self._fault_count)
-
-    def _publish(self, rows: Sequence[Row]) -> None:
-        self._feed.publish(rows)
-        self._readers.note_published(rows, last_position=self._feed.last_position)
 
     def _note_certified(self, lanes: tuple[LaneId, ...]) -> None:
         own = self.replica.own_lane

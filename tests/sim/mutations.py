@@ -16,13 +16,15 @@ import msgspec
 
 from formation.core.ids import NodeId
 from formation.core.quorum import byzantine_count_max
-from formation.state.consensus import equivocation, learner, membership
+from formation.state.consensus import equivocation, learner
+from formation.state.consensus import handover as handover_rules
+from formation.state.consensus.effects import Extras, Verdict
 from formation.state.consensus.equivocation import Equivocations
 from formation.state.consensus.handover import Handover, plan_handover
 from formation.state.consensus.learner import Learner
 from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import Kind
-from formation.state.consensus.simplex import Extras, Spine, Verdict
+from formation.state.consensus.simplex import Spine
 from formation.state.log import chain
 from formation.state.log.block import NO_HASH, Entry, Head
 from formation.state.log.chain import Lane
@@ -303,7 +305,7 @@ _mutation("fences do not rise", "calm", (Claims, "claim", _same_fence), change=l
 
 
 def _place_once(self: VmRules, op: Any, event: Any, fence: tuple[int, int]) -> str:
-    cell = self._objects.find("vm", op.object_id)
+    cell = self.objects.find("vm", op.object_id)
     before = None if cell is None else cell.placed
     void = _PLACE_VM(self, op, event, fence)
     if cell is not None and before is not None and before[0] == op.node_id:
@@ -411,18 +413,18 @@ def _busy_change(plan: Plan, **more: Any) -> Plan:
     return replace(plan, change_op_count=40, behaviours=(), lost=(), **more)
 
 
-_SUPPORT_MIN, _EXTRAS, _RECOVER = membership._support_min, CutOracle.extras, Replica.recover
+_SUPPORT_MIN, _EXTRAS, _RECOVER = handover_rules._support_min, CutOracle.extras, Replica.recover
 _mutation(
     "the handover needs |S| - 2f freezes",
     "resize-3-4",
-    (membership, "_support_min", lambda committee, named: len(named) - 2 * committee.fault_count_max),
+    (handover_rules, "_support_min", lambda committee, named: len(named) - 2 * committee.fault_count_max),
     change=_busy_change,
     invariants=("I5",),
 )
 _mutation(
     "the handover needs one more freeze",
     "resize-3-2",
-    (membership, "_support_min", lambda committee, named: _SUPPORT_MIN(committee, named) + 1),
+    (handover_rules, "_support_min", lambda committee, named: _SUPPORT_MIN(committee, named) + 1),
     change=_busy_change,
     invariants=("I5",),
 )

@@ -19,6 +19,18 @@ from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash, Sign
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
+from formation.state.consensus.effects import (
+    ChainWanted,
+    Extras,
+    Finalised,
+    Journal,
+    Promise,
+    Send,
+    SendTo,
+    Verdict,
+    VoterEvidence,
+    WakeAt,
+)
 from formation.state.consensus.messages import (
     CONTEXT_OF,
     CheckpointRef,
@@ -32,21 +44,8 @@ from formation.state.consensus.messages import (
     sign_proposal,
     sign_vote,
 )
-from formation.state.consensus.simplex import (
-    ChainWanted,
-    Extras,
-    Finalised,
-    Frame,
-    Journal,
-    Promise,
-    Send,
-    SendTo,
-    Spine,
-    SpineBase,
-    Verdict,
-    VoterEvidence,
-    WakeAt,
-)
+from formation.state.consensus.simplex import Spine
+from formation.state.consensus.votes import Frame, SpineBase
 from formation.state.log.block import NO_HASH, Head
 from formation.state.log.committee import Committee
 

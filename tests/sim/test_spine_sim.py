@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from formation.state.consensus import votes as spine_book
+from formation.state.consensus.effects import Effect, Journal, Send, Verdict
 from formation.state.consensus.messages import Kind, Proposal, parse_votes
-from formation.state.consensus.simplex import TIMER_MS_MIN, Effect, Journal, Send, Spine, Verdict
+from formation.state.consensus.simplex import TIMER_MS_MIN, Spine
 from formation.state.consensus.votes import Overlay, PendingProposal
 from tests.sim.spine_world import Faults, World, lane_name, run
 

@@ -49,9 +49,9 @@ from formation.core.codec import (
 from formation.core.errors import DecodeError
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, NetworkId
 from formation.core.manifest import VOTER_COUNT_MAX
+from formation.state.consensus.effects import Verdict
 from formation.state.consensus.membership import Decision, committee_of_seats
 from formation.state.consensus.messages import HANDOVER_SIZE_MAX_BYTES, HEAD_SIZE_MAX_BYTES
-from formation.state.consensus.simplex import Verdict
 from formation.state.log.ack import EPOCH_MAX
 from formation.state.log.block import LANE_ID_SIZE_BYTES, NO_HASH, SEQ_MAX, Head, check_head
 from formation.state.log.committee import Committee
@@ -251,7 +251,7 @@ def plan_handover(
     for lane, heads in _open_heads(named, lanes).items():
         head = _supported(heads, _support_min(committee, named), lanes)
         if lanes.is_forked(lane):
-            closed.append(max(head or _nothing(lane), lanes.certified(lane), lanes.covered(lane), key=_seq))
+            closed.append(max(head or _nothing(lane), lanes.certified(lane), lanes.covered(lane), key=lambda head: head.seq))
         elif head is None:
             # We have two branches but no evidence yet. It will arrive shortly.
             return None
@@ -361,7 +361,7 @@ def _supported(heads: Sequence[Head], support_min: int, lanes: HandoverLanes) ->
 
     None if the heads lie on different branches, or we have not accepted one of them.
     """
-    ordered = sorted(heads, key=_seq, reverse=True)
+    ordered = sorted(heads, key=lambda head: head.seq, reverse=True)
     lane = ordered[0].lane
     if any(not lanes.is_above(ordered[0], head) for head in (*ordered, lanes.covered(lane))):
         return None
@@ -388,7 +388,3 @@ def _check_heads(what: str, heads: Sequence[Head], *, count_max: int, is_close: 
 
 def _nothing(lane: bytes) -> Head:
     return Head(lane, 0, NO_HASH)
-
-
-def _seq(head: Head) -> int:
-    return head.seq

@@ -6,6 +6,8 @@ votes forms a certificate. A finalize certificate and its proposal prove finalit
 
 The leader signs a small header with the proposal's hash, so a proof of two proposals in one view takes only 300 bytes.
 
+The parsers raise DecodeError if a message is malformed or exceeds a limit.
+
 Source: Chan & Pass, "Simplex Consensus" (TCC 2023). `Spine` implements the voting rules.
 """
 
@@ -205,11 +207,7 @@ def sign_proposal(sign: Sign, proposal: Proposal, *, network_id: NetworkId) -> P
 
 
 def parse_proposal(raw: bytes) -> ProposalEntry:
-    """Parse a proposal. The signature, epoch and position in the chain are not verified.
-
-    Raises:
-      DecodeError: the proposal is malformed or exceeds a limit.
-    """
+    """Parse a proposal. The signature, epoch and position in the chain are not verified."""
     if len(raw) > PROPOSAL_SIZE_MAX_BYTES:
         raise DecodeError(f"proposal of {len(raw)} bytes, the limit is {PROPOSAL_SIZE_MAX_BYTES}")
     led = decode(raw, SignedProposal)
@@ -239,11 +237,7 @@ def parse_proposal(raw: bytes) -> ProposalEntry:
 
 
 def parse_proposal_header(raw: bytes) -> tuple[Signed, ProposalHeader]:
-    """Parse a proposal's header without verifying its signature.
-
-    Raises:
-      DecodeError: the header is malformed.
-    """
+    """Parse a proposal's header without verifying its signature."""
     if len(raw) > VOTE_SIZE_MAX_BYTES:
         raise DecodeError(f"proposal: a header of {len(raw)} bytes, the limit is {VOTE_SIZE_MAX_BYTES}")
     signed = parse_signed(raw)
@@ -284,11 +278,7 @@ def sign_vote(sign: Sign, kind: Kind, vote: Vote, *, network_id: NetworkId) -> V
 
 
 def parse_vote(kind: Kind, raw: bytes) -> VoteEntry:
-    """Parse a vote of this kind. The signature, epoch and voter are not verified.
-
-    Raises:
-      DecodeError: the vote is malformed.
-    """
+    """Parse a vote of this kind. The signature, epoch and voter are not verified."""
     if kind not in CONTEXT_OF:
         raise DecodeError(f"vote: {kind} is not a kind of vote")
     if len(raw) > VOTE_SIZE_MAX_BYTES:
@@ -314,7 +304,7 @@ def vote_signature_holds(verify: Verify, committee: Committee, entry: VoteEntry,
 
 def encode_votes(votes: Sequence[VoteEntry]) -> bytes:
     """Encode votes with the same kind, view and hash as `Votes`."""
-    ordered = sorted(votes, key=_voter)
+    ordered = sorted(votes, key=lambda entry: entry.vote.voter)
     return encode(Votes(ordered[0].kind, tuple(entry.raw for entry in ordered)))
 
 
@@ -337,7 +327,7 @@ def parse_votes(raw: bytes) -> tuple[VoteEntry, ...]:
 
 def make_final(proposal: ProposalEntry, votes: Sequence[VoteEntry]) -> FinalEntry:
     """Build a final certificate from a proposal and its finalize votes."""
-    ordered = tuple(sorted(votes, key=_voter))
+    ordered = tuple(sorted(votes, key=lambda entry: entry.vote.voter))
     return FinalEntry(proposal, ordered, encode(FinalCertificate(proposal.raw, tuple(entry.raw for entry in ordered))))
 
 
@@ -363,10 +353,6 @@ def final_holds(verify: Verify, committee: Committee, entry: FinalEntry, *, netw
     return len(entry.votes) >= committee.quorum_size and all(
         vote_signature_holds(verify, committee, vote, network_id=network_id) for vote in entry.votes
     )
-
-
-def _voter(entry: VoteEntry) -> int:
-    return entry.vote.voter
 
 
 def _parse_alike(kind: Kind, raws: tuple[bytes, ...]) -> tuple[VoteEntry, ...]:

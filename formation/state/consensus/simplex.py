@@ -48,15 +48,12 @@ from formation.core.ids import NetworkId
 from formation.state.consensus.effects import (
     ChainWanted,
     Effect,
-    Extras,
-    Finalised,
     Journal,
     Oracle,
     Promise,
     Send,
     SendTo,
     Verdict,
-    VoterEvidence,
     WakeAt,
 )
 from formation.state.consensus.learner import VIEW_AHEAD_MAX, Learner
@@ -83,28 +80,11 @@ from formation.state.consensus.votes import (
     SpineBase,
     ViewRecord,
     VoteStore,
+    final_frames,
     is_empty,
 )
 from formation.state.log.block import NO_HASH
 from formation.state.log.committee import Committee
-
-__all__ = [
-    "ChainWanted",
-    "Effect",
-    "Extras",
-    "Finalised",
-    "Frame",
-    "Journal",
-    "Oracle",
-    "Promise",
-    "Send",
-    "SendTo",
-    "Spine",
-    "SpineBase",
-    "Verdict",
-    "VoterEvidence",
-    "WakeAt",
-]
 
 DELTA_MS = 100
 """The initial estimate of the longest message delay between correct voters."""
@@ -129,32 +109,6 @@ class Spine:
     Inputs produce effects, which `drain` returns. An input raises DecodeError only if its sender is at fault, and then changes
     nothing.
     """
-
-    __slots__ = (
-        "_book",
-        "_committee",
-        "_deadline_ns",
-        "_due_ns",
-        "_entered_ns",
-        "_has_news",
-        "_is_entered",
-        "_is_wanted",
-        "_learner",
-        "_missing_view",
-        "_needed_ms",
-        "_network_id",
-        "_oracle",
-        "_out",
-        "_requested_ns",
-        "_responded",
-        "_sign",
-        "_timer_ms",
-        "_verify",
-        "_waits_since_ns",
-        "_wake_ns",
-        "view",
-        "voter",
-    )
 
     def __init__(
         self,
@@ -252,12 +206,13 @@ class Spine:
 
         The result has no final heights if the peer is behind those in memory (see `reaches`); it then needs a checkpoint.
         """
-        frames = self._book.final_frames(height=height, size_max_bytes=size_max_bytes) if height < self.final_height else []
+        is_behind = height < self.final_height
+        frames = final_frames(self._book.kept, height=height, size_max_bytes=size_max_bytes) if is_behind else []
         return with_open_views(self._book, frames, view=view, size_max_bytes=size_max_bytes)
 
     def final_frames(self, *, height: int, size_max_bytes: int) -> tuple[Frame, ...]:
         """Return as many final proposals above `height` as fit, ending in a certificate; none if the first is not in memory."""
-        return tuple(self._book.final_frames(height=height, size_max_bytes=size_max_bytes))
+        return tuple(final_frames(self._book.kept, height=height, size_max_bytes=size_max_bytes))
 
     @property
     def lowest_height(self) -> int:

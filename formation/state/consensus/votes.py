@@ -192,13 +192,6 @@ class VoteStore:
 
     # ── for peers ───────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def final_frames(self, *, height: int, size_max_bytes: int) -> list[Frame]:
-        """Return the final proposals above `height`, ending with a certificate; empty if they are no longer kept.
-
-        The result is cut at a certificate to fit the size limit, but always reaches the first one.
-        """
-        return final_frames(self.kept, height=height, size_max_bytes=size_max_bytes)
-
     def last_final_frames(self, *, view: int) -> list[Frame]:
         """Return the newest certificate, preceded by the final proposals from `view` on."""
         if not self.kept:
@@ -236,7 +229,10 @@ class VoteStore:
 
 
 def final_frames(kept: Iterable[FinalProposal], *, height: int, size_max_bytes: int) -> list[Frame]:
-    """See `VoteStore.final_frames`."""
+    """Return the final proposals above `height`, ending with a certificate; empty if they are no longer kept.
+
+    The result is cut at a certificate to fit the size limit, but always reaches the first one.
+    """
     frames: list[Frame] = []
     fitting: list[Frame] = []
     size_bytes = 0

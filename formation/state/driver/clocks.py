@@ -48,30 +48,24 @@ class ClockProblem:
     hint: str = CLOCK_HINT
 
 
+@dataclass(eq=False, kw_only=True)
 class ClockWatch:
-    """Serves and collects clock readings.
+    """Serves and collects clock readings."""
 
-    Args:
-      make_height: writes an operation, and waits until it is final.
-      tick: lets the replica retry the blocks that it holds.
-    """
+    node_id: NodeId
+    p2p: P2pService
+    clock: Clock
+    replica: Callable[[], Replica]
+    make_height: Callable[[], Awaitable[object]]
+    """Writes an operation, and waits until it is final."""
+    tick: Callable[[], None]
+    """Lets the replica retry the blocks that it holds."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        p2p: P2pService,
-        clock: Clock,
-        replica: Callable[[], Replica],
-        make_height: Callable[[], Awaitable[object]],
-        tick: Callable[[], None],
-    ) -> None:
-        self._node_id, self._p2p, self._clock, self._replica = node_id, p2p, clock, replica
-        self._make_height, self._tick = make_height, tick
+    def __post_init__(self) -> None:
         self._readings: dict[NodeId, tuple[float, float]] = {}
         """Peer → (its wall clock minus this node's trio clock, the uncertainty), in seconds."""
         self._compared_s = -math.inf
-        p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        self.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
 
     async def run(self) -> None:
         """Run until cancelled. Start it once the state is loaded."""
@@ -79,41 +73,41 @@ class ClockWatch:
             await self.follow_step()
             if self._is_heartbeat_due():
                 await self._request_height()
-            replica = self._replica()
+            replica = self.replica()
             waiting_at = replica.state.height if replica.lanes.table.uncovered else None
             await trio.sleep(POLL_S)
-            is_stalled = waiting_at == self._replica().state.height
+            is_stalled = waiting_at == self.replica().state.height
             if is_stalled or self.problem() or self._is_comparison_due():
                 self._compared_s = trio.current_time()
                 await self.compare()
-            if self._replica().lanes.gate.held:
-                self._tick()
+            if self.replica().lanes.gate.held:
+                self.tick()
 
     def _is_comparison_due(self) -> bool:
-        voters = map(NodeId, self._replica().view.voter_ids())
-        is_unknown = any(self._p2p.is_connected(voter) and voter not in self._readings for voter in voters)
+        voters = map(NodeId, self.replica().view.voter_ids())
+        is_unknown = any(self.p2p.is_connected(voter) and voter not in self._readings for voter in voters)
         return trio.current_time() >= self._compared_s + (COMPARE_UNKNOWN_EVERY_S if is_unknown else COMPARE_EVERY_S)
 
     async def compare(self) -> None:
         """Read the clocks of the connected voters, and of all members while a wrong clock may block an upgrade."""
-        replica = self._replica()
+        replica = self.replica()
         view, gate = replica.view, replica.lanes.gate
         is_blocked = not replica.state.follows_clocks and (bool(gate.held) or self._spine_lead_ms() > STEP_MS_MIN)
         asked = filter(view.may_write, view.member_ids()) if is_blocked else view.voter_ids()
-        peers = set(map(NodeId, asked)) - {self._node_id}
+        peers = set(map(NodeId, asked)) - {self.node_id}
         readings: dict[NodeId, tuple[float, float]] = {}
         request = _DIFFERS if self._leads_s() else b""
 
         async def ask(peer: NodeId) -> None:
             began_s = trio.current_time()
             with suppress(FormationError), trio.move_on_after(ASK_TIMEOUT_S):
-                raw = await self._p2p.request(peer, PROTOCOL, request, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+                raw = await self.p2p.request(peer, PROTOCOL, request, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
                 error_s = (trio.current_time() - began_s) / 2
                 if 0 <= (at_ms := decode(raw, int)) <= TIME_MS_MAX:
                     readings[peer] = at_ms / 1000 - began_s - error_s, error_s
 
         async with trio.open_nursery() as nursery:
-            for peer in sorted(filter(self._p2p.is_connected, peers)):
+            for peer in sorted(filter(self.p2p.is_connected, peers)):
                 nursery.start_soon(ask, peer)
         self._readings = readings
         # Only nodes from 0.3.0 on respond. The blocks in which they advertise that version may be dated in the future.
@@ -126,7 +120,7 @@ class ClockWatch:
 
     def problem(self) -> ClockProblem | None:
         """Describe a disagreement between this node's clock and a voter's, or the replicated state."""
-        replica = self._replica()
+        replica = self.replica()
         if leads_s := self._leads_s():
             parts = (
                 f"{format_duration(abs(lead_s))} {'ahead of' if lead_s > 0 else 'behind'} that of {name}"
@@ -138,7 +132,7 @@ class ClockWatch:
             hint += ", once all members run 0.3.0 (formation node list shows versions; formation voter dismiss removes one)"
         if (lead_ms := self._spine_lead_ms()) > STEP_MS_MIN:
             return ClockProblem(f"the cluster's time is {format_duration(lead_ms / 1000)} ahead of this host's clock", hint)
-        if (held_ms := replica.lanes.gate.clock_ahead_ms(self._clock.now_ns())) > SKEW_S_MAX * 1000:
+        if (held_ms := replica.lanes.gate.clock_ahead_ms(self.clock.now_ns())) > SKEW_S_MAX * 1000:
             text = f"a block is dated {format_duration(held_ms / 1000)} in the future"
             return ClockProblem(f"{text}: this host's clock or its author's is wrong", hint)
         return None
@@ -149,7 +143,7 @@ class ClockWatch:
 
     def _leads_s(self) -> dict[str, float]:
         """Return this clock's lead over each voter that disagrees with it, by name."""
-        own_s, committee = self._clock.now_ns() / NS_PER_S - trio.current_time(), self._replica().state.committee
+        own_s, committee = self.clock.now_ns() / NS_PER_S - trio.current_time(), self.replica().state.committee
         leads_s = {}
         for seat, node_id in zip(committee.seats, committee.committee.node_ids, strict=True):
             their_s, error_s = self._readings.get(node_id, (own_s, 0.0))
@@ -158,24 +152,24 @@ class ClockWatch:
         return leads_s
 
     def _spine_lead_ms(self) -> int:
-        return self._replica().state.time_ms - self._clock.now_ns() // NS_PER_MS
+        return self.replica().state.time_ms - self.clock.now_ns() // NS_PER_MS
 
     def _is_heartbeat_due(self) -> bool:
         if -self._spine_lead_ms() < HEARTBEAT_MS:
             return False
-        deleted = (each for each in self._replica().state.backups.all() if each.deleted_ms)
+        deleted = (each for each in self.replica().state.backups.all() if each.deleted_ms)
         return any(not point.name for backups in deleted for point in backups.points)
 
     async def _request_height(self) -> None:
-        replica = self._replica()
+        replica = self.replica()
         committee = replica.state.committee.committee
-        online_count = sum(each == self._node_id or self._p2p.is_connected(each) for each in committee.node_ids)
+        online_count = sum(each == self.node_id or self.p2p.is_connected(each) for each in committee.node_ids)
         is_agreed = online_count - len(self._leads_s()) >= committee.quorum_size
         if replica.voter is not None and replica.state.follows_clocks and is_agreed:
             with suppress(FormationError), trio.move_on_after(HEIGHT_TIMEOUT_S):
-                await self._make_height()
+                await self.make_height()
 
     async def _serve(self, _caller: NodeId, request: bytes) -> bytes:
         if request == _DIFFERS:
             self._compared_s = -math.inf
-        return encode(max(0, self._clock.now_ns() // NS_PER_MS))
+        return encode(max(0, self.clock.now_ns() // NS_PER_MS))

@@ -32,30 +32,6 @@ SIDE_COUNT_MAX = 2 * WINDOW_COUNT_MAX
 class Lane:
     """State of one lane. Memory is bounded by the window, not by the lane's history."""
 
-    __slots__ = (
-        "acked_seq",
-        "certified_hash",
-        "certified_hlc",
-        "certified_seq",
-        "chain",
-        "chain_size_bytes",
-        "closing_seq",
-        "evidence",
-        "final_hash",
-        "final_seq",
-        "head_hash",
-        "head_hlc",
-        "head_seq",
-        "id",
-        "is_doubtful",
-        "node_id",
-        "public_key",
-        "side",
-        "tail",
-        "tally",
-        "waiting",
-    )
-
     def __init__(self, lane: LaneId, *, voter_count: int, quorum_size: int) -> None:
         self.id = lane
         self.public_key = lane_key(lane)

@@ -87,19 +87,6 @@ _STATUS_FIELDS = frozenset(VmStatus.__struct_fields__)
 class _Rule:
     """Precomputed validation data for one verb."""
 
-    __slots__ = (
-        "cls",
-        "is_delegable",
-        "is_mine",
-        "is_ordered",
-        "is_value",
-        "keys",
-        "later_keys",
-        "list_type",
-        "op_class",
-        "topic",
-    )
-
     def __init__(self, cls: type[Event]) -> None:
         self.cls = cls
         self.list_type: Any = list[cls]  # type: ignore[valid-type] # made at run time: mypy sees no type in it

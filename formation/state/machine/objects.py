@@ -7,6 +7,7 @@ VM's status is stored per writing node, and readers use the lease holder's.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from functools import lru_cache
 from operator import gt
 from typing import Any
@@ -34,42 +35,27 @@ _VALUE_MIDDLE = encode([[], None, None, None])[1:]
 _VALUE_END = encode([None])[1:]
 
 
+@dataclass(slots=True, eq=False)
 class ObjectState:
     """The state of one object. Rarely used parts are allocated on first write."""
 
-    __slots__ = (
-        "charged",
-        "count",
-        "fields",
-        "holders",
-        "is_deleted",
-        "labels",
-        "made",
-        "owner",
-        "placed",
-        "value",
-        "version",
-        "words",
-    )
-
-    def __init__(self) -> None:
-        self.owner = ""
-        """The owner's AccountId; empty if there is none."""
-        self.made: Stamp | None = None
-        """Stamp of the intent that created the object."""
-        self.is_deleted = False
-        self.placed: tuple[str, str, int, int, int] | None = None
-        """(NodeId, reason, hlc, fence height, fence index) of the newest placement, even if its lease has expired."""
-        self.charged = 0
-        """Bytes counted against the owner's quota."""
-        self.fields: dict[str, Fields] = {}
-        self.holders: Elements | None = None
-        self.labels: ORSet | None = None
-        self.words: MultiValue | None = None
-        self.value: ORValue | None = None
-        self.count: PNCounter | None = None
-        self.version = 0
-        """Changes on every write, for cache invalidation."""
+    owner: str = ""
+    """The owner's AccountId; empty if there is none."""
+    made: Stamp | None = None
+    """Stamp of the intent that created the object."""
+    is_deleted: bool = False
+    placed: tuple[str, str, int, int, int] | None = None
+    """(NodeId, reason, hlc, fence height, fence index) of the newest placement, even if its lease has expired."""
+    charged: int = 0
+    """Bytes counted against the owner's quota."""
+    fields: dict[str, Fields] = field(default_factory=dict)
+    holders: Elements | None = None
+    labels: ORSet | None = None
+    words: MultiValue | None = None
+    value: ORValue | None = None
+    count: PNCounter | None = None
+    version: int = 0
+    """Changes on every write, for cache invalidation."""
 
     def join(self, op: ValidatedOp, *, mark: int, wins: Wins = gt) -> None:
         """Join one class-C operation.

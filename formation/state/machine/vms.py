@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 
@@ -68,35 +69,32 @@ PLACEMENT = "placement"
 _FORMER_HOLDER = "former"
 
 
+@dataclass(eq=False)
 class VmRules:
     """Applies these operations to the final state. Each method that applies one returns the void reason, if any."""
 
-    def __init__(
-        self,
-        objects: ObjectTable,
-        claims: Claims,
-        accounts: Accounts,
-        quotas: Quotas,
-        writers: Writers,
-        addresses: Addresses,
-        copies: CopyRules,
-        time_ms: Callable[[], int],
-        is_upgraded: Callable[[], bool],
-        has_level: Callable[[str], bool],
-    ) -> None:
-        self._is_upgraded, self._has_level = is_upgraded, has_level
-        self._objects, self._claims, self._accounts, self._quotas, self._writers = objects, claims, accounts, quotas, writers
-        self._addresses, self._copies, self._time_ms = addresses, copies, time_ms
+    objects: ObjectTable
+    claims: Claims
+    accounts: Accounts
+    quotas: Quotas
+    writers: Writers
+    addresses: Addresses
+    copies: CopyRules
+    time_ms: Callable[[], int]
+    is_upgraded: Callable[[], bool]
+    has_level: Callable[[str], bool]
+
+    def __post_init__(self) -> None:
         self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
         """Returns why a VM's named volumes keep a node from getting its placement."""
 
     def placement(self, vm_id: str) -> Lease | None:
         """Return a VM's placement lease, if it has not expired by the spine's time."""
-        return self._claims.holder(PLACEMENT, vm_id, self._time_ms())
+        return self.claims.holder(PLACEMENT, vm_id, self.time_ms())
 
     def place(self, op: ValidatedOp, event: VmClaimed, fence: tuple[int, int]) -> str:
         """Apply `vm.claimed`: grant a node the VM's placement lease."""
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is None:
             return "no such vm"
         if cell.is_deleted:
@@ -106,41 +104,41 @@ class VmRules:
             # Otherwise a Byzantine node could keep a VM for a month after its dismissal.
             return "the lease is longer than the vm's owner allows"
         if own is not None and self.placement(op.object_id) is None:
-            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self._is_upgraded)
+            void = void_claim(cell, read_spec(own), op.node_id, is_upgraded=self.is_upgraded)
             void = void or self.void_volumes(op.object_id, op.node_id, False) or self._void_architecture(cell, op.node_id)
             if void:
                 return void
         return self._grant(op, cell, why=event.why, ttl_ms=event.ttl_ms, fence=fence)
 
     def _grant(self, op: ValidatedOp, cell: ObjectState, *, why: str, ttl_ms: int, fence: tuple[int, int]) -> str:
-        void = void_holder(cell, op.node_id) or self._claims.claim(
-            PLACEMENT, op.object_id, op.node_id, ttl_ms=ttl_ms, note=why, fence=fence, now_ms=self._time_ms()
+        void = void_holder(cell, op.node_id) or self.claims.claim(
+            PLACEMENT, op.object_id, op.node_id, ttl_ms=ttl_ms, note=why, fence=fence, now_ms=self.time_ms()
         )
         if void:
             return void
         lease = self.placement(op.object_id)
         assert lease is not None
-        self._addresses.assign(op.object_id, node_id=op.node_id, is_configured=cell.placed is None)
+        self.addresses.assign(op.object_id, node_id=op.node_id, is_configured=cell.placed is None)
         previous = op.node_id if cell.placed is None else cell.placed[0]
-        if previous != op.node_id and is_lost_with(self._copies.sets.get(op.object_id), previous):
-            self._copies.set_head(op.object_id, None)
+        if previous != op.node_id and is_lost_with(self.copies.sets.get(op.object_id), previous):
+            self.copies.set_head(op.object_id, None)
         if cell.placed is None or previous != op.node_id:
             self._follow_architecture(op, cell)
         if cell.placed is None or cell.placed[3:] != lease.fence:
             # A new grant gets a new fence even for the previous holder, so that fenced resources can tell the two apart.
             cell.placed = (op.node_id, why, op.hlc, *lease.fence)
             _keep_status_of(cell, op.node_id)
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def _labels_of(self, node_id: str) -> dict[str, str] | None:
-        node = self._objects.find(RecordKind.NODE.value, node_id)
+        node = self.objects.find(RecordKind.NODE.value, node_id)
         return None if node is None or "" not in node.fields else node.fields[""].read().get("labels", {})
 
     def _void_architecture(self, cell: ObjectState, node_id: str, *, with_disks: bool = False) -> str:
         """Return why a node cannot run the VM, or "". Its latest holder keeps it, whatever that offers to new VMs."""
         is_holder, labels = cell.placed is not None and cell.placed[0] == node_id, self._labels_of(node_id)
-        if is_holder or labels is None or "" not in cell.fields or not self._has_level(ARCHITECTURES_SINCE):
+        if is_holder or labels is None or "" not in cell.fields or not self.has_level(ARCHITECTURES_SINCE):
             return ""
         spec = read_spec(cell.fields[""])
         why = why_cannot_run((running_architecture(spec),) if with_disks else architectures_of(spec), labels)
@@ -154,15 +152,15 @@ class VmRules:
         before, offered = read_spec(own), offered_architecture(labels)
         if offered != running_architecture(before) and offered in architectures_of(before):
             write_spec(own, before, placed_as(before, offered), op.stamp)
-            self._copies.set_head(op.object_id, None)
+            self.copies.set_head(op.object_id, None)
 
     def _end_placement(self, vm_id: str) -> None:
         if (lease := self.placement(vm_id)) is not None:
-            self._claims.release(PLACEMENT, vm_id, lease.owner, now_ms=self._time_ms())
+            self.claims.release(PLACEMENT, vm_id, lease.owner, now_ms=self.time_ms())
 
     def confirm_policy(self, op: ValidatedOp, event: VmFailoverConfirmed, fence: tuple[int, int]) -> str:
         """Apply the lease holder's confirmation of a new failover policy."""
-        cell, lease = self._objects.find(VM, op.object_id), self.placement(op.object_id)
+        cell, lease = self.objects.find(VM, op.object_id), self.placement(op.object_id)
         if cell is None or "" not in cell.fields or lease is None or lease.owner != op.node_id:
             return "not the holder of the placement"
         before = read_spec(cell.fields[""])
@@ -175,7 +173,7 @@ class VmRules:
 
     def pin(self, op: ValidatedOp, event: VmPinned) -> str:
         """Apply the lease holder's change of the VM's pin."""
-        cell, lease = self._objects.find(VM, op.object_id), self.placement(op.object_id)
+        cell, lease = self.objects.find(VM, op.object_id), self.placement(op.object_id)
         if cell is None or "" not in cell.fields or lease is None or lease.owner != op.node_id:
             return "not the holder of the placement"
         if event.pin is Pin.NONE and pin_of(cell) is Pin.PINNED:
@@ -186,15 +184,15 @@ class VmRules:
         cell.fields.pop(PIN_WRITER, None)
         if event.pin is not Pin.NONE:
             cell.fields.setdefault(PIN_WRITER, Fields()).replace(op.node_id, event.pin.value, op.stamp)
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def _has_other_host(self, cell: ObjectState, holder: str) -> bool:
         """Whether a member without a sharing policy could host the VM. Only the holder evaluates policies."""
         spec = read_spec(cell.fields[""])
-        for node_id in self._objects.cells[RecordKind.NODE.value].keys() - {holder}:
-            node = self._objects.find(RecordKind.NODE.value, node_id)
-            if node is None or "" not in node.fields or not self._writers.may_write(public_key_of_node(node_id)):
+        for node_id in self.objects.cells[RecordKind.NODE.value].keys() - {holder}:
+            node = self.objects.find(RecordKind.NODE.value, node_id)
+            if node is None or "" not in node.fields or not self.writers.may_write(public_key_of_node(node_id)):
                 continue
             shared = node.fields.get(SHARING_WRITER)
             is_open = shared is None or msgspec.convert(shared.read()["sharing"], Sharing).policy == OPEN_POLICY
@@ -205,7 +203,7 @@ class VmRules:
 
     def end_trial(self, op: ValidatedOp, event: VmTrialEnded) -> str:
         """Apply the lease holder's verdict on a new definition."""
-        cell, lease = self._objects.find(VM, op.object_id), self.placement(op.object_id)
+        cell, lease = self.objects.find(VM, op.object_id), self.placement(op.object_id)
         if cell is None or "" not in cell.fields or lease is None or (lease.owner, lease.fence) != (op.node_id, event.fence):
             return "not the holder of the placement"
         before = read_spec(cell.fields[""])
@@ -217,25 +215,25 @@ class VmRules:
             after = reverted(before, Revert(revision=event.revision, reason=event.failure, node_id=op.node_id, **times))
         # The previous definition was charged in full, so a full quota cannot prevent a revert.
         refund = -grown_by(before, after)
-        self._quotas.refund(cell.owner, objects=0, size_bytes=refund)
+        self.quotas.refund(cell.owner, objects=0, size_bytes=refund)
         cell.charged -= refund
         write_spec(cell.fields[""], before, after, op.stamp)
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def recover_from_point(self, op: ValidatedOp, event: VmRecoveredFromPoint, fence: tuple[int, int]) -> str:
         """Apply the owner's recovery of a VM from a backup point."""
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is None or "" not in cell.fields or cell.is_deleted:
             return "no such vm"
         if event.point.set_id != op.object_id and op.account != cell.owner:
             return "only the owner can restore a vm from another vm's backup"
-        void = self._copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
+        void = self.copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
         return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
 
     def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int], *, head: PointRef | None = None) -> str:
         """Apply the owner's recovery of a VM, which ends its placement and replaces the head of its backup set."""
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is None or "" not in cell.fields or cell.is_deleted:
             return "no such vm"
         if event.disk_id and not event.node_id:
@@ -251,14 +249,14 @@ class VmRules:
         write_spec(cell.fields[""], before, after, op.stamp)
         self._end_placement(op.object_id)
         cell.placed = None
-        self._copies.set_head(op.object_id, head)
+        self.copies.set_head(op.object_id, head)
         _keep_status_of(cell, "")
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def change(self, op: ValidatedOp, event: VmChange) -> str:
         """Apply a change to a VM's spec."""
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is None or "" not in cell.fields:
             return "no such vm"
         if cell.is_deleted:
@@ -266,10 +264,10 @@ class VmRules:
         own = cell.fields[""]
         before = read_spec(own)
         try:
-            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self._is_upgraded)
+            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
         except FormationError as exc:
             return exc.message
-        if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self._has_level(NESTING_SINCE):
+        if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self.has_level(NESTING_SINCE):
             return "a volume inside a host folder needs version 0.3.0 on all nodes"
         if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after)):
             return void
@@ -277,7 +275,7 @@ class VmRules:
         if is_restricted and (void := void_restriction(cell, after, op.stamp, lease=self.placement(op.object_id))):
             return void
         growth = grown_by(before, after)
-        void = self._quotas.charge(cell.owner, objects=0, size_bytes=growth)
+        void = self.quotas.charge(cell.owner, objects=0, size_bytes=growth)
         if void:
             return void
         cell.charged += growth
@@ -289,19 +287,19 @@ class VmRules:
         if lease is not None and before.failover_s and not after.failover_s:
             # The holder renews at the pace of the new policy from now on.
             ttl_ms = lease_ttl_ms(after.failover_s)
-            self._claims.claim(
-                PLACEMENT, op.object_id, lease.owner, ttl_ms=ttl_ms, note=lease.note, fence=lease.fence, now_ms=self._time_ms()
+            self.claims.claim(
+                PLACEMENT, op.object_id, lease.owner, ttl_ms=ttl_ms, note=lease.note, fence=lease.fence, now_ms=self.time_ms()
             )
         if after.name != before.name:
             # Withdraw any ownership offer, because its recipient checked the old name for conflicts.
-            self._accounts.withdraw(op.object_id)
-        self._copies.follow(op.object_id)
-        self._objects.touch(VM, op.object_id, cell)
+            self.accounts.withdraw(op.object_id)
+        self.copies.follow(op.object_id)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def delete(self, op: ValidatedOp, *, retains_disks: bool = False) -> str:
         """Mark a VM as deleted and release its quota, address and placement."""
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is None:
             return "no such vm"
         if cell.is_deleted:
@@ -309,12 +307,12 @@ class VmRules:
         cell.is_deleted = True
         if retains_disks and cell.placed is not None:
             cell.placed = (cell.placed[0], DISKS_RETAINED, *cell.placed[2:])
-        self._copies.outlive(op.object_id)
-        self._accounts.disown(op.object_id)
-        self._addresses.release(op.object_id)
-        self._quotas.refund(cell.owner, objects=1, size_bytes=cell.charged)
+        self.copies.outlive(op.object_id)
+        self.accounts.disown(op.object_id)
+        self.addresses.release(op.object_id)
+        self.quotas.refund(cell.owner, objects=1, size_bytes=cell.charged)
         self._end_placement(op.object_id)
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
         return ""
 
     def forget(self, op: ValidatedOp) -> str:
@@ -322,45 +320,43 @@ class VmRules:
 
         The VM cannot reappear: its id is the digest of its intent, which takes effect only once and expires within ten minutes.
         """
-        cell = self._objects.find(VM, op.object_id)
+        cell = self.objects.find(VM, op.object_id)
         if cell is not None and cell.is_deleted and cell.placed is not None and cell.placed[0] == op.node_id:
-            self._objects.remove(VM, op.object_id)
-            self._objects.changed_vms.add(op.object_id)
+            self.objects.remove(VM, op.object_id)
+            self.objects.changed_vms.add(op.object_id)
         return ""
 
     def claim(self, op: ValidatedOp, event: ClaimEvent, fence: tuple[int, int]) -> str:
         """Apply a generic claim event. Transferring a placement also updates the VM."""
         space, _, key = op.object_id.partition("/")
-        now_ms = self._time_ms()
+        now_ms = self.time_ms()
         match event:
             case ClaimMade():
                 if space == PLACEMENT:
                     return "a vm's placement can only be claimed with vm.claimed"
-                return self._claims.claim(
-                    space, key, op.actor, ttl_ms=event.ttl_ms, note=event.note, fence=fence, now_ms=now_ms
-                )
+                return self.claims.claim(space, key, op.actor, ttl_ms=event.ttl_ms, note=event.note, fence=fence, now_ms=now_ms)
             case ClaimRenewed():
-                return self._claims.renew(space, key, op.actor, now_ms=now_ms)
+                return self.claims.renew(space, key, op.actor, now_ms=now_ms)
             case ClaimReleased():
-                return self._claims.release(space, key, op.actor, now_ms=now_ms)
+                return self.claims.release(space, key, op.actor, now_ms=now_ms)
             case ClaimTransferred():
                 if space in SPACES and (
-                    SPACES[space].is_of_accounts != event.to.startswith("did:key:") or not self._writers.may_hold(event.to)
+                    SPACES[space].is_of_accounts != event.to.startswith("did:key:") or not self.writers.may_hold(event.to)
                 ):
                     return f"{event.to[:64]} cannot hold a claim in this space"
-                cell = self._objects.find(VM, key) if space == PLACEMENT else None
+                cell = self.objects.find(VM, key) if space == PLACEMENT else None
                 if cell is not None and (void := void_holder(cell, event.to) or self.void_volumes(key, event.to, True)):
                     return void
                 if cell is not None and (void := self._void_architecture(cell, event.to, with_disks=True)):
                     return void
-                void = self._claims.transfer(space, key, op.actor, to=event.to, fence=fence, now_ms=now_ms)
+                void = self.claims.transfer(space, key, op.actor, to=event.to, fence=fence, now_ms=now_ms)
                 if not void and cell is not None:
                     cell.placed = (event.to, HANDED_OVER, op.hlc, *fence)
                     if (status := cell.fields.get(op.node_id)) is not None:
                         # A live-migrated VM keeps its status until the new holder reports.
                         cell.fields.setdefault(event.to, Fields()).merge(status)
                     _keep_status_of(cell, event.to)
-                    self._objects.touch(VM, key, cell)
+                    self.objects.touch(VM, key, cell)
                 return void
         raise AssertionError(f"no handler for the claim operation {op.verb}")
 
@@ -368,10 +364,10 @@ class VmRules:
         """Update the spec of a VM that has a new owner."""
         if own := held.fields.get(""):
             spec = read_spec(own)
-            after = with_default_policy(spec, handed_over(spec), is_upgraded=self._is_upgraded)
+            after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)
             write_spec(own, spec, after, op.stamp)
-        self._copies.follow(op.object_id)
-        self._objects.touch(VM, op.object_id, held)
+        self.copies.follow(op.object_id)
+        self.objects.touch(VM, op.object_id, held)
 
 
 def ready_status(cell: ObjectState) -> Fields | None:

@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -66,39 +67,31 @@ CHARGE_BYTES = 4096
 RELEASE_COUNT_MAX = 8
 
 
+@dataclass(eq=False)
 class VolumeRules:
-    """Applies the events of named volumes, and follows the events of their VMs.
+    """Applies the events of named volumes, and follows the events of their VMs."""
 
-    Args:
-      find_set: returns a backup set by id.
-      change_vm: applies a change to the VM of an operation, and returns the void reason.
-    """
-
-    def __init__(
-        self,
-        volumes: Volumes,
-        objects: ObjectTable,
-        quotas: Quotas,
-        writers: Writers,
-        *,
-        time_ms: Callable[[], int],
-        find_set: Callable[[str], BackupSet | None],
-        change_vm: Callable[[ValidatedOp, VolumeAdded | VolumeRemoved], str],
-    ) -> None:
-        self._volumes, self._objects, self._quotas, self._writers = volumes, objects, quotas, writers
-        self._time_ms, self._find_set, self._change_vm = time_ms, find_set, change_vm
+    volumes: Volumes
+    objects: ObjectTable
+    quotas: Quotas
+    writers: Writers
+    time_ms: Callable[[], int]
+    find_set: Callable[[str], BackupSet | None]
+    """Returns a backup set by id."""
+    change_vm: Callable[[ValidatedOp, VolumeAdded | VolumeRemoved], str]
+    """Applies a change to the VM of an operation, and returns the void reason."""
 
     def point_of(self, volume: VolumeRecord) -> Point | None:
         """Return a volume's newest point, unless the owner has removed it or given its VM away."""
-        backup_set = None if volume.point is None else self._find_set(volume.point.set_id)
+        backup_set = None if volume.point is None else self.find_set(volume.point.set_id)
         if volume.point is None or backup_set is None or backup_set.owner != volume.owner:
             return None
         return backup_set.point(volume.point.number)
 
     def pinned(self, set_id: str) -> Iterator[int]:
         """Yield the numbers of a set's points that volumes need, except the head for the volumes of the set's own VM."""
-        backup_set = self._find_set(set_id)
-        for volume in self._volumes.of_set(set_id):
+        backup_set = self.find_set(set_id)
+        for volume in self.volumes.of_set(set_id):
             is_in_head = volume.vm_id == set_id and backup_set is not None and backup_set.head == volume.point
             if not is_in_head and (point := self.point_of(volume)) is not None:
                 yield point.number
@@ -138,7 +131,7 @@ class VolumeRules:
                 self._check_attachments(event.spec, event.named_volumes, owner=account, vm_node="")
             case VolumeAttached() | VolumeDetached() | VolumeKept() if (found := self._vm(object_id)) is not None:
                 self._check_vm_event(event, object_id, *found)
-            case _ if volumes := self._volumes.of_vm(object_id):
+            case _ if volumes := self.volumes.of_vm(object_id):
                 self._check_other_event(event, object_id, account, volumes)
 
     def _check_vm_event(
@@ -209,7 +202,7 @@ class VolumeRules:
                 )
             if vm_node:
                 self._check_same_node(volume, spec, vm_node)
-        waiting = (self._volumes.named(owner, name) for name in dict.fromkeys((*spec.named_volumes, *names)))
+        waiting = (self.volumes.named(owner, name) for name in dict.fromkeys((*spec.named_volumes, *names)))
         stored = {one.node_id: one.name for one in waiting if one is not None and one.node_id and not one.taken_ms}
         if len(stored) > 1:
             (node_id, name), (other_id, other) = list(stored.items())[:2]
@@ -230,7 +223,7 @@ class VolumeRules:
 
     def _check_released(self, vm_id: str, spec: VmSpec, name: str) -> None:
         """Reject a volume whose file would take the place of one that the VM has not released."""
-        for volume in self._volumes.of_vm(vm_id):
+        for volume in self.volumes.of_vm(vm_id):
             if volume.name == name and any(release.vm_id == vm_id for release in volume.releases):
                 raise ConflictError(
                     f"{spec.name} has not released the previous volume {name} yet", hint=f"formation vm show {spec.name}"
@@ -253,18 +246,18 @@ class VolumeRules:
         name, point = restored.name, restored.point
         check_volumes((VolumeSpec(name=name, size_gib=restored.size_gib, path=f"/mnt/{name}"),))
         check_only_on(restored.only_on)
-        if (volume := self._volumes.named(owner, name)) is not None:
+        if (volume := self.volumes.named(owner, name)) is not None:
             self._check_detached(volume)
         if (point is None) != bool(restored.disk_id):
             raise UsageError(f"volume {name} needs either a point or a retained disk", hint="use formation app restore")
         if point is not None:
-            source = self._find_set(point.set_id)
+            source = self.find_set(point.set_id)
             if source is None or source.owner != owner or source.point(point.number) is None:
                 raise NotFoundError(f"the account has no such point for volume {name}", hint="formation backup list")
         self._check_node(restored, restored.node_id)
 
     def _check_node(self, volume: VolumeRecord | RestoredVolume, node_id: str) -> None:
-        if self._objects.find(RecordKind.NODE.value, node_id) is None or not self._writers.may_hold(node_id):
+        if self.objects.find(RecordKind.NODE.value, node_id) is None or not self.writers.may_hold(node_id):
             raise NotFoundError(f"{node_id[:64]} is not a member of the cluster", hint="formation node list")
         if not permits(volume.only_on, node_id):
             raise ConflictError(
@@ -280,12 +273,12 @@ class VolumeRules:
             )
 
     def _check_name_is_free(self, owner: str, name: str) -> None:
-        if self._volumes.named(owner, name) is not None:
+        if self.volumes.named(owner, name) is not None:
             raise ConflictError(f"a volume named {name!r} already exists", hint=f"formation volume show {name}")
 
     def void_holder(self, vm_id: str, node_id: str, is_transfer: bool = False) -> str:
         """Return why a VM's volumes keep this node from getting its placement; empty if they do not."""
-        for volume in self._volumes.of_vm(vm_id):
+        for volume in self.volumes.of_vm(vm_id):
             release, is_waiting = volume.release, volume.vm_id == vm_id and not volume.taken_ms
             if is_waiting and volume.node_id not in ("", node_id):
                 return f"volume {volume.name} is on {self._node_name(volume.node_id)}"
@@ -307,31 +300,31 @@ class VolumeRules:
                 found = self._vm(op.object_id)
                 return "no such vm" if found is None else self._apply_to_vm(op, event, *found)
             case VolumeTaken() | VolumeReleased() | VolumePurged():
-                volume = self._volumes.records.get(event.volume_id)
+                volume = self.volumes.records.get(event.volume_id)
                 return "no such volume" if volume is None else self._apply_report(op, event, volume)
             case VolumeResized():
-                volume = self._volumes.records[event.volume_id]
-                self._volumes.put(replace(volume, size_gib=event.size_gib, is_growing=event.is_growing or volume.is_growing))
+                volume = self.volumes.records[event.volume_id]
+                self.volumes.put(replace(volume, size_gib=event.size_gib, is_growing=event.is_growing or volume.is_growing))
             case VolumeDeleted():
-                self._put_or_forget(replace(self._volumes.records[event.volume_id], is_removed=True, point=None))
+                self._put_or_forget(replace(self.volumes.records[event.volume_id], is_removed=True, point=None))
             case VolumeRecovered():
-                volume = replace(self._volumes.records[event.volume_id], node_id=event.node_id, used_mib=0, written_ms=0)
+                volume = replace(self.volumes.records[event.volume_id], node_id=event.node_id, used_mib=0, written_ms=0)
                 if event.node_id:
-                    self._volumes.put(replace(volume, disk_id=release_disk_id(volume.volume_id, op.stamp)))
+                    self.volumes.put(replace(volume, disk_id=release_disk_id(volume.volume_id, op.stamp)))
                 else:
-                    self._volumes.put(replace(volume, disk_id="", point=None, only_on=()))
+                    self.volumes.put(replace(volume, disk_id="", point=None, only_on=()))
         return ""
 
     def _restore(self, op: ValidatedOp, volumes: tuple[RestoredVolume, ...]) -> str:
-        owner, now_ms = op.account, self._time_ms()
-        missing = (each.name for each in volumes if self._volumes.named(owner, each.name) is None)
+        owner, now_ms = op.account, self.time_ms()
+        missing = (each.name for each in volumes if self.volumes.named(owner, each.name) is None)
         new_ids = {name: volume_id_of(sha256(op.digest + name.encode())) for name in missing}
-        if len({each for each in new_ids.values() if each not in self._volumes.records}) < len(new_ids):
+        if len({each for each in new_ids.values() if each not in self.volumes.records}) < len(new_ids):
             return "the volume's id is in use"
-        if void := self._quotas.charge(owner, objects=len(new_ids), size_bytes=len(new_ids) * CHARGE_BYTES):
+        if void := self.quotas.charge(owner, objects=len(new_ids), size_bytes=len(new_ids) * CHARGE_BYTES):
             return void
         for name, volume_id in new_ids.items():
-            self._volumes.put(VolumeRecord(volume_id=volume_id, owner=owner, name=name, size_gib=1, created_ms=now_ms))
+            self.volumes.put(VolumeRecord(volume_id=volume_id, owner=owner, name=name, size_gib=1, created_ms=now_ms))
         for restored in volumes:
             volume = self._find_named(owner, restored.name)
             changes = msgspec.structs.asdict(restored) | {
@@ -340,17 +333,17 @@ class VolumeRules:
                 "disk_id": restored.disk_id or release_disk_id(volume.volume_id, op.stamp),
                 "written_ms": max(1, now_ms) if restored.disk_id else 0,
             }
-            self._volumes.put(replace(volume, **changes))
+            self.volumes.put(replace(volume, **changes))
         return ""
 
     def _create(self, op: ValidatedOp, owner: str, name: str, size_gib: int, **more: Any) -> str:
         volume_id = volume_id_of(op.digest)
-        if volume_id in self._volumes.records:
+        if volume_id in self.volumes.records:
             return "the volume's id is in use"
-        void = self._quotas.charge(owner, objects=1, size_bytes=CHARGE_BYTES)
+        void = self.quotas.charge(owner, objects=1, size_bytes=CHARGE_BYTES)
         if not void:
-            self._volumes.put(
-                VolumeRecord(volume_id=volume_id, owner=owner, name=name, size_gib=size_gib, created_ms=self._time_ms(), **more)
+            self.volumes.put(
+                VolumeRecord(volume_id=volume_id, owner=owner, name=name, size_gib=size_gib, created_ms=self.time_ms(), **more)
             )
         return void
 
@@ -360,13 +353,13 @@ class VolumeRules:
         vm_id = op.object_id
         if isinstance(event, VolumeDetached):
             self._name_volumes(op, cell, tuple(name for name in spec.named_volumes if name != event.name))
-            if void := self._change_vm(op, VolumeRemoved(name=event.name)):
+            if void := self.change_vm(op, VolumeRemoved(name=event.name)):
                 self._name_volumes(op, cell, spec.named_volumes)
                 return void
             self._detach(op, self._find_named(cell.owner, event.name), cell, spec)
             return ""
         if isinstance(event, VolumeAttached):
-            name, void = event.volume.name, self._change_vm(op, VolumeAdded(volume=event.volume))
+            name, void = event.volume.name, self.change_vm(op, VolumeAdded(volume=event.volume))
         else:
             name, size_gib = event.name, next(volume.size_gib for volume in spec.volumes if volume.name == event.name)
             node_id, point = _node_of(cell, spec), self._head_with(vm_id, name)
@@ -379,7 +372,7 @@ class VolumeRules:
         return void
 
     def _head_with(self, vm_id: str, name: str) -> PointRef | None:
-        backup_set = self._find_set(vm_id)
+        backup_set = self.find_set(vm_id)
         if backup_set is None or name not in backup_set.newest_disks:
             return None
         return backup_set.head if backup_set.head == PointRef(vm_id, backup_set.last_number) else None
@@ -397,7 +390,7 @@ class VolumeRules:
                 return "the volume has changed"
             if void := self.void_holder(op.object_id, op.node_id):
                 return void
-            self._volumes.put(replace(volume, taken_ms=event.taken_ms, node_id=op.node_id, architecture=found[1].architecture))
+            self.volumes.put(replace(volume, taken_ms=event.taken_ms, node_id=op.node_id, architecture=found[1].architecture))
         else:
             release = next((one for one in volume.releases if (one.node_id, one.disk_id) == (op.node_id, event.disk_id)), None)
             if release is None:
@@ -414,15 +407,15 @@ class VolumeRules:
     def _put_or_forget(self, volume: VolumeRecord) -> None:
         """Store a record, or drop it if it is removed and no member still has something to do for it."""
         node_ids = filter(None, (volume.node_id, *(release.node_id for release in volume.releases)))
-        if volume.is_removed and not any(map(self._writers.may_hold, node_ids)):
-            self._volumes.drop(volume.volume_id)
-            self._quotas.refund(volume.owner, objects=1, size_bytes=CHARGE_BYTES)
+        if volume.is_removed and not any(map(self.writers.may_hold, node_ids)):
+            self.volumes.drop(volume.volume_id)
+            self.quotas.refund(volume.owner, objects=1, size_bytes=CHARGE_BYTES)
         else:
-            self._volumes.put(volume)
+            self.volumes.put(volume)
 
     def sweep(self) -> None:
         """Drop the removed volumes whose nodes have left the cluster."""
-        for volume in [volume for volume in self._volumes.records.values() if volume.is_removed]:
+        for volume in [volume for volume in self.volumes.records.values() if volume.is_removed]:
             self._put_or_forget(volume)
 
     # --- events of VMs ---
@@ -440,35 +433,35 @@ class VolumeRules:
                 if (
                     after := replace(volume, vm_id=vm_id, size_gib=wanted.size_gib, is_growing=mounts[index].is_growing)
                 ) != volume:
-                    self._volumes.put(after)
+                    self.volumes.put(after)
         if tuple(mounts) != spec.volumes:
             write_spec(cell.fields[""], spec, replace(spec, volumes=tuple(mounts)), op.stamp)
-            self._objects.touch(VM, vm_id, cell)
+            self.objects.touch(VM, vm_id, cell)
 
     def follow_deletion(self, op: ValidatedOp) -> None:
         """Detach the volumes of a VM that is about to be deleted."""
-        for volume in self._volumes.of_vm(op.object_id):
-            cell = self._objects.find(VM, op.object_id)
+        for volume in self.volumes.of_vm(op.object_id):
+            cell = self.objects.find(VM, op.object_id)
             if volume.vm_id == op.object_id and cell is not None:
                 self._detach(op, volume, cell, read_spec(cell.fields[""]))
 
     def follow_point(self, ref: PointRef, point: PointRecorded) -> None:
         """Refer to a VM's new point from the volumes that it contains."""
-        for volume in self._volumes.of_vm(ref.set_id):
+        for volume in self.volumes.of_vm(ref.set_id):
             is_in_use = volume.vm_id == ref.set_id and 0 < volume.taken_ms <= point.taken_ms
             is_leaving = volume.release is not None and volume.release.vm_id == ref.set_id and not volume.is_removed
             if volume.name in point.disks and (is_in_use or is_leaving):
-                self._volumes.put(replace(volume, point=ref))
+                self.volumes.put(replace(volume, point=ref))
 
     def follow_repeat(self, before: PointRef, after: PointRef) -> None:
         """Refer to a new point from the volumes that refer to an earlier one with the same content."""
-        for volume in [volume for volume in self._volumes.of_set(before.set_id) if volume.point == before]:
-            self._volumes.put(replace(volume, point=after))
+        for volume in [volume for volume in self.volumes.of_set(before.set_id) if volume.point == before]:
+            self.volumes.put(replace(volume, point=after))
 
     def _detach(self, op: ValidatedOp, volume: VolumeRecord, cell: ObjectState, spec: VmSpec) -> None:
         detached = replace(volume, vm_id="", taken_ms=0)
         if not volume.taken_ms or (cell.placed is None and spec.recovery is None):
-            self._volumes.put(detached)
+            self.volumes.put(detached)
             return
         disk_id, node_id = release_disk_id(volume.volume_id, op.stamp), "" if cell.placed is None else cell.placed[0]
         releases = volume.releases
@@ -477,27 +470,27 @@ class VolumeRules:
             previous = volume.disk_id or ("" if node_id == volume.node_id else disk_id)
             releases += (Release(node_id=node_id, vm_id=op.object_id, disk_id=disk_id, previous_disk_id=previous),)
         changes = {"releases": releases[-RELEASE_COUNT_MAX:], "only_on": spec.only_on, "used_mib": 0, "written_ms": 0}
-        self._volumes.put(replace(detached, node_id=node_id, disk_id=disk_id, **changes))
+        self.volumes.put(replace(detached, node_id=node_id, disk_id=disk_id, **changes))
 
     # --- lookups ---
 
     def _name_volumes(self, op: ValidatedOp, cell: ObjectState, names: tuple[str, ...]) -> None:
         spec = read_spec(cell.fields[""])
         write_spec(cell.fields[""], spec, replace(spec, named_volumes=names), op.stamp)
-        self._objects.touch(VM, op.object_id, cell)
+        self.objects.touch(VM, op.object_id, cell)
 
     def _vm(self, vm_id: str) -> tuple[ObjectState, VmSpec] | None:
-        cell = self._objects.find(VM, vm_id)
+        cell = self.objects.find(VM, vm_id)
         return None if cell is None or cell.is_deleted or "" not in cell.fields else (cell, read_spec(cell.fields[""]))
 
     def _find(self, volume_id: str, owner: str) -> VolumeRecord:
-        volume = self._volumes.records.get(volume_id)
+        volume = self.volumes.records.get(volume_id)
         if volume is None or volume.owner != owner or volume.is_removed:
             raise NotFoundError(f"the account has no volume {volume_id}", hint="formation volume list")
         return volume
 
     def _find_named(self, owner: str, name: str) -> VolumeRecord:
-        if (volume := self._volumes.named(owner, name)) is None:
+        if (volume := self.volumes.named(owner, name)) is None:
             raise NotFoundError(f"there is no volume named {name!r}", hint=f"formation volume create {name} 10GiB")
         return volume
 
@@ -511,7 +504,7 @@ class VolumeRules:
         return self._name_of(RecordKind.NODE.value, node_id)
 
     def _name_of(self, record: str, object_id: str) -> str:
-        cell = self._objects.find(record, object_id)
+        cell = self.objects.find(record, object_id)
         own = None if cell is None else cell.fields.get("")
         return object_id if own is None else str(own.read()["name"])
 

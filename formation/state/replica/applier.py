@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from formation.core.event import ClaimRenewed
 from formation.state.change_feed import Level, Row
 from formation.state.checkpoint.schedule import CHECKPOINT_IDLE_SINCE
-from formation.state.consensus import simplex as spine_effects
+from formation.state.consensus import effects as spine_effects
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import FinalChain
 from formation.state.consensus.messages import (
@@ -26,6 +26,7 @@ from formation.state.replica.effects import (
 )
 from formation.state.replica.handover import covered_heads
 from formation.state.replica.journal import Journal, JournalKind
+from formation.state.replica.lane_table import FinalOrder
 from formation.state.replica.lanes import Lanes
 from formation.state.replica.levels import Levels
 from formation.state.replica.order import Covered, Missing, cover
@@ -56,51 +57,6 @@ class FinalHeight:
     def proof(self) -> FinalChain:
         """The proof that the proposal is final."""
         return FinalChain(tuple(each.raw for each in self.chain[:-1]), self.certificate.raw)
-
-
-class FinalOrder:
-    """Implements `Order` for the lanes."""
-
-    def __init__(self, state: State) -> None:
-        self._state = state
-        self.hashes = {state.height: state.hash}
-        """Height → hash of its final proposal, for the last REF_COUNT_MAX heights."""
-
-    def final_hash(self, height: int) -> bytes | None:
-        """Return the hash of a final height; None if it is unknown."""
-        return self.hashes.get(height)
-
-    def is_forgotten(self, height: int) -> bool:
-        """Whether the height is final but its hash is no longer kept."""
-        return height <= self._state.height and height not in self.hashes
-
-    def may_write(self, public_key: bytes) -> bool:
-        """Whether the key belongs to a voter or admitted node that is not banned."""
-        return self._state.may_write(public_key)
-
-    def has_written(self, public_key: bytes) -> bool:
-        """Whether the key was banned or dismissed."""
-        return self._state.writers.has_written(public_key)
-
-    def follows_clocks(self) -> bool:
-        """Whether the final order copes with any date of a block."""
-        return self._state.follows_clocks
-
-    def height(self) -> int:
-        """Return the last applied height."""
-        return self._state.height
-
-    def time_ms(self) -> int:
-        """Return spine time."""
-        return self._state.time_ms
-
-    def closed_incarnation(self, public_key: bytes) -> bytes:
-        """Return the key's newest closed incarnation; empty if there is none."""
-        return self._state.closed.get(public_key, b"")
-
-    def is_lane_closed(self, lane: LaneId) -> bool:
-        """Whether the spine has closed the lane."""
-        return self._state.is_closed(lane)
 
 
 class Applier:

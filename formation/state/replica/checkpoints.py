@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError
@@ -31,51 +32,49 @@ FLUSH_CELL_COUNT = 2_048
 META_FORMAT = 1
 
 
+@dataclass(eq=False)
 class Checkpoints:
     """Captures and loads checkpoints. `base_records` returns the records with which a new journal must begin."""
 
-    def __init__(
-        self,
-        state: State,
-        tree: StateTree,
-        lanes: Lanes,
-        journal: Journal,
-        levels: Levels,
-        links: list[bytes],
-        base_records: Callable[[], list[Record]],
-    ) -> None:
-        self._state, self._tree, self._lanes, self._journal = state, tree, lanes, journal
-        self._levels, self._links, self._base_records = levels, links, base_records
+    state: State
+    tree: StateTree
+    lanes: Lanes
+    journal: Journal
+    levels: Levels
+    links: list[bytes]
+    base_records: Callable[[], list[Record]]
+
+    def __post_init__(self) -> None:
         self.head: SnapshotHead | None = None
         """The head of the stored checkpoint."""
         self.proof = b""
 
     def flush_cold_cells(self) -> None:
         """Encode changed objects ahead of the next checkpoint once there are more than FLUSH_CELL_COUNT."""
-        if self._state.objects.warm_count > FLUSH_CELL_COUNT:
-            self._tree.update(self._state.objects.take_cold())
-            self._tree.settle()
+        if self.state.objects.warm_count > FLUSH_CELL_COUNT:
+            self.tree.update(self.state.objects.take_cold())
+            self.tree.settle()
 
     def load(self, meta: bytes, buckets: Iterable[tuple[int, bytes]]) -> int:
         """Load a stored checkpoint into the empty state; return the number of its base records."""
         values = decode(meta, tuple[int, int, int, int, list[int], list[bytes]], what="checkpoint")
         if values[0] != META_FORMAT:
             raise DecodeError(f"checkpoint: unsupported format {values[0]}; this version reads format {META_FORMAT}")
-        _, height, self._journal.next_position, base_count, self._levels.counts, self._links[:] = values
+        _, height, self.journal.next_position, base_count, self.levels.counts, self.links[:] = values
         for number, content in buckets:
-            self._tree.load_bucket(number, content)
-        state = self._state
-        state.load_items((item.section, item.id, item.value) for item in self._tree.items())
+            self.tree.load_bucket(number, content)
+        state = self.state
+        state.load_items((item.section, item.id, item.value) for item in self.tree.items())
         if state.height != height:
             raise DecodeError(f"checkpoint: its metadata is for height {height}, but its state is at height {state.height}")
-        self.head = self._tree.head(height)
+        self.head = self.tree.head(height)
         return base_count
 
     def capture_if_due(self, *, is_handover: bool) -> None:
         """Capture a checkpoint if one is due by operation count or time, was requested, or starts an epoch for
         joining nodes.
         """
-        state = self._state
+        state = self.state
         is_due = is_handover or state.is_checkpoint_wanted
         if not is_due and is_idle_checkpoint_due(state.height, spine_ms=state.time_ms, checkpoint_ms=state.checkpoint_time_ms):
             is_due = state.features.has(CHECKPOINT_IDLE_SINCE)
@@ -84,56 +83,56 @@ class Checkpoints:
         ):
             return
         state.note_checkpoint()
-        self._tree.update(state.take_dirty())
+        self.tree.update(state.take_dirty())
         state.objects.cool()
-        root = self._tree.root()
-        buckets = self._tree.take_dirty()
-        base = self._base_records()
-        position = self._journal.next_position
-        meta = encode([META_FORMAT, state.height, position, len(base), list(self._levels.counts), self._links])
-        records = [*base, *self._journal.kept_records()]
-        self._journal.begin_capture(Capture(state.height, root, meta, buckets, self._tree.head(state.height), records))
+        root = self.tree.root()
+        buckets = self.tree.take_dirty()
+        base = self.base_records()
+        position = self.journal.next_position
+        meta = encode([META_FORMAT, state.height, position, len(base), list(self.levels.counts), self.links])
+        records = [*base, *self.journal.kept_records()]
+        self.journal.begin_capture(Capture(state.height, root, meta, buckets, self.tree.head(state.height), records))
 
     def on_agreed(self, ref: CheckpointRef, final: FinalHeight | None, now_ns: int) -> None:
         """Schedule storing the checkpoint whose root became final, or emit `Diverged` if the local root differs."""
-        capture = self._journal.capture
-        if self._journal.roots.get(ref.height, ref.root) != ref.root:
-            self._lanes.out.append(Diverged(ref.height))
+        capture = self.journal.capture
+        if self.journal.roots.get(ref.height, ref.root) != ref.root:
+            self.lanes.out.append(Diverged(ref.height))
         elif capture is not None and capture.height == ref.height:
-            capture.store_at_ns = now_ns + stagger_ns(self._lanes.voter)
-            self._lanes.out.append(WakeAt(capture.store_at_ns))
+            capture.store_at_ns = now_ns + stagger_ns(self.lanes.voter)
+            self.lanes.out.append(WakeAt(capture.store_at_ns))
             if final is not None:
                 capture.proof = encode(final.proof)
-                self._journal.record(Record(JournalKind.PROOF, capture.proof))
+                self.journal.record(Record(JournalKind.PROOF, capture.proof))
 
     def recover_proof(self, raw: bytes) -> None:
         """Replay a checkpoint's finality proof from the journal."""
         ref = parse_final_chain(raw).first.proposal.checkpoint
         if self.head is not None and ref is not None and ref.height == self.head.height:
             self.proof = raw
-        elif (capture := self._journal.capture) is not None and ref is not None and ref.height == capture.height:
+        elif (capture := self.journal.capture) is not None and ref is not None and ref.height == capture.height:
             capture.store_at_ns, capture.proof = 0, raw
 
     def snapshot_offer(self) -> SnapshotOffer:
         """Return the stored, agreed checkpoint to offer to a joining node; empty if there is none."""
         if not self.proof or self.head is None:
             return SnapshotOffer((), b"", b"")
-        links = tuple(self._links[: parse_final_chain(self.proof).epoch])
+        links = tuple(self.links[: parse_final_chain(self.proof).epoch])
         return SnapshotOffer(links, self.proof, encode(self.head))
 
     def install_plan(self, snapshot: Snapshot) -> tuple[bytes, list[Record]]:
         """Return the (meta, records) to store with a snapshot's buckets, so that the restarted replica keeps its promises."""
         # The records include blocks, because this node's acks promise that they are on its disk. They also include final
         # proposals above the snapshot; otherwise the spine would restart below views whose votes it has forgotten.
-        records = self._base_records()
+        records = self.base_records()
         records.append(Record(JournalKind.PROOF, snapshot.offer.proof))
         # Skip one position, so that feed readers see a gap.
         meta = [
             META_FORMAT,
             snapshot.ref.height,
-            self._journal.next_position + 1,
+            self.journal.next_position + 1,
             len(records),
-            list(self._levels.counts),
+            list(self.levels.counts),
             list(snapshot.offer.links),
         ]
         return encode(meta), records

@@ -21,7 +21,7 @@ class Epochs:
         """CBOR of the FinalChain that ended each epoch."""
 
     def add(self, former: PreviousEpoch) -> None:
-        """Remember an ended epoch, and forget the oldest beyond FORMER_EPOCH_COUNT_MAX."""
+        """Remember an ended epoch, and forget the oldest beyond PREVIOUS_EPOCH_COUNT_MAX."""
         self.ended[former.epoch] = former
         while len(self.ended) > PREVIOUS_EPOCH_COUNT_MAX:
             del self.ended[min(self.ended)]

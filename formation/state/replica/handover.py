@@ -9,6 +9,7 @@ from __future__ import annotations
 from formation.core.codec import Sign, Verify, encode
 from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
+from formation.state.consensus.effects import Verdict
 from formation.state.consensus.handover import (
     Freeze,
     FreezeEntry,
@@ -21,7 +22,6 @@ from formation.state.consensus.handover import (
     plan_handover,
     sign_freeze,
 )
-from formation.state.consensus.simplex import Verdict
 from formation.state.log.block import NO_HASH, Head, LaneId
 from formation.state.machine.apply import State
 from formation.state.replica.lanes import Lanes

@@ -19,8 +19,8 @@ from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
 from formation.state.change_feed import Row
 from formation.state.checkpoint.tree import LazyBuckets, SnapshotHead
+from formation.state.consensus.effects import Promise
 from formation.state.consensus.handover import FreezeEntry
-from formation.state.consensus.simplex import Promise
 from formation.state.log.ack import AckEntry
 from formation.state.replica.effects import CheckpointStart, Commit, Effect, Stage, WakeAt
 from formation.state.store.interface import Record

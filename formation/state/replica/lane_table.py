@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from formation.state.change_feed import Level
 from formation.state.log.block import (
     Entry,
@@ -14,6 +12,7 @@ from formation.state.log.block import (
 )
 from formation.state.log.chain import Lane
 from formation.state.log.committee import Committee
+from formation.state.machine.apply import State
 from formation.state.replica.sync_wire import FrontierIndex, FrontierRow
 
 # Limits on certified blocks that await the spine, over all lanes. At either limit, acks stop until the spine catches up.
@@ -21,50 +20,55 @@ TAIL_COUNT_MAX = 65_536
 TAIL_SIZE_MAX_BYTES = 512 * 1024 * 1024
 
 
-class Order(Protocol):
+class FinalOrder:
     """The queries that lanes make about the final order."""
 
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self.hashes = {state.height: state.hash}
+        """Height → hash of its final proposal, for the last REF_COUNT_MAX heights."""
+
     def final_hash(self, height: int) -> bytes | None:
-        """Return the hash of a height's final proposal; None if it is not final here."""
-        ...
+        """Return the hash of a final height; None if it is unknown."""
+        return self.hashes.get(height)
 
     def is_forgotten(self, height: int) -> bool:
-        """Whether the height is so old that its hash is no longer kept."""
-        ...
+        """Whether the height is final but its hash is no longer kept."""
+        return height <= self._state.height and height not in self.hashes
 
     def may_write(self, public_key: bytes) -> bool:
         """Whether the key belongs to a voter or admitted node that is not banned."""
-        ...
+        return self._state.may_write(public_key)
 
     def has_written(self, public_key: bytes) -> bool:
         """Whether the key was banned or dismissed."""
-        ...
+        return self._state.writers.has_written(public_key)
 
     def follows_clocks(self) -> bool:
         """Whether the final order copes with any date of a block, as it does from feature level 0.3.0 on."""
-        ...
+        return self._state.follows_clocks
 
     def height(self) -> int:
         """Return the last applied height."""
-        ...
+        return self._state.height
 
     def time_ms(self) -> int:
         """Return spine time."""
-        ...
+        return self._state.time_ms
 
     def closed_incarnation(self, public_key: bytes) -> bytes:
         """Return the key's newest closed incarnation; empty if there is none."""
-        ...
+        return self._state.closed.get(public_key, b"")
 
     def is_lane_closed(self, lane: LaneId) -> bool:
         """Whether the spine has closed the lane or a newer lane of its key."""
-        ...
+        return self._state.is_closed(lane)
 
 
 class LaneTable:
     """Stores lanes and keeps the frontier and the counters up to date. `Lanes` decides what is added."""
 
-    def __init__(self, committee: Committee, order: Order, public_key: bytes) -> None:
+    def __init__(self, committee: Committee, order: FinalOrder, public_key: bytes) -> None:
         self.order = order
         self.committee = committee
         self.voter = committee.index_of.get(public_key)

@@ -57,7 +57,7 @@ from formation.state.replica.acks import Acks
 from formation.state.replica.block_gate import HLC_LIMIT, BlockGate, is_backdated
 from formation.state.replica.effects import Effect, Send, SyncWanted, WakeAt
 from formation.state.replica.forks import Forks
-from formation.state.replica.lane_table import LaneTable, Order
+from formation.state.replica.lane_table import FinalOrder, LaneTable
 from formation.state.replica.sync_wire import FrontierRow, Range
 
 # Open incarnations per key, at 2 KiB each; more is a flood. The spine closes abandoned lanes within seconds of its next height,
@@ -76,7 +76,7 @@ class Lanes:
         network_id: NetworkId,
         public_key: bytes,
         committee: Committee,
-        order: Order,
+        order: FinalOrder,
         sign: Sign,
         verify: Verify,
     ) -> None:

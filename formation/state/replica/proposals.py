@@ -7,9 +7,10 @@ from typing import Protocol
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
+from formation.state.consensus.effects import Extras, Verdict
 from formation.state.consensus.equivocation import Equivocations
 from formation.state.consensus.messages import CUT_LANE_COUNT_MAX, CheckpointRef, Proposal
-from formation.state.consensus.simplex import Extras, Spine, Verdict
+from formation.state.consensus.simplex import Spine
 from formation.state.log.block import Head, LaneId
 from formation.state.machine.apply import State
 from formation.state.machine.claims import SPINE_BEHIND_MS_MAX

@@ -36,8 +36,8 @@ from formation.core.ids import NetworkId, NodeId
 from formation.core.manifest import Manifest
 from formation.state.change_feed import Row
 from formation.state.checkpoint.tree import SnapshotHead, StateTree
-from formation.state.consensus import simplex as spine_effects
-from formation.state.consensus.effects import VoterEvidence
+from formation.state.consensus import effects as spine_effects
+from formation.state.consensus.effects import ChainWanted, Promise, VoterEvidence
 from formation.state.consensus.equivocation import Equivocations, make_equivocation
 from formation.state.consensus.finality_proof import epoch_of
 from formation.state.consensus.handover import parse_freeze
@@ -51,13 +51,14 @@ from formation.state.consensus.messages import (
     parse_vote,
 )
 from formation.state.consensus.previous_epoch import PreviousEpoch
-from formation.state.consensus.simplex import ChainWanted, Promise, Spine, SpineBase
+from formation.state.consensus.simplex import Spine
+from formation.state.consensus.votes import SpineBase
 from formation.state.log.block import LaneId, SpineRef
 from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK, FRAME_EQUIVOCATION, FRAME_EVIDENCE, FRAME_FREEZE
 from formation.state.log.validate import IntentVerifier
 from formation.state.machine.apply import State
 from formation.state.replica.abstention import Abstention
-from formation.state.replica.applier import Applier, FinalHeight, FinalOrder
+from formation.state.replica.applier import Applier, FinalHeight
 from formation.state.replica.checkpoints import Checkpoints, lane_records
 from formation.state.replica.effects import (
     Certified,
@@ -81,6 +82,7 @@ from formation.state.replica.effects import (
 from formation.state.replica.epochs import Epochs
 from formation.state.replica.handover import CommitteeChange
 from formation.state.replica.journal import KEPT_RECORDS, Journal, JournalKind, stagger_ns
+from formation.state.replica.lane_table import FinalOrder
 from formation.state.replica.lanes import Lanes
 from formation.state.replica.levels import Levels
 from formation.state.replica.order import Covered, Missing

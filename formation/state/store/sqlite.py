@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from struct import Struct
+from typing import Any
 from zlib import crc32
 
 from formation.core.errors import HostError, UsageError
@@ -340,12 +341,12 @@ class SqliteView:
         return self._checked(number, self._read_row(number)) if number in self._crcs else b""
 
     def _read_row(self, number: int) -> object:
+        return self._read("SELECT content FROM buckets WHERE number = ? AND generation = ?", number, self._generations[number])
+
+    def _read(self, query: str, *parameters: int) -> Any:
+        """Return the first value that a query yields, or None."""
         try:
-            rows = (
-                self._db()
-                .execute("SELECT content FROM buckets WHERE number = ? AND generation = ?", (number, self._generations[number]))
-                .fetchall()
-            )
+            rows = self._db().execute(query, parameters).fetchall()
         except _FAILURES as exc:
             raise self._error(exc) from exc
         return rows[0][0] if rows else None
@@ -380,11 +381,7 @@ class SqliteView:
         """Raise HostError if a bucket or a page is damaged, including the pages that only a write would use."""
         for number in self._crcs:
             self.read_bucket(number)
-        try:
-            (verdict,) = self._db().execute("PRAGMA integrity_check(1)").fetchone()
-        except _FAILURES as exc:
-            raise self._error(exc) from exc
-        if verdict != "ok":
+        if (verdict := self._read("PRAGMA integrity_check(1)")) != "ok":
             raise self._damage(" ".join(str(verdict).split()))
 
     def _checked(self, number: int, content: object) -> bytes:
@@ -398,10 +395,7 @@ class SqliteView:
         query = (
             "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
         )
-        try:
-            return int(self._db().execute(query).fetchone()[0])
-        except _FAILURES as exc:
-            raise self._error(exc) from exc
+        return int(self._read(query))
 
     @property
     def size_bytes(self) -> int:

@@ -11,12 +11,15 @@ generation, and opening removes all others, so a checkpoint is atomic.
 
 After a failed sync the kernel may drop the data and mark the pages clean (Rebello et al. 2020, "Can Applications Recover from
 fsync Failures?"). So a sync is never retried, and the journal stays failed until it is reopened.
+
+Reading and recovering raise HostError if the journal is damaged or unreadable.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -241,17 +244,11 @@ class Generation:
             offset, lsn = frame.next_offset, lsn + 1
 
     def _read_frame(self, segment: _Segment, offset: int) -> Frame | None:
-        try:
+        with _as_host_error(segment.path):
             return read_frame(segment.read, offset, mark=segment.mark)
-        except OSError as exc:
-            raise host_error(segment.path, exc) from exc
 
     def records(self) -> Iterator[Record]:
-        """Yield every record in order.
-
-        Raises:
-          HostError: the journal is damaged.
-        """
+        """Yield every record in order."""
         count = 0
         for segment in self._in_order():
             for frame in self._frames(segment, count + 1):
@@ -269,11 +266,7 @@ class Generation:
             raise self._damage(segment, frame.offset, str(exc)) from exc
 
     def read_record(self, number: int, offset: int, size_bytes: int) -> Record:
-        """Read the record at a location from the index.
-
-        Raises:
-          HostError: the record is damaged or unreadable.
-        """
+        """Read the record at a location from the index."""
         segment = self.segments[number]
         try:
             return decode_record(segment.read(offset, size_bytes))[0]
@@ -304,33 +297,25 @@ class Generation:
         return notes
 
     def is_unused(self, segment: _Segment) -> bool:
-        """Whether no frame was ever written to the segment.
-
-        Raises:
-          HostError: the read failed.
-        """
-        try:
+        """Whether no frame was ever written to the segment."""
+        with _as_host_error(segment.path):
             tail = classify_tail(segment.read, SECTOR_SIZE_BYTES, segment.header.size_bytes, mark=segment.mark)
-        except OSError as exc:
-            raise host_error(segment.path, exc) from exc
         return tail.end is End.CLEAN and os.fstat(segment.fd).st_size == segment.header.size_bytes
 
     def _recover_size(self, segment: _Segment) -> list[str]:
         """Allocate the end of a segment again, if the file has lost only unused space."""
         wanted_bytes = segment.header.size_bytes
-        try:
+        with _as_host_error(segment.path):
             size_bytes = os.fstat(segment.fd).st_size
             if size_bytes >= wanted_bytes:
                 return []
             if not ends_in_unused_space(segment.read, segment.end, size_bytes):
                 raise self._damage(segment, segment.end, f"the file has {size_bytes} bytes, not {wanted_bytes}")
             os.posix_fallocate(segment.fd, 0, wanted_bytes)
-        except OSError as exc:
-            raise host_error(segment.path, exc) from exc
         return [f"{segment.path}: restored {wanted_bytes - size_bytes} unused bytes that were missing at its end"]
 
     def _recover_tail(self, segment: _Segment, *, is_newest: bool) -> list[str]:
-        try:
+        with _as_host_error(segment.path):
             tail = classify_tail(segment.read, segment.end, segment.header.size_bytes, mark=segment.mark)
             if tail.end is End.CLEAN:
                 return []
@@ -338,8 +323,6 @@ class Generation:
                 raise self._damage(segment, segment.end, tail.why or "commits follow in the next segment")
             for at in range(segment.end, tail.dirty_end, CHECKPOINT_FRAME_SIZE_BYTES):
                 self._files.write(segment.fd, bytes(min(CHECKPOINT_FRAME_SIZE_BYTES, tail.dirty_end - at)), at)
-        except OSError as exc:
-            raise host_error(segment.path, exc) from exc
         size_bytes = tail.dirty_end - segment.end
         return [f"{segment.path}: wiped {size_bytes} bytes at offset {segment.end} that were cut off by a crash"]
 
@@ -351,6 +334,14 @@ class Generation:
         for segment in self.segments.values():
             os.close(segment.fd)
         self.segments = {}
+
+
+@contextmanager
+def _as_host_error(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as exc:
+        raise host_error(path, exc) from exc
 
 
 def damage(path: Path, why: str) -> HostError:
@@ -554,13 +545,9 @@ class SegmentLog:
         return _Segment(path, fd, header, header.mark)
 
     def _remove(self, path: Path) -> None:
-        try:
+        with _as_host_error(path):
             self._files.remove(path)
-        except OSError as exc:
-            raise host_error(path, exc) from exc
 
     def _sync_folder(self) -> None:
-        try:
+        with _as_host_error(self._folder):
             self._files.sync_folder(self._folder)
-        except OSError as exc:
-            raise host_error(self._folder, exc) from exc

@@ -5,6 +5,9 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right, insort
 from dataclasses import dataclass
+from operator import attrgetter
+
+_FIRST_SEQ = attrgetter("first_seq")
 
 
 class LaneIndex:
@@ -17,7 +20,7 @@ class LaneIndex:
         """Record a block's location, replacing any earlier one."""
         place = segment << 32 | offset
         runs = self._lanes.setdefault(lane, [])
-        index = bisect_right(runs, seq, key=_Run.first_of) - 1
+        index = bisect_right(runs, seq, key=_FIRST_SEQ) - 1
         run = runs[index] if index >= 0 else None
         if run is not None and seq < run.first_seq + len(run.places):
             run.places[seq - run.first_seq], run.sizes[seq - run.first_seq] = place, size_bytes
@@ -25,12 +28,12 @@ class LaneIndex:
             run.places.append(place)
             run.sizes.append(size_bytes)
         else:
-            insort(runs, _Run(seq, array("Q", [place]), array("I", [size_bytes])), key=_Run.first_of)
+            insort(runs, _Run(seq, array("Q", [place]), array("I", [size_bytes])), key=_FIRST_SEQ)
 
     def get(self, lane: bytes, seq: int) -> tuple[int, int, int] | None:
         """Return the record's (segment, offset, size), or None."""
         runs = self._lanes.get(lane, ())
-        index = bisect_right(runs, seq, key=_Run.first_of) - 1
+        index = bisect_right(runs, seq, key=_FIRST_SEQ) - 1
         if index < 0 or seq - runs[index].first_seq >= len(runs[index].places):
             return None
         run = runs[index]
@@ -44,7 +47,3 @@ class _Run:
     places: array[int]
     """Segment number << 32 | offset. Segments are smaller than 4 GiB."""
     sizes: array[int]
-
-    def first_of(self) -> int:
-        """Return the sort key."""
-        return self.first_seq

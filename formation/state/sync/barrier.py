@@ -105,27 +105,21 @@ class _Round:
     done: trio.Event = field(default_factory=trio.Event)
 
 
+@dataclass(eq=False, kw_only=True)
 class ReadBarrier:
-    """Runs the rounds of one node.
+    """Runs the rounds of one node."""
 
-    Args:
-      replica: returns the current replica.
-      followers: returns the peers that subscribe to this cluster's gossip.
-      want_sync: requests a sync round with a peer.
-    """
+    p2p: P2pService
+    replica: Callable[[], Replica]
+    """Returns the current replica."""
+    followers: Callable[[], Collection[NodeId]]
+    """Returns the peers that subscribe to this cluster's gossip."""
+    want_sync: Callable[[NodeId], None]
+    """Requests a sync round with a peer."""
+    protocol: str = sync_wire.PROTOCOL
 
-    def __init__(
-        self,
-        *,
-        p2p: P2pService,
-        replica: Callable[[], Replica],
-        followers: Callable[[], Collection[NodeId]],
-        want_sync: Callable[[NodeId], None],
-        protocol: str = sync_wire.PROTOCOL,
-    ) -> None:
-        self._protocol = protocol
-        self._p2p, self._node_id = p2p, p2p.node_id
-        self._replica, self._followers, self._want_sync = replica, followers, want_sync
+    def __post_init__(self) -> None:
+        self._p2p, self._node_id = self.p2p, self.p2p.node_id
         self._running: _Round | None = None
         self._next = _Round()
         self._wanted = trio.Event()
@@ -163,7 +157,7 @@ class ReadBarrier:
           is_write: wait as long as a write would, instead of giving up early on silent voters.
           is_final: also wait until the commutative writes are final here.
         """
-        if self._replica().state.committee.committee.node_ids == (self._node_id,):
+        if self.replica().state.committee.committee.node_ids == (self._node_id,):
             # A sole voter is the first to know of every certificate and height.
             return Freshness.CURRENT
         began_s, round_ = trio.current_time(), self._next
@@ -186,7 +180,7 @@ class ReadBarrier:
         while not self._has_quorum() and trio.current_time() < self._connected_by_s:
             await self._wait_progress()
         while self._has_quorum():
-            committee = self._replica().state.committee.committee
+            committee = self.replica().state.committee.committee
             # Any set of this many voters shares a correct one with every quorum.
             count = committee.offline_count_max + committee.fault_count_max + 1
             voters = frozenset(committee.node_ids) & {self._node_id, *self._peers()}
@@ -205,7 +199,7 @@ class ReadBarrier:
             # With two voters, each is in every quorum and its own report is enough.
             for voter in sorted(set(voters) - {self._node_id}) if len(round_.reports) < count else ():
                 nursery.start_soon(self._collect, round_, voter)
-            while (replica := self._replica()).state.committee.committee.epoch == epoch and self._has_quorum():
+            while (replica := self.replica()).state.committee.committee.epoch == epoch and self._has_quorum():
                 ahead = [peer for peer, it in round_.reports.items() if not has_reached(replica, it.height, it.observed)]
                 if is_reached := len(round_.reports) - len(ahead) >= count:
                     break
@@ -215,7 +209,7 @@ class ReadBarrier:
 
     async def _follow_neighbours(self, round_: _Round) -> Freshness:
         """Without a quorum, fetch what a few connected peers know to be certified."""
-        voters = self._replica().state.committee.committee.node_ids
+        voters = self.replica().state.committee.committee.node_ids
         peers = sorted(self._peers(), key=lambda peer: (peer not in voters, peer))[:NEIGHBOUR_COUNT_MAX]
         if self._node_id in voters or not peers:
             return Freshness.UNKNOWN
@@ -239,8 +233,8 @@ class ReadBarrier:
                 return
 
     async def _report_of(self, peer: NodeId) -> Report:
-        index = self._replica().lanes.index
-        ours, pending = index.fingerprints(), [index.row(lane) for lane in self._replica().lanes.table.uncertified]
+        index = self.replica().lanes.index
+        ours, pending = index.fingerprints(), [index.row(lane) for lane in self.replica().lanes.table.uncertified]
         hello = await self._ask(peer, sync_wire.Hello(index.root()))
         assert isinstance(hello, sync_wire.Buckets)
         buckets = sync_wire.differing_buckets(ours, hello.fingerprints)
@@ -254,18 +248,18 @@ class ReadBarrier:
 
     async def _ask(self, peer: NodeId, request: sync_wire.Request) -> sync_wire.Answer:
         size_max_bytes = sync_wire.ANSWER_SIZE_MAX_BYTES
-        data = await self._p2p.request(peer, self._protocol, encode(request), response_size_max_bytes=size_max_bytes)
+        data = await self._p2p.request(peer, self.protocol, encode(request), response_size_max_bytes=size_max_bytes)
         return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     def _own_report(self) -> Report:
-        replica = self._replica()
+        replica = self.replica()
         lanes = filter(None, map(replica.lanes.get, replica.lanes.table.uncertified))
         acked = {lane.id: lane.acked_seq for lane in lanes if lane.evidence is None}
         return Report(height=replica.spine.final_height, certified={}, observed=acked)
 
     async def _wait_final(self, *, only_ordered_ops: bool) -> None:
-        for lane, seq in unordered_heads(self._replica(), only_ordered_ops=only_ordered_ops).items():
-            while self._replica().final_seq(lane) < seq and not self._replica().is_lane_closed(lane):
+        for lane, seq in unordered_heads(self.replica(), only_ordered_ops=only_ordered_ops).items():
+            while self.replica().final_seq(lane) < seq and not self.replica().is_lane_closed(lane):
                 await self._wait_progress(sync_with=self._running.reports if self._running else ())
 
     async def _wait_progress(self, *, sync_with: Iterable[NodeId] = ()) -> None:
@@ -274,22 +268,22 @@ class ReadBarrier:
         if scope.cancelled_caught and (peers := [peer for peer in sync_with if peer != self._node_id]):
             # Take turns, so that a peer with an inflated report cannot draw every sync round to itself.
             self._sync_count += 1
-            self._want_sync(peers[self._sync_count % len(peers)])
+            self.want_sync(peers[self._sync_count % len(peers)])
 
     def _peers(self) -> frozenset[NodeId]:
         connected = [peer.node_id for peer in self._p2p.peers() if peer.connected]
-        voters = self._replica().state.committee.committee.node_ids
-        return candidates(connected, voters=voters, followers=self._followers(), own=self._node_id)
+        voters = self.replica().state.committee.committee.node_ids
+        return candidates(connected, voters=voters, followers=self.followers(), own=self._node_id)
 
     def _has_quorum(self) -> bool:
-        committee = self._replica().state.committee.committee
+        committee = self.replica().state.committee.committee
         return len(frozenset(committee.node_ids) & {self._node_id, *self._peers()}) >= committee.quorum_size
 
     def _ahead(self, round_: _Round) -> list[NodeId]:
-        return [peer for peer, it in round_.reports.items() if not has_reached(self._replica(), it.height, it.certified)]
+        return [peer for peer, it in round_.reports.items() if not has_reached(self.replica(), it.height, it.certified)]
 
     def _is_behind(self) -> bool:
         """Whether more voters than can be Byzantine report certified or final data that this node lacks."""
-        committee = self._replica().state.committee.committee
+        committee = self.replica().state.committee.committee
         ahead = () if self._running is None else self._ahead(self._running)
         return sum(peer in committee.node_ids for peer in ahead) > committee.fault_count_max

@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Protocol
 
 import structlog
@@ -98,38 +99,26 @@ class Owner(Protocol):
         ...
 
 
+@dataclass(eq=False, kw_only=True)
 class Syncer:
     """One node's sync client and server."""
 
-    def __init__(
-        self,
-        *,
-        owner: Owner,
-        store: Store,
-        limiter: trio.CapacityLimiter,
-        p2p: P2pService,
-        founders: Committee,
-        network_id: NetworkId,
-        voters: Callable[[], Collection[NodeId]],
-        followers: Callable[[], Collection[NodeId]],
-        rng: random.Random,
-        trusted: TrustedCommittee | None = None,
-        protocol: str = sync_wire.PROTOCOL,
-    ) -> None:
-        self.protocol = protocol
+    owner: Owner
+    store: Store
+    limiter: trio.CapacityLimiter
+    p2p: P2pService
+    founders: Committee
+    network_id: NetworkId
+    voters: Callable[[], Collection[NodeId]]
+    followers: Callable[[], Collection[NodeId]]
+    rng: random.Random
+    trusted: TrustedCommittee | None = None
+    protocol: str = sync_wire.PROTOCOL
+
+    def __post_init__(self) -> None:
         self._turn = trio.Lock()
         """Held for a round and the snapshot that may follow it."""
-        self._owner = owner
-        self._store = store
-        self._limiter = limiter
-        self._p2p = p2p
-        self._founders = founders
-        self._trusted = trusted
-        self._network_id = network_id
-        self._voters = voters
-        self._followers = followers
-        self._rng = rng
-        self._choice = SyncPeers(rng)
+        self._choice = SyncPeers(self.rng)
         self._first: deque[NodeId] = deque(maxlen=WAITING_COUNT_MAX)
         self._wanted = trio.Event()
         self._is_wanted = False
@@ -151,7 +140,7 @@ class Syncer:
     @property
     def needs_trusted_snapshot(self) -> bool:
         """Whether the state predates the trusted committee. Then only a snapshot may change it: old keys may have leaked."""
-        return self._trusted is not None and self._owner.replica.state.committee.committee.epoch < self._trusted.epoch
+        return self.trusted is not None and self.owner.replica.state.committee.committee.epoch < self.trusted.epoch
 
     def want_nowait(self, node_id: NodeId | None = None) -> None:
         """Request a round soon, with `node_id` if given."""
@@ -165,11 +154,11 @@ class Syncer:
         self._rest_s, self._rest_until_s = 0.0, float("-inf")
 
     def _is_resting(self) -> bool:
-        replica = self._owner.replica
+        replica = self.owner.replica
         if not (self.is_level and trio.current_time() < self._rest_until_s and replica.is_settled):
             return False
         committee = replica.state.committee.committee
-        linked = {self._p2p.node_id, *(peer.node_id for peer in self._p2p.peers() if peer.linked)}
+        linked = {self.p2p.node_id, *(peer.node_id for peer in self.p2p.peers() if peer.linked)}
         return len(linked.intersection(committee.node_ids)) >= committee.quorum_size
 
     def want_block_nowait(self, lane: LaneId, seq: int) -> None:
@@ -188,13 +177,13 @@ class Syncer:
                 return
 
     def _is_missing(self, lane_id: LaneId, seq: int) -> bool:
-        lane = self._owner.replica.lanes.get(lane_id)
+        lane = self.owner.replica.lanes.get(lane_id)
         return lane is None or lane.head_seq < seq
 
     async def run(self) -> None:
         """Run sync rounds until cancelled."""
         while True:
-            with trio.move_on_after(INTERVAL_S * self._rng.uniform(0.7, 1.3)):
+            with trio.move_on_after(INTERVAL_S * self.rng.uniform(0.7, 1.3)):
                 await self._wait_until_wanted()
                 self.end_rest_nowait()
             if self._is_wanted or self._awaited:
@@ -233,26 +222,26 @@ class Syncer:
                     outcome = await self._round(peer)
                 if outcome is Outcome.MOVED:
                     continue
-                replica = self._owner.replica
+                replica = self.owner.replica
                 if outcome in (Outcome.SNAPSHOT, Outcome.STUCK):
                     await self._join(peer)
-                if self._owner.replica is replica:
+                if self.owner.replica is replica:
                     return
 
     async def recall(self, peer: NodeId) -> bool:
         """Catch up with a peer, including the votes of undecided views. Return whether that succeeded. Raises as `catch_up`."""
         await self.catch_up(peer)
-        hello = await self._request(peer, sync_wire.Hello(self._owner.replica.lanes.index.root()))
-        spine = self._owner.replica.spine
+        hello = await self._request(peer, sync_wire.Hello(self.owner.replica.lanes.index.root()))
+        spine = self.owner.replica.spine
         pulled = await self._request(peer, sync_wire.SpinePull(spine.epoch, spine.view, spine.final_height))
         assert isinstance(hello, sync_wire.Buckets)
         assert isinstance(pulled, sync_wire.SpinePulled)
         if self.needs_trusted_snapshot:
             return False
-        self._owner.take(SpineReceived(peer, pulled.frames))
+        self.owner.take(SpineReceived(peer, pulled.frames))
         await self.catch_up(peer)
-        is_current = self._owner.replica.spine is spine and (spine.epoch, spine.view) >= (hello.epoch, hello.view)
-        return is_current and self._owner.replica.state.height >= hello.height
+        is_current = self.owner.replica.spine is spine and (spine.epoch, spine.view) >= (hello.epoch, hello.view)
+        return is_current and self.owner.replica.state.height >= hello.height
 
     async def _handle_outcome(self, peer: NodeId, outcome: Outcome) -> None:
         self.is_level = outcome is Outcome.LEVEL
@@ -280,15 +269,15 @@ class Syncer:
 
     def _notify_followers(self, peer: NodeId) -> None:
         """Queue rounds with a few other followers, so that they notice they are behind and sync back."""
-        if self._p2p.node_id in self._voters():
+        if self.p2p.node_id in self.voters():
             return
-        others = sorted(self._up() - {peer} - frozenset(self._voters()) - frozenset(self._first))
-        self._first.extend(self._rng.sample(others, min(NOTIFIED_COUNT, len(others))))
+        others = sorted(self._up() - {peer} - frozenset(self.voters()) - frozenset(self._first))
+        self._first.extend(self.rng.sample(others, min(NOTIFIED_COUNT, len(others))))
 
     def _sync_back(self, peer: NodeId) -> None:
         now = trio.current_time()
-        voters = frozenset(self._voters())
-        if self._p2p.node_id in voters or voters & self._up():
+        voters = frozenset(self.voters())
+        if self.p2p.node_id in voters or voters & self._up():
             return
         if now < self._synced_back_s.get(peer, float("-inf")) + SYNC_BACK_INTERVAL_S:
             return
@@ -299,7 +288,7 @@ class Syncer:
         self.want_nowait(peer)
 
     def _has_stalled(self) -> bool:
-        replica, now = self._owner.replica, trio.current_time()
+        replica, now = self.owner.replica, trio.current_time()
         if not replica.missing_ranges():
             self._stalled = None
         elif self._stalled is None or self._stalled[0] != replica.state.height:
@@ -315,11 +304,11 @@ class Syncer:
             first = self._first.popleft()
             if first in up:
                 return first
-        return self._choice.pick(up, voters=self._voters(), now_s=trio.current_time())
+        return self._choice.pick(up, voters=self.voters(), now_s=trio.current_time())
 
     def _up(self) -> frozenset[NodeId]:
-        connected = [peer.node_id for peer in self._p2p.peers() if peer.connected]
-        return candidates(connected, voters=self._voters(), followers=self._followers(), own=self._p2p.node_id)
+        connected = [peer.node_id for peer in self.p2p.peers() if peer.connected]
+        return candidates(connected, voters=self.voters(), followers=self.followers(), own=self.p2p.node_id)
 
     async def _round(self, peer: NodeId) -> Outcome:
         if self.needs_trusted_snapshot:
@@ -327,7 +316,7 @@ class Syncer:
         self._round_index += 1
         has_fetched = False
         with_closed = self._round_index % CLOSED_ROUND_COUNT == 1
-        steps = sync_round(self._owner.replica, peer, with_closed=with_closed)
+        steps = sync_round(self.owner.replica, peer, with_closed=with_closed)
         answer: sync_wire.Answer | None = None
         while True:
             try:
@@ -341,12 +330,12 @@ class Syncer:
             answer = None
             match step:
                 case RangeReceived() | SpineReceived():
-                    before = progress_of(self._owner.replica)
-                    self._owner.take(step)
-                    has_fetched = has_fetched or progress_of(self._owner.replica) != before
+                    before = progress_of(self.owner.replica)
+                    self.owner.take(step)
+                    has_fetched = has_fetched or progress_of(self.owner.replica) != before
                 case Push(frames):
                     for frame in frames:
-                        if not self._p2p.send_frame(peer, frame):
+                        if not self.p2p.send_frame(peer, frame):
                             break
                 case _:
                     answer = await self._request(peer, step)
@@ -355,12 +344,12 @@ class Syncer:
         """Fetch and install the peer's checkpoint if it is newer than our state."""
         offer = await self._request(peer, sync_wire.SnapshotRequest())
         assert isinstance(offer, sync_wire.SnapshotOffer)
-        above_height = self._owner.replica.state.height
+        above_height = self.owner.replica.state.height
         try:
             ref = None
             if offer.proof:
-                ref = verify_offer(offer, founders=self._founders, verify=verify_ed25519, network_id=self._network_id)
-                if self._trusted is not None and not includes_committee(offer, self._trusted):
+                ref = verify_offer(offer, founders=self.founders, verify=verify_ed25519, network_id=self.network_id)
+                if self.trusted is not None and not includes_committee(offer, self.trusted):
                     ref = None
         except DecodeError as exc:
             _logger.warning("state.snapshot_refused", peer=peer, reason=exc.message)
@@ -369,11 +358,11 @@ class Syncer:
             await trio.sleep(SNAPSHOT_PAUSE_S)
             return
         # Read the buckets only now, because the store has one thread and commits wait for it.
-        held = dict(await trio.to_thread.run_sync(self._read_buckets, limiter=self._limiter))
+        held = dict(await trio.to_thread.run_sync(self._read_buckets, limiter=self.limiter))
         steps = join(
-            founders=self._founders,
+            founders=self.founders,
             verify=verify_ed25519,
-            network_id=self._network_id,
+            network_id=self.network_id,
             above_height=above_height,
             held=held,
             offer=offer,
@@ -395,16 +384,16 @@ class Syncer:
             await trio.sleep(SNAPSHOT_PAUSE_S)
             return
         _logger.info("state.snapshot", peer=peer, height=snapshot.ref.height, buckets=len(snapshot.buckets))
-        await self._owner.install(snapshot)
+        await self.owner.install(snapshot)
 
     def _read_buckets(self) -> list[tuple[int, bytes]]:
-        return [(number, content) for number in range(BUCKET_COUNT) if (content := self._store.read_bucket(number))]
+        return [(number, content) for number in range(BUCKET_COUNT) if (content := self.store.read_bucket(number))]
 
     async def _request(self, peer: NodeId, request: sync_wire.Request) -> sync_wire.Answer:
         is_offer = isinstance(request, sync_wire.SnapshotRequest)
         size_max_bytes = sync_wire.OFFER_SIZE_MAX_BYTES if is_offer else sync_wire.ANSWER_SIZE_MAX_BYTES
         with trio.fail_after(REQUEST_TIMEOUT_S):
-            data = await self._p2p.request(peer, self.protocol, encode(request), response_size_max_bytes=size_max_bytes)
+            data = await self.p2p.request(peer, self.protocol, encode(request), response_size_max_bytes=size_max_bytes)
         return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     async def serve(self, node_id: NodeId, data: bytes) -> bytes:
@@ -414,14 +403,14 @@ class Syncer:
           DecodeError: the request is malformed.
         """
         request = sync_wire.decode_request(data)
-        if isinstance(request, sync_wire.Hello) and request.root != self._owner.replica.lanes.index.root():
+        if isinstance(request, sync_wire.Hello) and request.root != self.owner.replica.lanes.index.root():
             self.end_rest_nowait()
             self._sync_back(node_id)
         if not isinstance(request, sync_wire.Pull | sync_wire.PiecePull):
-            return encode(respond_from_memory(self._owner.replica, request))
+            return encode(respond_from_memory(self.owner.replica, request))
         # Read the replica in its own thread, and only the store in a worker thread.
-        known = gather(self._owner.replica, request)
+        known = gather(self.owner.replica, request)
         return await trio.to_thread.run_sync(self._respond, request, known)
 
     def _respond(self, request: sync_wire.Pull | sync_wire.PiecePull, known: FromMemory) -> bytes:
-        return encode(respond_from_store(self._store, request, known))
+        return encode(respond_from_store(self.store, request, known))

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from formation.core.codec import encode
 from formation.state import crdt
-from formation.state.crdt import Elements, Fields, MultiValue, ORMap, ORSet, ORValue, PNCounter, Stamp
+from formation.state.crdt import Elements, Fields, MultiValue, ORSet, ORValue, PNCounter, Stamp
 
 AUTHORS = (b"ann", b"bob")
 # Two authors with three interleaved writes each. The tie-breaker decides between the two writes at hlc 2.
@@ -120,13 +120,6 @@ def write_or_value(cell: ORValue, op: Op) -> None:
         cell.remove(op.seen, op.mark)
 
 
-def write_or_map(cells: ORMap, op: Op) -> None:
-    if isinstance(op, Write):
-        cells.put(op.key, op.value, op.stamp, op.author)
-    else:
-        cells.remove(op.keys, op.seen, op.mark)
-
-
 def write_or_set(elements: ORSet, op: Op) -> None:
     if isinstance(op, Write):
         elements.add(op.key, op.stamp, op.author)
@@ -152,7 +145,6 @@ MULTI = Kind(
     lambda ops: (tuple(op.value for op in live(ops)), tuple(op.tie for op in live(ops))),
     MultiValue.load,
 )
-MAP = Kind(ORMap, write_or_map, ORMap.read, lambda ops: {key: latest(ops, key) for key in "xy" if live(ops, key)}, ORMap.load)
 SET = Kind(ORSet, write_or_set, ORSet.read, lambda ops: tuple(key for key in "xy" if live(ops, key)), ORSet.load)
 FIELDS = Kind(
     Fields,
@@ -200,7 +192,6 @@ KINDS: dict[str, tuple[Kind, st.SearchStrategy[list[Op]]]] = {
     "elements": (ELEMENTS, some(keyed)),
     "multi-value": (MULTI, some(words)),
     "or-value": (VALUE, some(st.one_of(writes, removes))),
-    "or-map": (MAP, some(st.one_of(keyed, keyed_removes))),
     "or-set": (SET, some(st.one_of(keyed, keyed_removes))),
 }
 # The tie-breaker identifies a write, so it must determine the key.
@@ -294,7 +285,7 @@ def test_model_detects_each_mutant(mutant: Kind, ops: list[Op]) -> None:
 def test_forgetting_settled_dots_changes_no_value(ops: list[Op], rng: Any) -> None:
     """If each operation is applied only once, the tombstone of an applied write can be dropped at any time."""
     applied: list[bytes] = []
-    forgetful, plain = ORMap(), ORMap()
+    forgetful, plain = ORSet(), ORSet()
     # Apply writes in stamp order, as within a lane, and insert removals anywhere.
     queue: list[Op] = sorted({op for op in ops if isinstance(op, Write)}, key=lambda op: op.stamp)
     for removal in ops:
@@ -302,7 +293,7 @@ def test_forgetting_settled_dots_changes_no_value(ops: list[Op], rng: Any) -> No
             queue.insert(rng.randrange(len(queue) + 1), removal)
     for index, op in enumerate(queue):
         for cells in (forgetful, plain):
-            write_or_map(cells, op)
+            write_or_set(cells, op)
         if isinstance(op, Write):
             applied.append(op.tie)
         coming = {later.tie for later in queue[index + 1 :] if isinstance(later, Write)}

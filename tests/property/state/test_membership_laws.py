@@ -22,6 +22,7 @@ from formation.core.event import CommitteeProposed
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
 from formation.state.consensus import handover as handover_module
+from formation.state.consensus.effects import Verdict
 from formation.state.consensus.finality_proof import FinalChain
 from formation.state.consensus.handover import (
     Freeze,
@@ -36,7 +37,6 @@ from formation.state.consensus.handover import (
 from formation.state.consensus.links import parse_link, verify_links
 from formation.state.consensus.membership import CommitteeState
 from formation.state.consensus.messages import Kind, Proposal, Vote, make_final, sign_proposal, sign_vote
-from formation.state.consensus.simplex import Verdict
 from formation.state.log.block import NO_HASH, Head
 from formation.state.log.committee import Committee
 

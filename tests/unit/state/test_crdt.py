@@ -10,7 +10,6 @@ from formation.state.crdt import (
     Elements,
     Fields,
     MultiValue,
-    ORMap,
     ORSet,
     ORValue,
     PNCounter,
@@ -123,10 +122,10 @@ def test_value_keeps_one_write_per_author() -> None:
     assert cell.stamp() == stamp_of(9_999, LANE, 10_000, 0)
 
 
-def test_removed_map_key_is_dropped_with_its_tombstones() -> None:
-    cells = ORMap()
-    for key in ("one", "two"):
-        cells.put(key, 1, (1, b"a1"), ANN)
+def test_a_removed_element_is_dropped_with_its_tombstones() -> None:
+    cells = ORSet()
+    for element in ("one", "two"):
+        cells.add(element, (1, b"a1"), ANN)
     cells.remove(["one"], [b"a1"])
     cells.forget(lambda *_: True)
     assert [row[0] for row in cells.dump()] == ["two"]
@@ -162,14 +161,13 @@ def filled() -> dict[str, Any]:
     fields, elements = Fields(), Elements()
     fields.write("name", "web", (1, b"a1"))
     elements.write("node", True, (1, b"a1"))
-    word, value, cells, labels = MultiValue(), ORValue(), ORMap(), ORSet()
+    word, value, labels = MultiValue(), ORValue(), ORSet()
     word.write("web", (1, b"a1"), ANN, seen=(b"b0",), mark=3)
     value.put("web", (1, b"a1"), ANN)
-    cells.put("name", "web", (1, b"a1"), ANN)
     labels.add("blue", (1, b"a1"), ANN)
     counter = PNCounter()
     counter.add(5, LANE, 1, 0)
-    made = (fields, elements, word, value, cells, labels, counter)
+    made = (fields, elements, word, value, labels, counter)
     return {type(one).__name__: one for one in made}
 
 
@@ -184,8 +182,6 @@ def change(one: Any) -> None:
             one.write("shop", later, ANN)
         case ORValue():
             one.remove([b"a1"])
-        case ORMap():
-            one.put("name", "shop", later, ANN)
         case ORSet():
             one.remove(["blue"], [b"a1"])
         case PNCounter():

@@ -11,6 +11,7 @@ No single node can take a completed point away from an honest holder or from the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -51,23 +52,19 @@ NOT_A_HOLDER = "not a holder of this backup set"
 KEYS_FULL = "the backup set has no space for more sealed keys until its owner seals them again"
 
 
+@dataclass(eq=False)
 class CopyRules:
     """Applies these operations to the final state. Methods that apply one return the void reason, if any."""
 
-    def __init__(
-        self,
-        sets: BackupSets,
-        objects: ObjectTable,
-        claims: Claims,
-        accounts: Accounts,
-        writers: Writers,
-        *,
-        time_ms: Callable[[], int],
-        verify: Verify,
-    ) -> None:
-        self.sets = sets
-        self._objects, self._claims, self._accounts, self._writers = objects, claims, accounts, writers
-        self._time_ms, self._verify = time_ms, verify
+    sets: BackupSets
+    objects: ObjectTable
+    claims: Claims
+    accounts: Accounts
+    writers: Writers
+    time_ms: Callable[[], int]
+    verify: Verify
+
+    def __post_init__(self) -> None:
         self.on_point: Callable[[PointRef, PointRecorded], None] = lambda _point, _event: None
         """Called with each recorded point."""
         self.on_repeat: Callable[[PointRef, PointRef], None] = lambda _before, _after: None
@@ -118,7 +115,7 @@ class CopyRules:
         if after.owner != before.owner and after.head is not None and after.head.set_id != vm_id:
             # That point stays with the previous owner.
             after = replace(after, head=None)
-        self.sets.force(after if after.policy == before.policy else self.sets.pruned(after, self._time_ms()))
+        self.sets.force(after if after.policy == before.policy else self.sets.pruned(after, self.time_ms()))
 
     def set_head(self, vm_id: str, head: PointRef | None) -> None:
         """Set the point from which a VM starts. The caller has checked it with `BackupSets.void_source`."""
@@ -133,12 +130,12 @@ class CopyRules:
         """Start the time for which a set outlives its deleted VM."""
         if (backups := self.sets.get(vm_id)) is not None:
             head = backups.head if backups.head is not None and backups.head.set_id == vm_id else None
-            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self._time_ms())))
-            self.sets.expire(vm_id, self._time_ms())
+            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self.time_ms())))
+            self.sets.expire(vm_id, self.time_ms())
 
     def _of_vm(self, vm_id: str) -> BackupSet | None:
         """Return a VM's set, or a new one, with the VM's present settings; None if there is no such VM."""
-        cell = self._objects.find(VM, vm_id)
+        cell = self.objects.find(VM, vm_id)
         if cell is None or cell.is_deleted or "" not in cell.fields:
             return None
         spec: VmSpec = read_spec(cell.fields[""])
@@ -151,13 +148,13 @@ class CopyRules:
     # ── nodes ───────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _lease(self, set_id: str) -> Lease | None:
-        return self._claims.holder("placement", set_id, self._time_ms())
+        return self.claims.holder("placement", set_id, self.time_ms())
 
     def _is_runner(self, set_id: str, node_id: str) -> bool:
         return (lease := self._lease(set_id)) is not None and lease.owner == node_id
 
     def _is_member(self, node_id: str) -> bool:
-        return not node_id.startswith("did:key:") and self._writers.may_hold(node_id)
+        return not node_id.startswith("did:key:") and self.writers.may_hold(node_id)
 
     def _members(self, node_ids: Iterable[str]) -> tuple[str, ...]:
         return tuple(filter(self._is_member, dict.fromkeys(node_ids)))
@@ -176,7 +173,7 @@ class CopyRules:
             return "no member has signed a receipt for this point"
         holders = self._members(receipt.node_id for receipt in receipts)
         is_verified = any(r.is_verified and r.node_id != runner and permits(backups.only_on, r.node_id) for r in receipts)
-        now_ms, newest = self._time_ms(), backups.points[-1] if backups.points else None
+        now_ms, newest = self.time_ms(), backups.points[-1] if backups.points else None
         if newest is not None and (newest.root, newest.fence) == (event.root, event.fence):
             # A retry, or the same content at further holders.
             point = replace(self._with_holders(newest, holders), is_verified=newest.is_verified or is_verified)
@@ -203,7 +200,7 @@ class CopyRules:
         return void
 
     def _is_valid(self, receipt: Receipt, set_id: str, root: bytes) -> bool:
-        return self._is_member(receipt.node_id) and is_receipt_valid(receipt, set_id, root, verify=self._verify)
+        return self._is_member(receipt.node_id) and is_receipt_valid(receipt, set_id, root, verify=self.verify)
 
     def _with_holders(self, point: Point, added: Sequence[str]) -> Point:
         holders = tuple(dict.fromkeys((*point.holders, *added)))
@@ -243,7 +240,7 @@ class CopyRules:
 
     def _seal(self, backups: BackupSet, event: KeysSealed, op: ValidatedOp) -> str:
         if op.account:
-            if event.replaces and self._accounts.key_in_force(op.account) not in {box.recipient for box in event.sealed_keys}:
+            if event.replaces and self.accounts.key_in_force(op.account) not in {box.recipient for box in event.sealed_keys}:
                 return "boxes can only be replaced by one for the account's signing key"
             replaced = set(event.replaces)
             kept = [pair for pair in _boxes(backups) if box_id(pair[0]) not in replaced]
@@ -258,7 +255,7 @@ class CopyRules:
     def _put_with_keys(self, backups: BackupSet, boxes: Sequence[SealedKeys], node_id: str) -> str:
         """Store a set with further boxes from a node, or from the owner if `node_id` is empty."""
         new = tuple(box for box in dict.fromkeys(boxes) if box not in backups.sealed_keys)
-        if any(box.recipient not in self._accounts.keys_of(backups.owner) for box in new):
+        if any(box.recipient not in self.accounts.keys_of(backups.owner) for box in new):
             return "the keys are sealed to a key that is not the owner's"
         after = replace(backups, sealed_keys=backups.sealed_keys + new, sealed_by=backups.sealed_by + (node_id,) * len(new))
         # The owner's share is not part of the total, so that nodes cannot use it up.
@@ -289,7 +286,7 @@ class CopyRules:
         before, after = PointRef(backups.set_id, point.number), PointRef(backups.set_id, point.number + 1)
         if (backups.head, backups.last_number) != (before, point.number):
             return f"point {point.number} is already named {point.name}"
-        points = (*backups.points, replace(point, number=after.number, recorded_ms=self._time_ms(), name=name))
+        points = (*backups.points, replace(point, number=after.number, recorded_ms=self.time_ms(), name=name))
         void = self.sets.put(replace(backups, points=points, head=after, last_number=after.number))
         if not void:
             self.on_repeat(before, after)
@@ -308,11 +305,11 @@ class CopyRules:
             return f"another vm or a volume would start from point {min(needed)}; delete that first"
         points = tuple(point for point in backups.points if point.number not in numbers)
         self.sets.force(without_dangling_head(replace(backups, points=points)))
-        self.sets.expire(backups.set_id, self._time_ms())
+        self.sets.expire(backups.set_id, self.time_ms())
         return ""
 
     def _import(self, op: ValidatedOp, event: BackupImported) -> str:
-        set_id, now_ms, holder = op.object_id, self._time_ms(), event.receipt.node_id
+        set_id, now_ms, holder = op.object_id, self.time_ms(), event.receipt.node_id
         if set_id != import_set_id(op.account, event.root):
             return "the id of an imported set is derived from its owner and root"
         if not self._is_valid(event.receipt, set_id, event.root):

@@ -75,23 +75,20 @@ class Invitation:
     """The multiaddr at which the members connect to the invited machine; empty if it connects to them."""
 
 
+@dataclass(eq=False)
 class Invitations:
     """Final-state section with ids `issued/KEY` (hex) and `member/NODE_ID`. Methods return a void reason, or ""."""
 
     name = "invitation"
 
-    def __init__(
-        self,
-        objects: ObjectTable,
-        writers: Writers,
-        committee: CommitteeState,
-        accounts: Accounts,
-        *,
-        network_id: NetworkId,
-        verify: Verify,
-    ) -> None:
-        self._objects, self._writers, self._committee, self._accounts = objects, writers, committee, accounts
-        self._network_id, self._verify = network_id, verify
+    objects: ObjectTable
+    writers: Writers
+    committee: CommitteeState
+    accounts: Accounts
+    network_id: NetworkId
+    verify: Verify
+
+    def __post_init__(self) -> None:
         self.dirty: set[str] = set()
         """Ids changed since the caller last cleared this set."""
         self.issued: dict[str, Invitation] = {}
@@ -108,19 +105,19 @@ class Invitations:
         # One that was issued while the clock was ahead must not stay open for longer than any other can.
         if not 0 < invitation.expires_ms - now_ms <= LIFETIME_MAX_MS + FUTURE_MS_MAX:
             return Status.EXPIRED
-        return Status.OPEN if self._writers.may_vote(public_key_of_node(invitation.issuer)) else Status.ORPHANED
+        return Status.OPEN if self.writers.may_vote(public_key_of_node(invitation.issuer)) else Status.ORPHANED
 
     def holder_of_name(self, name: str, *, other_than: str) -> str:
         """Return the id of another member that has this name, or that joined under it and has not started yet; else ""."""
-        holders: set[str] = {node_id_of(seat.public_key) for seat in self._committee.seats if seat.name == name}
+        holders: set[str] = {node_id_of(seat.public_key) for seat in self.committee.seats if seat.name == name}
         holders |= {node_id for node_id, joined in self.members.items() if self._name_of(node_id, joined.name) == name}
-        for node_id in self._objects.cells[RecordKind.NODE.value]:
-            if self._name_of(node_id, "") == name and self._writers.may_hold(node_id):
+        for node_id in self.objects.cells[RecordKind.NODE.value]:
+            if self._name_of(node_id, "") == name and self.writers.may_hold(node_id):
                 holders.add(node_id)
         return min(holders - {other_than}, default="")
 
     def _name_of(self, node_id: str, default: str) -> str:
-        cell = self._objects.find(RecordKind.NODE.value, node_id)
+        cell = self.objects.find(RecordKind.NODE.value, node_id)
         own = None if cell is None else cell.fields.get("")
         return default if own is None else str(own.read()["name"])
 
@@ -144,7 +141,7 @@ class Invitations:
         if event.expires_ms > now_ms + LIFETIME_MAX_MS + FUTURE_MS_MAX:
             return "the invitation expires too late"
         statement = issue_statement(
-            self._network_id, invitation=key, issuer=op.node_id, expires_ms=event.expires_ms, is_voter=event.is_voter
+            self.network_id, invitation=key, issuer=op.node_id, expires_ms=event.expires_ms, is_voter=event.is_voter
         )
         if event.account and not self.is_signed_by(event.account, statement, event.signature):
             return "the account's current key did not sign the request"
@@ -160,8 +157,8 @@ class Invitations:
 
     def is_signed_by(self, account: str, statement: bytes, signature: bytes) -> bool:
         """Whether the account's current key made this signature."""
-        key = self._accounts.key_in_force(account)
-        return bool(key) and self._verify(key, statement, signature)
+        key = self.accounts.key_in_force(account)
+        return bool(key) and self.verify(key, statement, signature)
 
     def _revoke(self, identity: str) -> str:
         invitation = self.issued.get(identity)
@@ -184,24 +181,24 @@ class Invitations:
             check_label(event.name, what="a node's name")
         except UsageError as exc:
             return exc.message
-        statement = redeem_statement(self._network_id, node_id=node_id, name=event.name)
-        if not self._verify(event.invitation, statement, event.signature):
+        statement = redeem_statement(self.network_id, node_id=node_id, name=event.name)
+        if not self.verify(event.invitation, statement, event.signature):
             return "the invitation's key did not sign the redemption"
         if self.holder_of_name(event.name, other_than=node_id):
             return "another member has this name"
         # Otherwise any invitation's holder could replace the record of an existing member.
-        return "the node is already a member" if self._writers.is_member(key) else self._writers.void_admission(key)
+        return "the node is already a member" if self.writers.is_member(key) else self.writers.void_admission(key)
 
     def _redeem(self, event: InvitationRedeemed, node_id: str, now_ms: int) -> str:
         used = replace(self.issued[event.invitation.hex()], node_id=node_id, name=event.name, redeemed_ms=now_ms)
         self._put(used)
         self.members[node_id] = used
         self.dirty.add(_MEMBER + node_id)
-        return self._writers.admit_key(public_key_of_node(node_id), host=used.issuer)
+        return self.writers.admit_key(public_key_of_node(node_id), host=used.issuer)
 
     def forget_member(self, node_id: str) -> None:
         """Drop the record of a node that is no longer admitted."""
-        if node_id in self.members and public_key_of_node(node_id) not in self._writers.admitted:
+        if node_id in self.members and public_key_of_node(node_id) not in self.writers.admitted:
             del self.members[node_id]
             self.dirty.add(_MEMBER + node_id)
 

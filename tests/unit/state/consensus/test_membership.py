@@ -17,6 +17,7 @@ from formation.core.event import BODY_SIZE_MAX_BYTES, CommitteeProposed, event_b
 from formation.core.event.state import Seat
 from formation.core.ids import NetworkId
 from formation.state.consensus import handover as handover_module
+from formation.state.consensus.effects import Verdict
 from formation.state.consensus.finality_proof import FINAL_CHAIN_SIZE_MAX_BYTES, FinalChain
 from formation.state.consensus.handover import (
     FREEZE_HEAD_COUNT_MAX,
@@ -45,7 +46,6 @@ from formation.state.consensus.messages import (
     sign_proposal,
     sign_vote,
 )
-from formation.state.consensus.simplex import Verdict
 from formation.state.log.block import NO_HASH, Head
 from formation.state.log.committee import Committee
 

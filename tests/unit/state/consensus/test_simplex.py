@@ -12,6 +12,18 @@ from formation.core.errors import DecodeError
 from formation.core.ids import NetworkId
 from formation.state.consensus import messages as values
 from formation.state.consensus import votes as spine_book
+from formation.state.consensus.effects import (
+    ChainWanted,
+    Effect,
+    Extras,
+    Finalised,
+    Journal,
+    Promise,
+    Send,
+    SendTo,
+    VoterEvidence,
+    WakeAt,
+)
 from formation.state.consensus.learner import PROPOSALS_PER_VIEW_MAX, VIEW_AHEAD_MAX
 from formation.state.consensus.messages import (
     CheckpointRef,
@@ -33,25 +45,8 @@ from formation.state.consensus.messages import (
     sign_vote,
 )
 from formation.state.consensus.resend import JUSTIFY_VIEW_COUNT_MAX
-from formation.state.consensus.simplex import (
-    RESEND_MS,
-    TIMER_MS_MAX,
-    TIMER_MS_MIN,
-    VIEW_DETAIL_COUNT,
-    ChainWanted,
-    Effect,
-    Extras,
-    Finalised,
-    Frame,
-    Journal,
-    Promise,
-    Send,
-    SendTo,
-    Spine,
-    SpineBase,
-    VoterEvidence,
-    WakeAt,
-)
+from formation.state.consensus.simplex import RESEND_MS, TIMER_MS_MAX, TIMER_MS_MIN, VIEW_DETAIL_COUNT, Spine
+from formation.state.consensus.votes import Frame, SpineBase
 from formation.state.log.block import NO_HASH, Head
 from tests.sim.spine_world import (
     NETWORK_ID,
