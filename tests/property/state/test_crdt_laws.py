@@ -264,7 +264,7 @@ class _UnsortedDump(ORSet):
     __slots__ = ()
 
     def dump(self) -> list[Any]:
-        return [[key, cell.dump()] for key, cell in self._map._cells.items()]
+        return [[key, cell.dump()] for key, cell in self._cells.items()]
 
 
 @pytest.mark.parametrize(
