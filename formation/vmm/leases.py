@@ -80,31 +80,21 @@ def shutdown_grace_s(spec: VmSpec) -> float:
     return min(stop_timeout_s(spec.process) + SHUTDOWN_MARGIN_S, shortest_s * SHUTDOWN_LEASE_SHARE_MAX)
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Leases:
-    """The deadlines of this node's placement leases.
+    """The deadlines of this node's placement leases."""
 
-    Args:
-      schedule: requests a reconciliation of a VM whose lease expired or was regained.
-      extend: receives each VM's new deadline, on trio's clock.
-      is_released: whether this node gave up a VM's lease on purpose.
-    """
+    node_id: NodeId
+    state: State
+    clock: Clock
+    schedule: Callable[[str], None]
+    """Requests a reconciliation of a VM whose lease expired or was regained."""
+    extend: Callable[[str, float], object]
+    """Receives each VM's new deadline, on trio's clock."""
+    is_released: Callable[[str], bool] = lambda _: False
+    """Whether this node gave up a VM's lease on purpose."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        clock: Clock,
-        schedule: Callable[[str], None],
-        extend: Callable[[str, float], object],
-        is_released: Callable[[str], bool] = lambda _: False,
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._clock = clock
-        self._schedule = schedule
-        self._extend = extend
-        self._is_released = is_released
+    def __post_init__(self) -> None:
         self._is_indispensable = False
         """No quorum can exist without this node, so no other node can be granted its VMs while it is away."""
         self._verified_by_s = math.inf
@@ -131,7 +121,7 @@ class Leases:
 
     def refresh(self) -> None:
         """Update from the committee. Call it before the first use, when a change of it is decided, and regularly."""
-        self._is_indispensable = self._state.status().is_indispensable
+        self._is_indispensable = self.state.status().is_indispensable
         self._verified_by_s = min(self._verified_by_s, trio.current_time() + VERIFY_S_MAX)
         self._deadlines_changed.set()
 
@@ -167,8 +157,8 @@ class Leases:
 
     def runs_until_s(self, vm_id: str) -> float:
         """Return when a VM's process must be gone, on trio's clock. It may be infinite; without a known lease it has passed."""
-        record = self._state.view.vm(vm_id)
-        if record is None or record.placement is None or record.placement.node_id != self._node_id:
+        record = self.state.view.vm(vm_id)
+        if record is None or record.placement is None or record.placement.node_id != self.node_id:
             return -math.inf
         if self._cannot_be_replaced(vm_id):
             return math.inf
@@ -180,19 +170,19 @@ class Leases:
 
     def guard_deadline_s(self, vm_id: str) -> float | None:
         """Return the deadline for a VM's guard; None if the guard must keep its current one."""
-        record, until_s = self._state.view.vm(vm_id), self.runs_until_s(vm_id)
+        record, until_s = self.state.view.vm(vm_id), self.runs_until_s(vm_id)
         # An earlier process of this node may have confirmed the requested policy, and set the guard for it.
         is_uncertain = record is not None and record.spec.next_failover is not None and not self._has_heard_quorum
         return None if is_uncertain or until_s == -math.inf else until_s
 
     def _cannot_be_replaced(self, vm_id: str) -> bool:
-        return self._is_indispensable or self._state.view.pin(vm_id) is Pin.PINNED
+        return self._is_indispensable or self.state.view.pin(vm_id) is Pin.PINNED
 
     def _keeps_running(self, record: VmRecord) -> bool:
         return self._cannot_be_replaced(record.vm_id) or failover.policy_of(record.spec).when_cut_off is WhenCutOff.RUN
 
     def _shutdown_at_s(self, vm_id: str) -> float:
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         return self.runs_until_s(vm_id) - (0.0 if record is None else shutdown_grace_s(record.spec))
 
     async def confirm_policy(self, record: VmRecord) -> bool:
@@ -235,7 +225,7 @@ class Leases:
         self._pending.setdefault(vm_id, sent)
         try:
             with trio.fail_after(CLAIM_DEADLINE_S):
-                await self._state.append_event(event, vm_id, level=Level.FINAL)
+                await self.state.append_event(event, vm_id, level=Level.FINAL)
         except ConflictError as exc:
             # Earlier claims are decided too, because a lane becomes final in order.
             self._pending.pop(vm_id, None)
@@ -271,7 +261,7 @@ class Leases:
         sent = self._now()
         try:
             with trio.fail_after(CLAIM_DEADLINE_S):
-                await self._state.append_event(ClaimRenewed(), f"{SPACE}/{vm_id}", level=Level.FINAL)
+                await self.state.append_event(ClaimRenewed(), f"{SPACE}/{vm_id}", level=Level.FINAL)
         except ConflictError:
             return False
         except trio.TooSlowError as exc:
@@ -290,14 +280,14 @@ class Leases:
           ConflictError: the transfer is void.
           FormationError: the state rejected it, or its outcome is unknown.
         """
-        await self._state.append_event(ClaimTransferred(to=to), f"{SPACE}/{vm_id}", level=Level.FINAL)
+        await self.state.append_event(ClaimTransferred(to=to), f"{SPACE}/{vm_id}", level=Level.FINAL)
         self._deadlines.pop(vm_id, None)
 
     async def release(self, vm_id: str) -> None:
         """Release a VM's lease, if this node holds it. The VM must not be running here. Raises as `claim`."""
         try:
             with trio.fail_after(CLAIM_DEADLINE_S):
-                await self._state.append_event(ClaimReleased(), f"{SPACE}/{vm_id}", level=Level.FINAL)
+                await self.state.append_event(ClaimReleased(), f"{SPACE}/{vm_id}", level=Level.FINAL)
         except ConflictError as exc:
             log.info("vm.not_released", vm_id=vm_id, reason=exc.message)
         except trio.TooSlowError as exc:
@@ -312,25 +302,25 @@ class Leases:
         return vm_id in self._pending
 
     def _ttl_ms(self, vm_id: str) -> int:
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         return PLACEMENT_TTL_MS if record is None else lease_ttl_ms(record.spec)
 
     def _now(self) -> _Sent:
-        return _Sent(self._clock.now_ns() // NS_PER_MS, trio.current_time())
+        return _Sent(self.clock.now_ns() // NS_PER_MS, trio.current_time())
 
     def _ours(self) -> list[tuple[VmRecord, Placement]]:
-        vms = self._state.view.vms()
-        return [(vm, vm.placement) for vm in vms if vm.placement is not None and vm.placement.node_id == self._node_id]
+        vms = self.state.view.vms()
+        return [(vm, vm.placement) for vm in vms if vm.placement is not None and vm.placement.node_id == self.node_id]
 
     def _count_granted(self, vm_id: str, sent: _Sent) -> bool:
         """As `_count`, for an operation that has just become final. A wall clock that dates it after its height is ignored."""
-        final_ms = self._state.status().spine_time_ms
+        final_ms = self.state.status().spine_time_ms
         return self._count(vm_id, _Sent(final_ms, sent.at_s) if 0 < final_ms < sent.at_ms - STEP_MS_MIN else sent)
 
     def _count(self, vm_id: str, sent: _Sent) -> bool:
         """Recompute a deadline from the send time of the granting operation. Returns whether this node holds the lease."""
-        record = self._state.view.vm(vm_id)
-        at_s = self._state.lease_deadline_s(SPACE, vm_id, sent_ms=sent.at_ms, sent_s=sent.at_s)
+        record = self.state.view.vm(vm_id)
+        at_s = self.state.lease_deadline_s(SPACE, vm_id, sent_ms=sent.at_ms, sent_s=sent.at_s)
         if record is None or record.placement is None or at_s is None:
             return False
         self._deadlines[vm_id] = (record.placement.fence, at_s)
@@ -338,19 +328,19 @@ class Leases:
         if self._shutdown_at_s(vm_id) > trio.current_time() and vm_id in self._lapsed:
             self._lapsed.discard(vm_id)
             log.info("vm.lease_is_back", vm_id=vm_id, fence=record.placement.fence)
-            self._schedule(vm_id)
+            self.schedule(vm_id)
         return True
 
     def _publish_deadline(self, vm_id: str) -> None:
         if (until_s := self.guard_deadline_s(vm_id)) is not None:
-            self._extend(vm_id, until_s)
+            self.extend(vm_id, until_s)
         self._deadlines_changed.set()
 
     def _note_quorum(self) -> None:
         if not self._has_heard_quorum:
             self._has_heard_quorum = True
             for vm, _ in self._ours():
-                self._schedule(vm.vm_id)
+                self.schedule(vm.vm_id)
 
     async def _renew_loop(self) -> None:
         failed_count = 0
@@ -372,7 +362,7 @@ class Leases:
         sent, deadline_s = self._now(), min(RENEW_DEADLINE_S, interval_s)
         try:
             with trio.fail_after(deadline_s):
-                await self._state.append_event(ClaimRenewed(), f"{SPACE}/", level=Level.FINAL)
+                await self.state.append_event(ClaimRenewed(), f"{SPACE}/", level=Level.FINAL)
         except (FormationError, trio.TooSlowError) as exc:
             log.warning("vm.leases_not_renewed", reason=str(exc) or f"not final within {deadline_s:.0f} s")
             return False
@@ -384,10 +374,10 @@ class Leases:
     async def _claim_expired(self) -> bool:
         """Reclaim the expired leases of VMs that keep running. Returns False if that must be retried."""
         for vm_id in [vm.vm_id for vm, placement in self._ours() if not placement.expires_ms]:
-            vm = self._state.view.vm(vm_id)
-            if vm is None or vm.placement is None or vm.placement.node_id != self._node_id:
+            vm = self.state.view.vm(vm_id)
+            if vm is None or vm.placement is None or vm.placement.node_id != self.node_id:
                 continue
-            if self._keeps_running(vm) and not self._is_released(vm_id):
+            if self._keeps_running(vm) and not self.is_released(vm_id):
                 try:
                     await self.claim(vm_id, why=vm.placement.why)
                 except FormationError as exc:
@@ -405,14 +395,14 @@ class Leases:
                 elif vm_id not in self._lapsed:
                     self._lapsed.add(vm_id)
                     log.warning("vm.lease_lapsed", vm_id=vm_id, fence=fence)
-                    self._schedule(vm_id)
+                    self.schedule(vm_id)
             with trio.move_on_at(next_s):
                 await self._deadlines_changed.wait()
 
     def _tidy(self) -> None:
         """Forget the VMs that this node neither holds nor may get."""
         ours = {vm.vm_id for vm, _ in self._ours()}
-        open_ = {vm.vm_id for vm in self._state.view.vms() if vm.placement is None}
+        open_ = {vm.vm_id for vm in self.state.view.vms() if vm.placement is None}
         self._deadlines = {vm_id: known for vm_id, known in self._deadlines.items() if vm_id in ours}
         self._pending = {vm_id: sent for vm_id, sent in self._pending.items() if vm_id in ours or vm_id in open_}
         self._confirming = {vm_id: until_s for vm_id, until_s in self._confirming.items() if vm_id in ours}

@@ -154,7 +154,7 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
             with pytest.raises(DeniedError, match="admins"):
                 await handle(remote)
         origin = Origin(name="loot", owner="did:key:another", volume_id="vol-another")
-        folder = await world[home].vmm.disks._retention.open_set("disk-aaaaaaaaaa", origin)
+        folder = await world[home].vmm.disks.retention.open_set("disk-aaaaaaaaaa", origin)
         (folder / "volume-loot.raw").touch()
         loot = RestoredVolume(name="loot", size_gib=1, node_id=world.node_ids[home], disk_id="disk-aaaaaaaaaa")
         await do(lambda cloud: cloud.submit(VolumesRestored(volumes=(loot,)), vm.owner))
@@ -175,7 +175,7 @@ def test_a_repeated_restore_keeps_its_backup_and_what_it_has_fetched(tmp_path, i
         assert not await user._run("restore", lambda cloud: restore(world, cloud), intent_count_max=intent_count)
         await trio.sleep(60)
         await do(lambda cloud: restore(world, cloud))
-        assert (rows_of(world) & mistake, len(world[0].vmm.disks._retention.origins)) == (set(), 1)
+        assert (rows_of(world) & mistake, len(world[0].vmm.disks.retention.origins)) == (set(), 1)
 
     play(story)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -74,52 +74,38 @@ class _Totals(NamedTuple):
     """Nodes that hold a VM, or the disks of a standby replica."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Placer:
-    """Makes placement and failover decisions on this node.
+    """Makes placement and failover decisions on this node."""
 
-    Args:
-      data_dir: where the cordon state is stored.
-      runtimes: the in-memory state by VM id.
-      arrivals: returns the `MigrationTarget`; a callable, because the two depend on each other.
-      is_live: whether another node is reachable from this one.
-      is_full: whether a node's disk is full.
-      why_closed: why a node takes no new VM now; empty if it does.
-      borrowed_mib: the memory that a node's VMs use beyond their reservations.
-      is_needed: False for a replica that its service does not need.
-    """
+    node_id: NodeId
+    state: State
+    data_dir: Path
+    """Where the cordon state is stored."""
+    hypervisor: Hypervisor
+    runtimes: Mapping[str, RuntimeState]
+    """The in-memory state by VM id."""
+    reservations: Reservations
+    arrivals: Callable[[], MigrationTarget]
+    """Returns the `MigrationTarget`; a callable, because the two depend on each other."""
+    is_live: Callable[[NodeId], bool]
+    """Whether another node is reachable from this one."""
+    is_full: Callable[[str], bool]
+    """Whether a node's disk is full."""
+    why_closed: Callable[[str], str]
+    """Why a node takes no new VM now; empty if it does."""
+    borrowed_mib: Callable[[str], int]
+    """The memory that a node's VMs use beyond their reservations."""
+    is_needed: Callable[[VmRecord], bool]
+    """False for a replica that its service does not need."""
+    clock: Clock
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        data_dir: Path,
-        hypervisor: Hypervisor,
-        runtimes: Mapping[str, RuntimeState],
-        reservations: Reservations,
-        arrivals: Callable[[], MigrationTarget],
-        is_live: Callable[[NodeId], bool],
-        is_full: Callable[[str], bool],
-        why_closed: Callable[[str], str],
-        borrowed_mib: Callable[[str], int],
-        is_needed: Callable[[VmRecord], bool],
-        clock: Clock,
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._hypervisor = hypervisor
-        self._runtimes = runtimes
-        self._reservations = reservations
-        self._arrivals = arrivals
-        self._is_live = is_live
-        self._is_full, self._why_closed, self._borrowed_mib = is_full, why_closed, borrowed_mib
-        self._is_needed = is_needed
-        self._clock = clock
+    def __post_init__(self) -> None:
         self._cached: _Totals | None = None
         self._absence = Absence()
         self._stalls = Absence()
         """By the id of a local VM that the full disk keeps down."""
-        self._cordon_path = data_dir / _CORDON_FILE
+        self._cordon_path = self.data_dir / _CORDON_FILE
         self._cordon = _read_cordon(self._cordon_path)
 
     @property
@@ -134,13 +120,13 @@ class Placer:
 
     def choose(self, record: VmRecord) -> str | None:
         """Return why this node should claim the VM; None if it should not."""
-        if not self._hypervisor.capabilities.name or not self._is_needed(record):
+        if not self.hypervisor.capabilities.name or not self.is_needed(record):
             return None
         decision = self.decide(record)
-        if decision.node_id != self._node_id:
+        if decision.node_id != self.node_id:
             return None
-        previous = record.placement or self._state.view.claim(record.vm_id)
-        if previous is None or previous.node_id == self._node_id:
+        previous = record.placement or self.state.view.claim(record.vm_id)
+        if previous is None or previous.node_id == self.node_id:
             return decision.why
         if record.placement is None:
             had_disks = not is_disposable(record.spec)
@@ -149,23 +135,23 @@ class Placer:
         if not had_disks:
             return decision.why
         # The new placement starts without a status, so this is how the VM's owner learns that it had other disks.
-        holder = self._state.view.node(previous.node_id)
+        holder = self.state.view.node(previous.node_id)
         return failover_why(source=(holder and holder.name) or previous.node_id, why=decision.why)
 
     async def watch_holders(self) -> None:
         """Measure how long lease holders are unreachable or full, and local VMs are stalled, until cancelled."""
         while True:
             unreachable = [node_id for node_id in self._totals().holders if not self._can_host(node_id)]
-            has_quorum = bool(unreachable) and self._state.status().has_quorum
+            has_quorum = bool(unreachable) and self.state.status().has_quorum
             self._absence.sample(unreachable, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
-            stalled = [vm.vm_id for vm in self._totals().placed if self._is_stalled(vm)] if self._node_id in unreachable else []
+            stalled = [vm.vm_id for vm in self._totals().placed if self._is_stalled(vm)] if self.node_id in unreachable else []
             self._stalls.sample(stalled, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
             await trio.sleep(ABSENCE_SAMPLE_S)
 
     def _is_stalled(self, record: VmRecord) -> bool:
         """Whether a local VM is paused for lack of space, cannot be copied, or does not get a process."""
-        runtime = self._runtimes.get(record.vm_id)
-        if runtime is None or record.placement is None or record.placement.node_id != self._node_id or runtime.must_adopt:
+        runtime = self.runtimes.get(record.vm_id)
+        if runtime is None or record.placement is None or record.placement.node_id != self.node_id or runtime.must_adopt:
             return False
         if isinstance(guest := runtime.guest, Asleep):
             return guest.must_wake
@@ -178,25 +164,25 @@ class Placer:
         """Whether this node should release a VM that its full disk keeps down or uncopied, so that it fails over."""
         if not (self.may_fail_over(record) and self._stalls.absent_s(record.vm_id) >= record.spec.failover_s):
             return False
-        stalled_ms = self._clock.now_ns() // NS_PER_MS - self._stalls.absent_s(record.vm_id) * 1000
+        stalled_ms = self.clock.now_ns() // NS_PER_MS - self._stalls.absent_s(record.vm_id) * 1000
         every_s = 0 if record.spec.copies is None else record.spec.copies.every_s
         if 0 < record.status.copy.behind_since_ms < stalled_ms - (2 * every_s + STRANDED_LAG_S_MAX) * 1000:
             return False
-        return self._state.status().has_quorum and self.decide(record).node_id not in (None, self._node_id)
+        return self.state.status().has_quorum and self.decide(record).node_id not in (None, self.node_id)
 
     def failover_in_s(self, record: VmRecord) -> float:
         """Return the seconds with a quorum until a placed VM may fail over, if its node stays unreachable."""
         assert record.placement is not None
         # Consensus time decides whether the claim succeeds, but advances only with writes; this estimates when to try.
-        lease_left_ms = record.placement.expires_ms + LAPSE_MARGIN_MS - self._clock.now_ns() // NS_PER_MS
+        lease_left_ms = record.placement.expires_ms + LAPSE_MARGIN_MS - self.clock.now_ns() // NS_PER_MS
         return max(lease_left_ms / 1000, record.spec.failover_s - self._absence.absent_s(record.placement.node_id))
 
     def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
         if why := self._data_blocker(record):
             return Decision(node_id=None, why=why)
-        nodes, needs = self.live_nodes(), without_stored(self._state.view, record.owner, record.spec, grown_size(record))
-        if why := volume_blocker(self._state.view, record.owner, record.spec, nodes):
+        nodes, needs = self.live_nodes(), without_stored(self.state.view, record.owner, record.spec, grown_size(record))
+        if why := volume_blocker(self.state.view, record.owner, record.spec, nodes):
             return Decision(node_id=None, why=why)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=nodes, needs=needs, as_published=as_published)
         promises = self._promises(record.vm_id)
@@ -204,17 +190,17 @@ class Placer:
 
     def is_in_the_way(self, record: VmRecord) -> bool:
         """Whether the other nodes wait for this one to claim a VM that its unpublished policy rejects, and they could take."""
-        is_expected = self.decide(record, as_published=True).node_id == self._node_id
-        return is_expected and self.decide(record).node_id not in (None, self._node_id)
+        is_expected = self.decide(record, as_published=True).node_id == self.node_id
+        return is_expected and self.decide(record).node_id not in (None, self.node_id)
 
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""
         nodes, promises = self.live_nodes(), self._promises(vm_id)
-        record = self._state.view.vm(vm_id)
-        needs = without_stored(self._state.view, owner, spec, spec.resources if record is None else grown_size(record))
+        record = self.state.view.vm(vm_id)
+        needs = without_stored(self.state.view, owner, spec, spec.resources if record is None else grown_size(record))
         wants = self._wants(vm_id, owner, spec, nodes=nodes, needs=needs)
         decision = place(vm_id, spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
-        if why := volume_blocker(self._state.view, owner, spec, nodes):
+        if why := volume_blocker(self.state.view, owner, spec, nodes):
             decision = Decision(node_id=None, why=why)
         if record is not None and (why := self._data_blocker(record)):
             decision = Decision(node_id=None, why=why)
@@ -223,8 +209,8 @@ class Placer:
     def pick(self, record: VmRecord, to: str) -> NodeRecord:
         """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`."""
         name = record.spec.name
-        others = {n.node_id: n for n in self.live_nodes() if n.node_id != self._node_id}
-        if to == self._node_id:
+        others = {n.node_id: n for n in self.live_nodes() if n.node_id != self.node_id}
+        if to == self.node_id:
             raise ConflictError(f"{name} is already on that node", hint="see where VMs run with: formation vm list")
         if to and not permits(record.spec.only_on, to):
             raise ConflictError(
@@ -237,8 +223,8 @@ class Placer:
             raise ConflictError(f"cannot migrate {name}: the target node is unreachable", hint="formation node list")
         candidates = self._of_own_architecture(record, [node for node in others.values() if to in ("", node.node_id)])
         # A guest cannot migrate between different hypervisors or accelerators.
-        runtime = self._runtimes.get(record.vm_id)
-        used = (self._hypervisor if runtime is None or runtime.vm is None else runtime.vm).capabilities.name
+        runtime = self.runtimes.get(record.vm_id)
+        used = (self.hypervisor if runtime is None or runtime.vm is None else runtime.vm).capabilities.name
         is_stopped = is_idle(record)
         alike = [n for n in candidates if is_stopped or used in (n.hypervisor, n.labels.get(OTHER_HYPERVISOR_LABEL))]
         if not alike and not is_stopped:
@@ -276,10 +262,10 @@ class Placer:
         """Return why a VM's guest is too large for each of the nodes whose limits allow it less than this node does."""
 
         def ceiling(node_id: str, offer: Resources | None) -> Size:
-            return ceiling_of(record.spec, record.owner, self._reservations.sharing(node_id).policy, offer=offer)
+            return ceiling_of(record.spec, record.owner, self.reservations.sharing(node_id).policy, offer=offer)
 
-        own = self._state.view.node(self._node_id)
-        has = ceiling(self._node_id, None if own is None else own.capacity)
+        own = self.state.view.node(self.node_id)
+        has = ceiling(self.node_id, None if own is None else own.capacity)
         why = f"its guest has more than the account's limit allows; stop it first: formation vm stop {record.spec.name}"
         allowed = {node.node_id: ceiling(node.node_id, None) for node in nodes}
         return {key: why for key, size in allowed.items() if size.vcpus < has.vcpus or size.memory_mib < has.memory_mib}
@@ -294,7 +280,7 @@ class Placer:
     def architecture_blocker(self, record: VmRecord) -> str:
         """Return why a local VM cannot leave, if the other live nodes all have another architecture."""
         own = architectures_of(record.spec)
-        others = [node for node in self.live_nodes() if node.hypervisor and node.node_id != self._node_id]
+        others = [node for node in self.live_nodes() if node.hypervisor and node.node_id != self.node_id]
         if not others or not all(why_cannot_run(own, node.labels) for node in others):
             return ""
         fix = "" if keeps_data(record.spec) else ", or deploy an image for both architectures"
@@ -304,27 +290,27 @@ class Placer:
         """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
         if (node := self._awaited_node(record)) is not None and not self.is_up(node.node_id):
             return f"it waits for {node.name}, which is unreachable; if that is lost: formation vm recover {record.spec.name}"
-        if node is None and record.spec.recovery == UNKNOWN_PLACEMENT and self._state.view.claim(record.vm_id) is None:
+        if node is None and record.spec.recovery == UNKNOWN_PLACEMENT and self.state.view.claim(record.vm_id) is None:
             return (
                 "it may have run before the cluster was recovered, and waits for the node with its disks; "
                 f"to start it without them: formation vm recover {record.spec.name}"
             )
         holder = record.placement.node_id if record.placement is not None else self.parked_at(record)
-        points = start_points_of(self._state.view, record.vm_id)
-        if (holder and self._can_host(holder)) or (points is None and not awaits_first_copy(self._state.view, record)):
+        points = start_points_of(self.state.view, record.vm_id)
+        if (holder and self._can_host(holder)) or (points is None and not awaits_first_copy(self.state.view, record)):
             return ""
-        if holder and is_lost_with(self._state.view.backup_set(record.vm_id), holder):
+        if holder and is_lost_with(self.state.view.backup_set(record.vm_id), holder):
             return ""
         # Without a placement, the owner has just chosen the point, and sends the keys.
         return data_blocker(points or (), record.spec, is_up=self.is_up, needs_standby=bool(holder))
 
     def _named_nodes(self, spec: VmSpec) -> dict[str, NamedNode]:
-        view = self._state.view
+        view = self.state.view
         return {key: NamedNode(node_name(view, key), view.may_write(key)) for key in spec.only_on}
 
     def rejection_reason(self, record: VmRecord) -> str:
         """Return why this node cannot receive a VM now; empty if it can."""
-        own = [node for node in self.live_nodes() if node.node_id == self._node_id]
+        own = [node for node in self.live_nodes() if node.node_id == self.node_id]
         needs, promises = migrating_size(record), self._promises(record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=own, needs=needs)
         wants = replace(wants, architectures=(running_architecture(record.spec),))
@@ -334,7 +320,7 @@ class Placer:
 
     def parked_at(self, record: VmRecord) -> str:
         """Return the node that keeps a standby replica's disks; empty if none does."""
-        return parked_at(self._state.view, record)
+        return parked_at(self.state.view, record)
 
     def is_leaving(self, record: VmRecord) -> bool:
         """Whether a VM should leave this node: the node is draining, and another one can take the VM."""
@@ -345,23 +331,23 @@ class Placer:
 
     def is_pinned(self, record: VmRecord) -> bool:
         """Whether the voters would grant a VM to no other node, because none could take it when its holder last looked."""
-        return self._state.view.pin(record.vm_id) is not Pin.NONE
+        return self.state.view.pin(record.vm_id) is not Pin.NONE
 
     def has_other_host(self, record: VmRecord) -> bool:
         """Whether another member could host a VM, and its sharing policy accepts it."""
-        view, needs = self._state.view, usage_of(record.spec.resources)
+        view, needs = self.state.view, usage_of(record.spec.resources)
         return any(
             view.may_write(node.node_id)
-            and not self._reservations.violation(node, record.vm_id, record.owner, had=NO_USAGE, needs=needs)
+            and not self.reservations.violation(node, record.vm_id, record.owner, had=NO_USAGE, needs=needs)
             for node in view.nodes()
-            if node.node_id != self._node_id and could_host(node, record.spec, record.owner)
+            if node.node_id != self.node_id and could_host(node, record.spec, record.owner)
         )
 
     def may_fail_over(self, record: VmRecord) -> bool:
         """Whether a placed VM starts elsewhere if its node is lost."""
         assert record.placement is not None
         # Fast path: most VMs are running, so the holder's id need not be decoded.
-        is_member = shall_run(record) or self._state.view.may_write(record.placement.node_id)
+        is_member = shall_run(record) or self.state.view.may_write(record.placement.node_id)
         return outlives_holder(record, is_member=is_member) and not self.is_pinned(record)
 
     def is_lost(self, record: VmRecord) -> bool:
@@ -369,7 +355,7 @@ class Placer:
         placement = record.placement
         if placement is None or not self.may_fail_over(record):
             return False
-        holder = self._state.view.node(placement.node_id)
+        holder = self.state.view.node(placement.node_id)
         if not placement.expires_ms and holder is not None and holder.cordon is Cordon.DRAINING and may_begin_elsewhere(record):
             # The holder is healthy, and released the lease.
             return True
@@ -378,27 +364,27 @@ class Placer:
 
     def live_nodes(self) -> list[NodeRecord]:
         """Return the reachable nodes, with this node's current cordon state."""
-        live = [node for node in self._state.view.nodes() if self.is_up(node.node_id)]
-        return [msgspec.structs.replace(n, cordon=self._cordon) if n.node_id == self._node_id else n for n in live]
+        live = [node for node in self.state.view.nodes() if self.is_up(node.node_id)]
+        return [msgspec.structs.replace(n, cordon=self._cordon) if n.node_id == self.node_id else n for n in live]
 
     def is_up(self, node_id: str) -> bool:
         """Whether a node is reachable."""
-        return node_id == self._node_id or self._is_live(NodeId(node_id))
+        return node_id == self.node_id or self.is_live(NodeId(node_id))
 
     def _can_host(self, node_id: str) -> bool:
-        return self.is_up(node_id) and not self._is_full(node_id)
+        return self.is_up(node_id) and not self.is_full(node_id)
 
     def _promises(self, vm_id: str) -> dict[str, Resources]:
         """Return what the other VMs reserve on each node, plus the memory that they use beyond that."""
-        promises = self._reservations.promises(but=vm_id)
+        promises = self.reservations.promises(but=vm_id)
         for node_id, promised in promises.items():
-            if borrowed_mib := self._borrowed_mib(node_id):
+            if borrowed_mib := self.borrowed_mib(node_id):
                 promises[node_id] = msgspec.structs.replace(promised, memory_mib=promised.memory_mib + borrowed_mib)
         return promises
 
     def _totals(self) -> _Totals:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""
-        vms = self._state.view.vms()
+        vms = self.state.view.vms()
         if self._cached is None or self._cached.vms is not vms:
             placed = tuple(vm for vm in vms if vm.placement is not None)
             holders = (vm.placement.node_id for vm in placed if vm.placement is not None)
@@ -409,8 +395,8 @@ class Placer:
     def _placed_or_pending(self) -> Iterator[VmRecord]:
         """Yield the VMs that are placed, or that this node is claiming or receiving."""
         yield from self._totals().placed
-        for vm_id in {*self._runtimes, *(vm_id for vm_id, _ in self._arrivals().promised())}:
-            record = self._state.view.vm(vm_id)
+        for vm_id in {*self.runtimes, *(vm_id for vm_id, _ in self.arrivals().promised())}:
+            record = self.state.view.vm(vm_id)
             if record is not None and record.placement is None:
                 yield record
 
@@ -419,7 +405,7 @@ class Placer:
     ) -> Constraints:
         """Build a VM's placement constraints from the nodes' policies, the other placed VMs and our pending claims."""
         violation = partial(
-            self._reservations.violation,
+            self.reservations.violation,
             vm_id=vm_id,
             owner=owner,
             had=NO_USAGE,
@@ -434,9 +420,9 @@ class Placer:
         for vm in self._placed_or_pending() if spec.apart or spec.spread or ports else ():
             if vm.vm_id == vm_id:
                 continue
-            runtime = self._runtimes.get(vm.vm_id)
-            is_claimed = (runtime is not None and runtime.claim_needs is not None) or self._arrivals().is_receiving(vm.vm_id)
-            node_id = self._node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
+            runtime = self.runtimes.get(vm.vm_id)
+            is_claimed = (runtime is not None and runtime.claim_needs is not None) or self.arrivals().is_receiving(vm.vm_id)
+            node_id = self.node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
             if node_id is None:
                 continue
             if port := shared_port(ports, vm):
@@ -457,15 +443,15 @@ class Placer:
             taken_ports=taken_ports,
             shares=spec.shares,
             owner=owner,
-            copy_ranks=copy_ranks(start_points_of(self._state.view, vm_id) or ()),
+            copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
-            | volume_rejections(self._state.view, owner, spec, nodes)
-            | {node.node_id: why for node in nodes if (why := self._why_closed(node.node_id))},
+            | volume_rejections(self.state.view, owner, spec, nodes)
+            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id))},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:
         """Return the label that pins a VM to the node that it awaits. A lost one must not prevent another recovery."""
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         node = None if record is None else self._awaited_node(record)
         return {"node": node.name} if node is not None and self.is_up(node.node_id) else {}
 
@@ -475,17 +461,17 @@ class Placer:
         if node_id := self.parked_at(record):
             if spec.failover_s and self._absence.absent_s(node_id) >= spec.failover_s:
                 return None
-        elif spec.recovery is not None and self._state.view.claim(record.vm_id) is None:
-            is_here = spec.recovery == UNKNOWN_PLACEMENT and record.vm_id in self._hypervisor.inventory()
-            node_id = self._node_id if is_here else spec.recovery.node_id
-        return self._state.view.node(node_id) if node_id else None
+        elif spec.recovery is not None and self.state.view.claim(record.vm_id) is None:
+            is_here = spec.recovery == UNKNOWN_PLACEMENT and record.vm_id in self.hypervisor.inventory()
+            node_id = self.node_id if is_here else spec.recovery.node_id
+        return self.state.view.node(node_id) if node_id else None
 
     def _where_source_is(self, vm_id: str, spec: VmSpec) -> dict[str, str]:
         """Return the label that pins a clone to the node with its source snapshot, until it has booted."""
-        record, source = self._state.view.vm(vm_id), self._state.view.vm(spec.source.partition("/")[0])
+        record, source = self.state.view.vm(vm_id), self.state.view.vm(spec.source.partition("/")[0])
         if not spec.source or (record is not None and record.status.has is not None):
             return {}
-        holder = source and source.placement and self._state.view.node(source.placement.node_id)
+        holder = source and source.placement and self.state.view.node(source.placement.node_id)
         # Without a source, the clone is placed anywhere and reports the failure from there.
         return {"node": holder.name} if holder else {}
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -64,43 +65,34 @@ class _Totals(NamedTuple):
     """By node and account."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Reservations:
-    """Sums what VMs hold, and checks growth against capacity and sharing policies.
+    """Sums what VMs hold, and checks growth against capacity and sharing policies."""
 
-    Args:
-      incoming: yields (VM id, resources) for each incoming migration.
-      own_sharing: returns this node's policy and unused disks, which may not be published yet.
-      is_exhausted: whether the host is low on memory, and no VM can give any back.
-    """
+    node_id: NodeId
+    state: State
+    runtimes: Mapping[str, RuntimeState]
+    incoming: Callable[[], Iterable[tuple[str, Resources]]]
+    """Yields (VM id, resources) for each incoming migration."""
+    own_sharing: Callable[[], Sharing]
+    """Returns this node's policy and unused disks, which may not be published yet."""
+    is_exhausted: Callable[[], bool]
+    """Whether the host is low on memory, and no VM can give any back."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        runtimes: Mapping[str, RuntimeState],
-        incoming: Callable[[], Iterable[tuple[str, Resources]]],
-        own_sharing: Callable[[], Sharing],
-        is_exhausted: Callable[[], bool],
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._runtimes = runtimes
-        self._incoming = incoming
-        self._own_sharing, self._is_exhausted = own_sharing, is_exhausted
+    def __post_init__(self) -> None:
         self._cached: _Totals | None = None
 
     def sharing(self, node_id: str) -> Sharing:
         """Return a node's sharing policy and unused disks."""
-        return self._own_sharing() if node_id == self._node_id else self._state.view.sharing(node_id)
+        return self.own_sharing() if node_id == self.node_id else self.state.view.sharing(node_id)
 
     def held(self, record: VmRecord) -> Resources:
         """Return what a VM holds on the node where it is placed."""
         if record.placement is None:
             return NOTHING
-        if record.placement.node_id != self._node_id:
+        if record.placement.node_id != self.node_id:
             return reserved_by_old_node(record) if self._is_old(record.placement.node_id) else promised(record)
-        runtime = self._runtimes.get(record.vm_id)
+        runtime = self.runtimes.get(record.vm_id)
         if runtime is None:
             return promised(record)
         held = promised(record, has_process=runtime.must_adopt or runtime.vm is not None)
@@ -112,13 +104,13 @@ class Reservations:
         """Return the resources reserved on each node, except for VM `but`."""
         totals = self._totals()
         promises = {key: totals.old_promises[key] if self._is_old(key) else sum_ for key, sum_ in totals.promises.items()}
-        record = self._state.view.vm(but) if but in totals.holdings else None
+        record = self.state.view.vm(but) if but in totals.holdings else None
         if record is not None and record.placement is not None:
             node_id = record.placement.node_id
             counted = reserved_by_old_node(record) if self._is_old(node_id) else totals.holdings[but].resources
             promises[node_id] = less(promises[node_id], counted)
         for counted_here, actual in self._corrections(but):
-            promises[self._node_id] = add(less(promises.get(self._node_id, NOTHING), counted_here.resources), actual.resources)
+            promises[self.node_id] = add(less(promises.get(self.node_id, NOTHING), counted_here.resources), actual.resources)
         return promises
 
     def usage(self, node_id: str, *, but: str = "", but_disk: str = "") -> dict[str, Usage]:
@@ -127,7 +119,7 @@ class Reservations:
         used = dict(totals.used.get(node_id, {}))
         if (holding := totals.holdings.get(but)) is not None and holding.node_id == node_id:
             used[holding.owner] -= holding.usage
-        for counted, actual in self._corrections(but) if node_id == self._node_id else ():
+        for counted, actual in self._corrections(but) if node_id == self.node_id else ():
             used[actual.owner] = used.get(actual.owner, NO_USAGE) - counted.usage + actual.usage
         for object_id, disk in self.sharing(node_id).unused_disks.items():
             if object_id not in (but, but_disk):
@@ -155,7 +147,7 @@ class Reservations:
           disk_id: the retained set that becomes the VM's disks, and therefore does not count twice.
           as_published: apply the policy that other nodes know, even for this node.
         """
-        policy = (self._state.view.sharing(node.node_id) if as_published else self.sharing(node.node_id)).policy
+        policy = (self.state.view.sharing(node.node_id) if as_published else self.sharing(node.node_id)).policy
         if policy == OPEN_POLICY:
             return ""
         if vm_id in policy.evicted and (needs - had).has_growth:
@@ -171,7 +163,7 @@ class Reservations:
           spec: the spec that asks for `needs`, if the record does not have it yet.
         """
         node = None if record.placement is None else self.node(record.placement.node_id)
-        needs = without_stored(self._state.view, record.owner, record.spec, needs)
+        needs = without_stored(self.state.view, record.owner, record.spec, needs)
         if node is None or fits(needs, had):
             return ""
         snapshot_mib = self.snapshot_mib(record)
@@ -186,20 +178,20 @@ class Reservations:
 
     def must_wait_for_memory(self, record: VmRecord) -> bool:
         """Whether a VM may not get a process now. One whose owner has reserved memory for it always may."""
-        return record.spec.reserves_least and self._is_exhausted()
+        return record.spec.reserves_least and self.is_exhausted()
 
     def wake_shortfall(self, vm_id: str) -> str:
         """Return why a sleeping VM does not fit beside this node's other VMs that are awake; empty if it does.
 
         Only memory counts, because vCPUs share the host's CPUs anyway.
         """
-        view, node = self._state.view, self.node(self._node_id)
+        view, node = self.state.view, self.node(self.node_id)
         if node is None:
             return ""
         if (record := view.vm(vm_id)) is not None and self.must_wait_for_memory(record):
             return "the host is low on memory"
-        used_mib = self.promises(but=vm_id).get(self._node_id, NOTHING).memory_mib
-        for other_id, runtime in self._runtimes.items():
+        used_mib = self.promises(but=vm_id).get(self.node_id, NOTHING).memory_mib
+        for other_id, runtime in self.runtimes.items():
             if other_id == vm_id or runtime.vm is None:
                 continue
             if (other := view.vm(other_id)) is None:
@@ -208,7 +200,7 @@ class Reservations:
                 used_mib -= _share(other.spec.reserved(self.held(other)), runtime.sleep.reserved_percent).memory_mib
         free_mib = max(0, node.capacity.memory_mib - used_mib)
         needs_mib = (
-            self._runtimes[vm_id].sleep.memory_mib if record is None else record.spec.reserved(self.held(record)).memory_mib
+            self.runtimes[vm_id].sleep.memory_mib if record is None else record.spec.reserved(self.held(record)).memory_mib
         )
         if needs_mib <= free_mib:
             return ""
@@ -216,38 +208,38 @@ class Reservations:
 
     def snapshot_mib(self, record: VmRecord) -> int:
         """Return the space of a VM's snapshots, including those that this node is taking."""
-        runtime = self._runtimes.get(record.vm_id)
+        runtime = self.runtimes.get(record.vm_id)
         return max(snapshot_mib_of(record), 0 if runtime is None else runtime.snapshot_mib)
 
     def node(self, node_id: str) -> NodeRecord | None:
         """Return a node's record."""
-        return self._state.view.node(node_id)
+        return self.state.view.node(node_id)
 
     def _corrections(self, but: str) -> Iterator[tuple[Holding, Holding]]:
         """Yield (counted in the totals, actual) for the VMs of which this node knows more than the state shows."""
-        view, holdings = self._state.view, self._totals().holdings
-        incoming = dict(self._incoming())
-        for vm_id, needs in ({key: runtime.claim_needs for key, runtime in self._runtimes.items()} | incoming).items():
+        view, holdings = self.state.view, self._totals().holdings
+        incoming = dict(self.incoming())
+        for vm_id, needs in ({key: runtime.claim_needs for key, runtime in self.runtimes.items()} | incoming).items():
             record, counted = view.vm(vm_id), holdings.get(vm_id)
             if vm_id == but or record is None:
                 continue
-            if counted is None or counted.node_id != self._node_id:
-                counted = Holding(self._node_id, record.owner, NOTHING, NO_USAGE)
-            if record.placement is not None and record.placement.node_id == self._node_id:
-                runtime = self._runtimes.get(vm_id)
+            if counted is None or counted.node_id != self.node_id:
+                counted = Holding(self.node_id, record.owner, NOTHING, NO_USAGE)
+            if record.placement is not None and record.placement.node_id == self.node_id:
+                runtime = self.runtimes.get(vm_id)
                 percent = runtime.sleep.reserved_percent if runtime is not None and runtime.is_dormant else 100
-                yield counted, _holding(self._node_id, record, self.held(record), self.snapshot_mib(record), percent)
+                yield counted, _holding(self.node_id, record, self.held(record), self.snapshot_mib(record), percent)
             elif needs is not None:
                 reserved = larger(needs, migrating_size(record)) if vm_id in incoming else needs
-                yield counted, _holding(self._node_id, record, reserved, 0)
+                yield counted, _holding(self.node_id, record, reserved, 0)
 
     def _is_old(self, node_id: str) -> bool:
-        node = None if node_id == self._node_id else self._state.view.node(node_id)
+        node = None if node_id == self.node_id else self.state.view.node(node_id)
         return node is not None and _is_old_version(node.version)
 
     def _totals(self) -> _Totals:
         """Return totals over all VMs, cached per view because there may be thousands of pending VMs."""
-        view = self._state.view
+        view = self.state.view
         vms = view.vms()
         if self._cached is not None and self._cached.vms is vms:
             return self._cached

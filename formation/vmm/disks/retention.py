@@ -53,36 +53,26 @@ class Handover:
     """The point that carried the disks of a stopped VM; None for a live migration."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Retention:
-    """Tracks the disks of this node's VMs, and retains those that a VM leaves behind.
+    """Tracks the disks of this node's VMs, and retains those that a VM leaves behind."""
 
-    Args:
-      is_unused_copy: whether the VM's files here came by a migration that did not hand the VM over.
-      moved_to: where this process has moved the VM with the disks that are here; None if it has not.
-    """
+    node_id: NodeId
+    state: State
+    hypervisor: Hypervisor
+    ledger: Ledger
+    is_unused_copy: Callable[[str], bool]
+    """Whether the VM's files here came by a migration that did not hand the VM over."""
+    moved_to: Callable[[str], Handover | None]
+    """Where this process has moved the VM with the disks that are here; None if it has not."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        hypervisor: Hypervisor,
-        ledger: Ledger,
-        is_unused_copy: Callable[[str], bool],
-        moved_to: Callable[[str], Handover | None],
-    ) -> None:
-        self.catalog = DiskCatalog(ledger.folder)
-        self.folders = RetainedDirectories(ledger.folder)
+    def __post_init__(self) -> None:
+        self.catalog = DiskCatalog(self.ledger.folder)
+        self.folders = RetainedDirectories(self.ledger.folder)
         self.origins = self.folders.origins()
         """The retained sets, by id."""
         self.moved = trio.Event()
         """Set, and replaced, when the originals of a move have been retained."""
-        self._node_id = node_id
-        self._state = state
-        self._hypervisor = hypervisor
-        self._ledger = ledger
-        self._is_unused_copy = is_unused_copy
-        self._moved_to = moved_to
         self._lock = trio.Lock()
 
     # --- disks that a VM uses ---
@@ -96,7 +86,7 @@ class Retention:
         entry, replace = self.catalog.get(record.vm_id).updated(record), msgspec.structs.replace
         if unreleased := self.unreleased(record.vm_id):
             entry = replace(entry, volumes=replace(entry.volumes, removed=entry.volumes.removed - unreleased))
-        if record.placement is not None and record.placement.node_id == self._node_id:
+        if record.placement is not None and record.placement.node_id == self.node_id:
             created = {name: one for name, one in entry.created.items() if name in disks_of(record.spec) | unreleased}
             if unseen := dict(self._taken_disks(record).items() - created.items()):
                 created |= {name: unseen[name] for name in sorted(self.disk_names(record.vm_id).intersection(unseen))}
@@ -106,7 +96,7 @@ class Retention:
 
     def named_volume(self, record: VmRecord, name: str) -> VolumeRecord | None:
         """Return the record of one of a VM's disks, if that is a named volume."""
-        return self._state.view.volume(record.owner, name) if name in record.spec.named_volumes else None
+        return self.state.view.volume(record.owner, name) if name in record.spec.named_volumes else None
 
     def _taken_disks(self, record: VmRecord) -> dict[str, str]:
         """Return the disks in a VM's spec as in `Entry.created`, except the named volumes that it has yet to take."""
@@ -118,7 +108,7 @@ class Retention:
         vm_id, spec, present = record.vm_id, record.spec, self.disk_names(record.vm_id)
         if record.placement is None or (not present and self._set_from_same_placement(vm_id, record.placement)):
             return set()
-        had, backups = set(self.catalog.get(vm_id).created), self._state.view.backup_set(vm_id)
+        had, backups = set(self.catalog.get(vm_id).created), self.state.view.backup_set(vm_id)
         # The catalog may have been lost with the disks.
         if record.status.boot_ms and not (had or present):
             had = disks_of(spec)
@@ -137,11 +127,11 @@ class Retention:
 
     def has_unplaced_disks(self, record: VmRecord) -> bool:
         """Whether a VM has its disks here under a placement that the state has lost, as after a cluster's recovery."""
-        held = self._ledger.get(record.vm_id)
+        held = self.ledger.get(record.vm_id)
         if (
             held is None
             or held.comes_from
-            or self._state.view.claim(record.vm_id) is not None
+            or self.state.view.claim(record.vm_id) is not None
             or self._predates_recovery(record)
         ):
             return False
@@ -149,8 +139,8 @@ class Retention:
 
     def releases_of(self, vm_id: str) -> tuple[tuple[VolumeRecord, Release], ...]:
         """Return the named volumes that a VM no longer has, and that this node has not reported as released."""
-        owed = ((volume, release) for volume in self._state.view.volumes_of(vm_id) for release in volume.releases)
-        return tuple(pair for pair in owed if (pair[1].vm_id, pair[1].node_id) == (vm_id, self._node_id))
+        owed = ((volume, release) for volume in self.state.view.volumes_of(vm_id) for release in volume.releases)
+        return tuple(pair for pair in owed if (pair[1].vm_id, pair[1].node_id) == (vm_id, self.node_id))
 
     def unreleased(self, vm_id: str) -> set[str]:
         """Return the names of those volumes. Their files must stay although the VM's spec lacks them."""
@@ -158,9 +148,9 @@ class Retention:
 
     async def note_deleted(self, vm_id: str) -> None:
         """Forget the removals whose files are gone, so that none can apply to a later volume or snapshot of the same name."""
-        snapshots = {snapshot.name for snapshot in await trio.to_thread.run_sync(self._hypervisor.snapshots, vm_id)}
+        snapshots = {snapshot.name for snapshot in await trio.to_thread.run_sync(self.hypervisor.snapshots, vm_id)}
         entry, replace = self.catalog.get(vm_id), msgspec.structs.replace
-        volumes = replace(entry.volumes, removed=entry.volumes.removed.intersection(self._hypervisor.volumes(vm_id)))
+        volumes = replace(entry.volumes, removed=entry.volumes.removed.intersection(self.hypervisor.volumes(vm_id)))
         await self.catalog.put(
             vm_id,
             replace(entry, volumes=volumes, snapshots=replace(entry.snapshots, removed=entry.snapshots.removed & snapshots)),
@@ -168,21 +158,21 @@ class Retention:
 
     def head_to_restore(self, record: VmRecord) -> PointRef | None:
         """Return the point from which a VM that is placed here must get its disks; None if it has disks, or starts empty."""
-        backup_set = self._state.view.backup_set(record.vm_id)
+        backup_set = self.state.view.backup_set(record.vm_id)
         if backup_set is None or backup_set.head is None or record.placement is None or self.has_disks(record.vm_id):
             return None
         return None if self._set_from_same_placement(record.vm_id, record.placement) else backup_set.head
 
     def has_disks(self, vm_id: str) -> bool:
         """Whether a VM has disks here. Its directory may hold only a console log."""
-        folder = self._ledger.folder / vm_id
-        return bool(members_of(folder)) if folder.is_dir() else vm_id in self._hypervisor.inventory()
+        folder = self.ledger.folder / vm_id
+        return bool(members_of(folder)) if folder.is_dir() else vm_id in self.hypervisor.inventory()
 
     def disk_names(self, vm_id: str) -> set[str]:
         """Return the names of the disks that a VM has here."""
-        if (folder := self._ledger.folder / vm_id).is_dir():
+        if (folder := self.ledger.folder / vm_id).is_dir():
             return set(disk_sizes_gib(folder))
-        return {ROOT_DISK, *self._hypervisor.volumes(vm_id)} if self.has_disks(vm_id) else set()
+        return {ROOT_DISK, *self.hypervisor.volumes(vm_id)} if self.has_disks(vm_id) else set()
 
     async def note_received(self, record: VmRecord, point: PointRef | None = None) -> None:
         """Record that the VM's synced disks here came from a point, or else by a live migration. Raises `HostError`."""
@@ -209,9 +199,9 @@ class Retention:
             receipt=None,
         )
         await self.catalog.put(vm_id, entry)
-        if vm_id in self._hypervisor.inventory() and not self.has_disks(vm_id):
-            await self._hypervisor.remove_vm(vm_id)
-        await self._hypervisor.move_in(vm_id, folder)
+        if vm_id in self.hypervisor.inventory() and not self.has_disks(vm_id):
+            await self.hypervisor.remove_vm(vm_id)
+        await self.hypervisor.move_in(vm_id, folder)
         await self.note_received(record, point)
 
     async def prepare_boot(self, record: VmRecord) -> None:
@@ -224,7 +214,7 @@ class Retention:
         vm_id, spec = record.vm_id, record.spec
         # The boot creates any disk that is missing, and the receipt must not cover that one.
         entry = msgspec.structs.replace(await self.track(record), receipt=self.receipt(vm_id))
-        if vm_id not in self._hypervisor.inventory():
+        if vm_id not in self.hypervisor.inventory():
             disk_id = self._set_to_resume(record)
             cause = "" if disk_id else self._cause_of_loss(record)
             if disk_id or cause:
@@ -235,7 +225,7 @@ class Retention:
                 await self.catalog.put(vm_id, entry)
             if disk_id:
                 await self._resume(vm_id, disk_id)
-        detached = frozenset(self._hypervisor.volumes(vm_id)) - entry.volumes.wanted
+        detached = frozenset(self.hypervisor.volumes(vm_id)) - entry.volumes.wanted
         await self.catalog.put(vm_id, msgspec.structs.replace(entry, detached=detached, stopped_generation=None))
         if ROOT_DISK in entry.created and (present := self.disk_names(vm_id)) and ROOT_DISK not in present:
             await self.add_notice(record, "its root disk was missing, and has been replaced")
@@ -245,7 +235,7 @@ class Retention:
         status = record.status
         if self.catalog.get(record.vm_id).is_restored:
             return False
-        return status.has is None or not (status.boot_ms or record.vm_id in self._hypervisor.inventory())
+        return status.has is None or not (status.boot_ms or record.vm_id in self.hypervisor.inventory())
 
     def notice(self, record: VmRecord) -> str:
         """Return the notice that the VM started with empty or restored disks in this generation; empty if it did not."""
@@ -269,7 +259,7 @@ class Retention:
         assert placement is not None
         has_moved = is_handed_over(placement) or failover_source(placement)
         is_recovering = self.is_first_boot(record) and not has_moved
-        if recovery is not None and recovery.disk_id and recovery.node_id == self._node_id and is_recovering:
+        if recovery is not None and recovery.disk_id and recovery.node_id == self.node_id and is_recovering:
             origin = self.origins.get(recovery.disk_id)
             if origin is None or not self._may_attach(origin, record, signer=recovery.signer):
                 raise NotFoundError(
@@ -296,12 +286,12 @@ class Retention:
 
     def restriction_of(self, origin: Origin) -> tuple[str, ...]:
         """Return the nodes to which retained disks are restricted: those of their VM, or its last ones if it is deleted."""
-        source = self._state.view.vm(origin.vm_id)
+        source = self.state.view.vm(origin.vm_id)
         return origin.only_on if source is None else source.spec.only_on
 
     def _may_attach(self, origin: Origin, record: VmRecord, *, signer: str) -> bool:
         """Using another VM's disks needs their owner's own signature; a role on this VM or a transferred VM is not enough."""
-        source = self._state.view.vm(origin.vm_id)
+        source = self.state.view.vm(origin.vm_id)
         return origin.vm_id == record.vm_id or signer == record.owner == (origin.owner if source is None else source.owner)
 
     def _cause_of_loss(self, record: VmRecord) -> str:
@@ -320,7 +310,7 @@ class Retention:
 
     async def _resume(self, vm_id: str, disk_id: str) -> None:
         with trio.CancelScope(shield=True):
-            await self._hypervisor.move_in(vm_id, self.folders.path(disk_id))
+            await self.hypervisor.move_in(vm_id, self.folders.path(disk_id))
             await self.remove(disk_id)
         log.info("vm.disks_resumed", vm_id=vm_id, disk_id=disk_id)
 
@@ -328,11 +318,11 @@ class Retention:
 
     def must_retain(self, vm_id: str) -> bool:
         """Whether any of the VM's disks here must be kept if the VM no longer belongs on this node."""
-        if self.unreleased(vm_id).intersection(self._hypervisor.volumes(vm_id)):
+        if self.unreleased(vm_id).intersection(self.hypervisor.volumes(vm_id)):
             return True
-        if self._is_unused_copy(vm_id):
+        if self.is_unused_copy(vm_id):
             return False
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         if record is None:
             is_expendable = self.catalog.get(vm_id).is_disposable
         else:
@@ -341,24 +331,24 @@ class Retention:
 
     def _predates_recovery(self, record: VmRecord) -> bool:
         """Whether the disks here may be those that the owner's last `vm recover` replaced. A recovery must be reversible."""
-        held, recovery = self._ledger.get(record.vm_id), record.spec.recovery
+        held, recovery = self.ledger.get(record.vm_id), record.spec.recovery
         return recovery is not None and (held is None or held.fence < recovery.fence)
 
     def is_deleted_here(self, vm_id: str) -> bool:
         """Whether the owner deleted the VM with its disks while those here were its current ones."""
-        placement = self._state.view.claim(vm_id) if self._state.view.vm_is_deleted(vm_id) else None
+        placement = self.state.view.claim(vm_id) if self.state.view.vm_is_deleted(vm_id) else None
         if placement is None or placement.why == DISKS_RETAINED:
             return False
-        return placement.node_id == self._node_id or self._moved_to(vm_id) is not None
+        return placement.node_id == self.node_id or self.moved_to(vm_id) is not None
 
     def _outside_spec(self, vm_id: str) -> tuple[set[str], set[str]]:
         """The volumes and the snapshots here that the VM's spec lacks although nobody removed them."""
-        entry, snapshots = self.catalog.get(vm_id), {snapshot.name for snapshot in self._hypervisor.snapshots(vm_id)}
-        return entry.volumes.outside_spec(self._hypervisor.volumes(vm_id)), entry.snapshots.outside_spec(snapshots)
+        entry, snapshots = self.catalog.get(vm_id), {snapshot.name for snapshot in self.hypervisor.snapshots(vm_id)}
+        return entry.volumes.outside_spec(self.hypervisor.volumes(vm_id)), entry.snapshots.outside_spec(snapshots)
 
     def origin_of(self, vm_id: str, reason: str) -> Origin:
         """The description that the VM's files here have as a retained set."""
-        entry, held, record = self.catalog.get(vm_id), self._ledger.get(vm_id), self._state.view.vm(vm_id)
+        entry, held, record = self.catalog.get(vm_id), self.ledger.get(vm_id), self.state.view.vm(vm_id)
         if record is not None:
             entry = entry.updated(record)
         name = entry.name or (held.name if held is not None else "")
@@ -380,15 +370,15 @@ class Retention:
           HostError: the disk fails; the files stay where they are.
         """
         volumes, snapshots = self._outside_spec(vm_id)
-        placement, is_deleted_here = self._state.view.claim(vm_id), self.is_deleted_here(vm_id)
+        placement, is_deleted_here = self.state.view.claim(vm_id), self.is_deleted_here(vm_id)
         origin = self.origin_of(vm_id, NOT_IN_SPEC if is_deleted_here else self._why_left(vm_id))
         # A migration carries only the disks in the spec.
-        if placement and (handover := self._moved_to(vm_id)) and not volumes and not snapshots:
+        if placement and (handover := self.moved_to(vm_id)) and not volumes and not snapshots:
             origin = msgspec.structs.replace(origin, moved_at=placement.fence, moved_as=handover.point)
         with trio.CancelScope(shield=True):
             async with self._lock:
                 disk_id = await trio.to_thread.run_sync(self.folders.prepare, origin)
-                await self._hypervisor.move_out(vm_id, self.folders.path(disk_id))
+                await self.hypervisor.move_out(vm_id, self.folders.path(disk_id))
                 self.origins[disk_id] = origin
                 if is_deleted_here:
                     await trio.to_thread.run_sync(partial(self.folders.prune, disk_id, volumes=volumes, snapshots=snapshots))
@@ -401,13 +391,13 @@ class Retention:
             log.warning("vm.disks_retained", vm_id=vm_id, disk_id=disk_id, reason=origin.reason)
 
     def _why_left(self, vm_id: str) -> str:
-        view = self._state.view
+        view = self.state.view
         record, placement = view.vm(vm_id), view.claim(vm_id)
         if placement is not None and placement.why == DISKS_RETAINED:
             return DISKS_RETAINED
         if record is None:
             return "the VM was deleted after it had left this node" if view.vm_is_deleted(vm_id) else UNKNOWN_VM
-        if record.placement is None or record.placement.node_id == self._node_id:
+        if record.placement is None or record.placement.node_id == self.node_id:
             return "its owner recovered the VM" if record.spec.recovery is not None else "the VM lost its placement"
         holder = view.node(record.placement.node_id)
         verb = "moved to" if is_handed_over(record.placement) else "was started on"
@@ -426,7 +416,7 @@ class Retention:
         if (origin := self.origins.get(disk_id)) is None:
             return None
         names = disk_sizes_gib(self.folders.path(disk_id)) if origin.vm_id else (origin.name,)
-        volumes = (self._state.view.volume(origin.owner, name) for name in names)
+        volumes = (self.state.view.volume(origin.owner, name) for name in names)
         return next((volume for volume in volumes if volume is not None and volume.disk_id == disk_id), None)
 
     async def remove(self, disk_id: str) -> None:

@@ -63,36 +63,25 @@ class LocatedDiskSet:
         return (self.folder / SNAPSHOTS_FOLDER / self.snapshot,) if self.snapshot else members_of(self.folder)
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class DiskSets:
-    """The unused disks of this node. Callers check permissions.
+    """The unused disks of this node. Callers check permissions."""
 
-    Args:
-      is_running: whether a VM has, or is about to get, a process on this node.
-      evicted: returns the ids of the evicted VMs.
-      on_discarded: called after the disks of an evicted VM were deleted.
-    """
+    state: State
+    hypervisor: Hypervisor
+    retention: Retention
+    data_dir: Path
+    is_running: Callable[[str], bool]
+    """Whether a VM has, or is about to get, a process on this node."""
+    evicted: Callable[[], Collection[str]]
+    """Returns the ids of the evicted VMs."""
+    on_discarded: Callable[[str], Awaitable[None]]
+    """Called after the disks of an evicted VM were deleted."""
 
-    def __init__(
-        self,
-        *,
-        state: State,
-        hypervisor: Hypervisor,
-        retention: Retention,
-        data_dir: Path,
-        is_running: Callable[[str], bool],
-        evicted: Callable[[], Collection[str]],
-        on_discarded: Callable[[str], Awaitable[None]],
-    ) -> None:
-        self._state = state
-        self._hypervisor = hypervisor
-        self._retention = retention
-        self._data_dir = data_dir
-        self._scratch = data_dir / EXPORTING_FOLDER
+    def __post_init__(self) -> None:
+        self._scratch = self.data_dir / EXPORTING_FOLDER
         # A crash during an export leaves its copies behind.
         shutil.rmtree(self._scratch, ignore_errors=True)
-        self._is_running = is_running
-        self._evicted = evicted
-        self._on_discarded = on_discarded
         self._sizes: dict[str, int] = {}
         """The bytes of each retained set."""
 
@@ -102,25 +91,25 @@ class DiskSets:
 
     async def retained_bytes(self) -> int:
         """Space that the retained directories take. The originals of migrations in progress do not count."""
-        origins = {disk_id: origin for disk_id, origin in self._retention.origins.items() if origin.moved_at is None}
+        origins = {disk_id: origin for disk_id, origin in self.retention.origins.items() if origin.moved_at is None}
         # A named volume's set is empty until its file arrives, and the owner can take forgotten volumes out of others.
         may_change = not all(self._sizes.values()) or any(one.reason in (UNKNOWN_VM, NOT_IN_SPEC) for one in origins.values())
         if origins.keys() != self._sizes.keys() or may_change:
-            folders = self._retention.folders
+            folders = self.retention.folders
             located = tuple(LocatedDiskSet(id=key, origin=one, folder=folders.path(key)) for key, one in origins.items())
             self._sizes = {one.id: one.size_bytes for one in await trio.to_thread.run_sync(_describe_all, located)}
         return sum(self._sizes.values())
 
     def charges(self) -> dict[str, UnusedDisk]:
         """Return the account and size of each retained set that `retained_bytes` has measured."""
-        measured = ((key, one) for key, one in self._retention.origins.items() if key in self._sizes and one.owner)
+        measured = ((key, one) for key, one in self.retention.origins.items() if key in self._sizes and one.owner)
         return {key: UnusedDisk(one.charged_to or one.owner, -(-self._sizes[key] // MIB)) for key, one in measured}
 
     async def used_bytes(self, vm_id: str) -> int:
         """Space that a VM's root disk and volumes take."""
 
         def measure() -> int:
-            disks = (path for path in members_of(self._data_dir / vm_id) if path.parent.name != SNAPSHOTS_FOLDER)
+            disks = (path for path in members_of(self.data_dir / vm_id) if path.parent.name != SNAPSHOTS_FOLDER)
             return describe(vm_id, Origin(), disks).size_bytes
 
         try:
@@ -137,22 +126,22 @@ class DiskSets:
 
     def volume_in(self, disk_id: str) -> VolumeRecord | None:
         """Return a detached named volume whose current file a set has."""
-        return self._retention.volume_in(disk_id)
+        return self.retention.volume_in(disk_id)
 
     def of_vm(self, record: VmRecord) -> LocatedDiskSet:
         """Locate the disks that a VM uses. Raises `NotFoundError` if they are not on this node."""
-        folder = self._data_dir / record.vm_id
+        folder = self.data_dir / record.vm_id
         if not members_of(folder):
             raise NotFoundError(f"{record.spec.name} has no disks on this node", hint=f"formation vm show {record.spec.name}")
-        return LocatedDiskSet(id=record.vm_id, origin=self._retention.origin_of(record.vm_id, ""), folder=folder)
+        return LocatedDiskSet(id=record.vm_id, origin=self.retention.origin_of(record.vm_id, ""), folder=folder)
 
     def check_idle(self, located: LocatedDiskSet) -> None:
         """Raise `ConflictError` if a guest may be writing to the disks."""
         vm_id, name = located.origin.vm_id, located.origin.name
-        if located.id in self._retention.origins or located.snapshot or not self._is_running(vm_id):
+        if located.id in self.retention.origins or located.snapshot or not self.is_running(vm_id):
             return
-        if located.volume not in self._retention.catalog.get(vm_id).detached:
-            is_known = self._state.view.vm(vm_id) is not None
+        if located.volume not in self.retention.catalog.get(vm_id).detached:
+            is_known = self.state.view.vm(vm_id) is not None
             hint = (
                 f"formation vm stop {name}"
                 if is_known
@@ -206,18 +195,18 @@ class DiskSets:
         self, owner: str, name: str, root: bytes, write: Callable[[Path], Awaitable[None]]
     ) -> tuple[str, int]:
         """Let `write` restore a named volume as a retained set, unless an earlier call has. Return its id and used bytes."""
-        volume = self._state.view.volume(owner, name)
+        volume = self.state.view.volume(owner, name)
         # A VM may still take these sets, which an earlier restore of the same backup has made.
         busy = [volume.vm_id and volume.disk_id, *(each.previous_disk_id for each in volume.releases)] if volume else []
         ids = (disk_id_of(owner, name, root, number) for number in range(len(busy) + 1))
-        disk_id = max((each for each in ids if each not in busy), key=lambda each: each in self._retention.origins)
+        disk_id = max((each for each in ids if each not in busy), key=lambda each: each in self.retention.origins)
         origin = Origin(name=name, owner=owner, reason=FROM_BACKUP, volume_id=volume.volume_id if volume else NEW_VOLUME_ID)
-        path = await self._retention.open_set(disk_id, origin) / disk_file(name)
+        path = await self.retention.open_set(disk_id, origin) / disk_file(name)
         try:
             if not path.exists():
                 await write(path)
         except BaseException:
-            await self._retention.remove(disk_id)
+            await self.retention.remove(disk_id)
             raise
         return disk_id, describe(disk_id, origin, (path,)).size_bytes
 
@@ -225,14 +214,14 @@ class DiskSets:
         """Delete a set. Raises `ConflictError` if a guest may be using it, and `HostError` on a disk error."""
         self.check_idle(located)
         if located.volume:
-            await self._hypervisor.drop_volume(located.origin.vm_id, located.volume)
+            await self.hypervisor.drop_volume(located.origin.vm_id, located.volume)
         elif located.snapshot:
-            await self._hypervisor.drop_snapshot(located.origin.vm_id, located.snapshot)
-        elif located.id in self._retention.origins:
-            await self._retention.remove(located.id)
+            await self.hypervisor.drop_snapshot(located.origin.vm_id, located.snapshot)
+        elif located.id in self.retention.origins:
+            await self.retention.remove(located.id)
         elif located.is_evicted:
-            await self._hypervisor.remove_vm(located.origin.vm_id)
-            await self._on_discarded(located.origin.vm_id)
+            await self.hypervisor.remove_vm(located.origin.vm_id)
+            await self.on_discarded(located.origin.vm_id)
         else:
             raise ConflictError(
                 f"cannot remove the disks: this node's state may be out of date, and {located.origin.name} may still exist",
@@ -240,14 +229,14 @@ class DiskSets:
             )
 
     def _located(self) -> Iterator[LocatedDiskSet]:
-        retention, view = self._retention, self._state.view
+        retention, view = self.retention, self.state.view
         for disk_id, origin in retention.origins.items():
             if not origin.vm_id and self.volume_in(disk_id):
                 origin = msgspec.structs.replace(origin, reason=NAMED_VOLUME)
             yield LocatedDiskSet(id=disk_id, origin=origin, folder=retention.folders.path(disk_id))
-        for vm_id in vm_ids_in(self._data_dir):
-            folder, record = self._data_dir / vm_id, view.vm(vm_id)
-            if record is not None and vm_id in self._evicted() and not self._is_running(vm_id):
+        for vm_id in vm_ids_in(self.data_dir):
+            folder, record = self.data_dir / vm_id, view.vm(vm_id)
+            if record is not None and vm_id in self.evicted() and not self.is_running(vm_id):
                 origin = retention.origin_of(vm_id, EVICTED)
                 disk_id = retention.folders.free_id(vm_id, origin.fence)
                 yield LocatedDiskSet(id=disk_id, origin=origin, folder=folder, is_evicted=True)
@@ -259,8 +248,8 @@ class DiskSets:
 
     def _outside_spec(self, record: VmRecord, folder: Path) -> Iterator[LocatedDiskSet]:
         vm_id = record.vm_id
-        entry, origin = self._retention.catalog.get(vm_id).updated(record), self._retention.origin_of(vm_id, NOT_IN_SPEC)
-        for name in sorted(entry.volumes.outside_spec(volume_names_in(folder)) - self._retention.unreleased(vm_id)):
+        entry, origin = self.retention.catalog.get(vm_id).updated(record), self.retention.origin_of(vm_id, NOT_IN_SPEC)
+        for name in sorted(entry.volumes.outside_spec(volume_names_in(folder)) - self.retention.unreleased(vm_id)):
             yield LocatedDiskSet(id=disk_id_of(vm_id, "volume", name), origin=origin, folder=folder, volume=name)
         snapshots = {path.name for path in members_of(folder) if path.parent.name == SNAPSHOTS_FOLDER}
         for name in sorted(entry.snapshots.outside_spec(snapshots)):

@@ -8,6 +8,7 @@ its report. A file that is in the way is retained, never overwritten and never t
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -49,33 +50,27 @@ REPORT_TIMEOUT_S = 15.0
 LAST_POINT_TIMEOUT_S = 45.0
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class NamedVolumes:
-    """The files of named volumes on this node.
+    """The files of named volumes on this node."""
 
-    Args:
-      uses_disks: whether a VM has, or is about to get, a process on this node.
-      restore: writes one disk of a point into a directory, for a VM.
-      copy_now: takes a point of a VM, if it has copies.
-      on_changed: called after a retained set was added or removed.
-    """
+    node_id: NodeId
+    state: State
+    hypervisor: Hypervisor
+    retention: Retention
+    data_dir: Path
+    clock: Clock
+    uses_disks: Callable[[str], bool]
+    """Whether a VM has, or is about to get, a process on this node."""
+    restore: Callable[[VmRecord, PointRef, Path, str], Awaitable[None]]
+    """Writes one disk of a point into a directory, for a VM."""
+    copy_now: Callable[[str], Awaitable[None]]
+    """Takes a point of a VM, if it has copies."""
+    on_changed: Callable[[], Awaitable[None]]
+    """Called after a retained set was added or removed."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        hypervisor: Hypervisor,
-        retention: Retention,
-        data_dir: Path,
-        clock: Clock,
-        uses_disks: Callable[[str], bool],
-        restore: Callable[[VmRecord, PointRef, Path, str], Awaitable[None]],
-        copy_now: Callable[[str], Awaitable[None]],
-        on_changed: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._node_id, self._state, self._hypervisor, self._retention = node_id, state, hypervisor, retention
-        self._restoring, self._clock = data_dir / RESTORING_FOLDER, clock
-        self._uses_disks, self._restore, self._copy_now, self._on_changed = uses_disks, restore, copy_now, on_changed
+    def __post_init__(self) -> None:
+        self._restoring = self.data_dir / RESTORING_FOLDER
         self._lock = trio.Lock()
         self._woken = trio.Event()
         self._released: set[str] = set()
@@ -85,7 +80,7 @@ class NamedVolumes:
         """Release the volumes of VMs without a process, report releases and delete removed volumes, until cancelled."""
         while True:
             self._woken = trio.Event()
-            volumes = self._state.view.volumes()
+            volumes = self.state.view.volumes()
             self._released &= {release.disk_id for volume in volumes for release in volume.releases}
             for volume in volumes:
                 try:
@@ -96,15 +91,15 @@ class NamedVolumes:
                 await self._woken.wait()
 
     async def _settle(self, volume: VolumeRecord) -> None:
-        for release in (release for release in volume.releases if release.node_id == self._node_id):
-            if not self._uses_disks(release.vm_id):
+        for release in (release for release in volume.releases if release.node_id == self.node_id):
+            if not self.uses_disks(release.vm_id):
                 await self._release(volume, release)
             if release.disk_id in self._released:
                 await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
-        if volume.is_removed and volume.node_id == self._node_id and volume.release is None:
+        if volume.is_removed and volume.node_id == self.node_id and volume.release is None:
             if self._is_own(volume.disk_id, volume):
                 await self._vacate(volume.disk_id, volume)
-                await self._on_changed()
+                await self.on_changed()
                 log.info("volume.deleted", volume_id=volume.volume_id)
             await self._report(VolumePurged(volume_id=volume.volume_id), volume.owner)
 
@@ -117,9 +112,9 @@ class NamedVolumes:
           HostError: the VM has no process, and a file cannot be moved.
         """
         rest = []
-        for volume, release in self._retention.releases_of(vm_id):
+        for volume, release in self.retention.releases_of(vm_id):
             try:
-                if vm is not None and volume.name in self._hypervisor.volumes(vm_id):
+                if vm is not None and volume.name in self.hypervisor.volumes(vm_id):
                     await unmount_volume(vm, volume.name)
                     if not volume.is_removed:
                         await self._take_last_point(vm_id)
@@ -134,7 +129,7 @@ class NamedVolumes:
     async def _take_last_point(self, vm_id: str) -> None:
         with trio.move_on_after(LAST_POINT_TIMEOUT_S):
             try:
-                await self._copy_now(vm_id)
+                await self.copy_now(vm_id)
             except FormationError as exc:
                 log.warning("volume.last_point_failed", vm_id=vm_id, error=exc.message)
 
@@ -143,37 +138,37 @@ class NamedVolumes:
             if release.disk_id in self._released:
                 return
             # The caller's record may be old, and the file may since have become another volume's.
-            if all(release != owed for _, owed in self._retention.releases_of(release.vm_id)):
+            if all(release != owed for _, owed in self.retention.releases_of(release.vm_id)):
                 return
             origin = Origin(
                 name=volume.name, owner=volume.owner, only_on=volume.only_on, reason=LEFT_BY_VOLUME, volume_id=volume.volume_id
             )
             if not self._has_file(release.disk_id, volume):
-                if volume.name in self._hypervisor.volumes(release.vm_id):
+                if volume.name in self.hypervisor.volumes(release.vm_id):
                     await self._move_out(release.vm_id, volume.name, release.disk_id, origin)
                 elif self._has_file(release.previous_disk_id, volume):
-                    target = await self._retention.open_set(release.disk_id, origin) / disk_file(volume.name)
-                    await trio.to_thread.run_sync(self._retention.folders.move_file, release.previous_disk_id, target)
+                    target = await self.retention.open_set(release.disk_id, origin) / disk_file(volume.name)
+                    await trio.to_thread.run_sync(self.retention.folders.move_file, release.previous_disk_id, target)
                     await self._vacate(release.previous_disk_id, volume)
-                elif volume.point is None and volume.name in self._retention.catalog.get(release.vm_id).created:
+                elif volume.point is None and volume.name in self.retention.catalog.get(release.vm_id).created:
                     # The file is lost. The empty set records that, and is where the operator can put it back.
-                    await self._retention.open_set(release.disk_id, origin)
-            await self._retention.forget_disk(release.vm_id, volume.name)
+                    await self.retention.open_set(release.disk_id, origin)
+            await self.retention.forget_disk(release.vm_id, volume.name)
             self._released.add(release.disk_id)
-        await self._on_changed()
+        await self.on_changed()
         self._woken.set()
 
     async def _move_out(self, vm_id: str, name: str, disk_id: str, origin: Origin) -> None:
         with trio.CancelScope(shield=True):
-            folder = await self._retention.open_set(disk_id, origin)
-            await self._hypervisor.move_volume_out(vm_id, name, folder / disk_file(name))
+            folder = await self.retention.open_set(disk_id, origin)
+            await self.hypervisor.move_volume_out(vm_id, name, folder / disk_file(name))
         log.info("volume.moved_out", vm_id=vm_id, volume=name, disk_id=disk_id)
 
     def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
         report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
         if not self._has_file(release.disk_id, volume):
             # Without a write or a point, the state would take the volume for a new one.
-            return report(used_mib=0, written_ms=int(volume.point is None and release.disk_id in self._retention.origins))
+            return report(used_mib=0, written_ms=int(volume.point is None and release.disk_id in self.retention.origins))
         path = self._path(release.disk_id, volume.name)
         with disk_errors(path):
             found = describe(release.disk_id, Origin(), (path,))
@@ -192,36 +187,36 @@ class NamedVolumes:
         if not volume.taken_ms:
             self._check_takable(record, volume)
             # A recovered cluster may not know that the VM has taken the volume.
-            was_taken = self._retention.catalog.get(vm_id).created.get(name) == volume.volume_id
+            was_taken = self.retention.catalog.get(vm_id).created.get(name) == volume.volume_id
             if not was_taken or self._has_file(volume.disk_id, volume):
-                await self._retention.forget_disk(vm_id, name)
-                if name in self._hypervisor.volumes(vm_id):
+                await self.retention.forget_disk(vm_id, name)
+                if name in self.hypervisor.volumes(vm_id):
                     await self._set_aside(record, name, vm)
-            taken_ms = max(1, self._clock.now_ns() // NS_PER_MS)
+            taken_ms = max(1, self.clock.now_ns() // NS_PER_MS)
             await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
             volume = self._attached(record, name)
-        if name in self._hypervisor.volumes(vm_id):
+        if name in self.hypervisor.volumes(vm_id):
             return
         if self._has_file(volume.disk_id, volume):
             with trio.CancelScope(shield=True):
-                await self._hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
+                await self.hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
                 await self._vacate(volume.disk_id, volume)
-            await self._on_changed()
+            await self.on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._is_point_wanted(record, volume):
             await self._take_from_point(record, name, volume.point)
-        elif volume.disk_id and not self._retention.has_started_empty(record):
+        elif volume.disk_id and not self.retention.has_started_empty(record):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
             )
 
     def _is_point_wanted(self, record: VmRecord, volume: VolumeRecord) -> bool:
-        view = self._state.view
+        view = self.state.view
         return view.volume_point(volume) is not None and not is_declined(record, view.backup_set(record.vm_id), volume)
 
     def _attached(self, record: VmRecord, name: str) -> VolumeRecord:
-        volume = self._state.view.volume(record.owner, name)
+        volume = self.state.view.volume(record.owner, name)
         if volume is None or volume.vm_id != record.vm_id:
             raise _ChangedError(f"volume {name} has been detached")
         return volume
@@ -234,65 +229,65 @@ class NamedVolumes:
         # The owner may have chosen this very file, by the id under which `DiskSets` lists it.
         disk_id, volume = disk_id_of(record.vm_id, "volume", name), self._attached(record, name)
         if volume.disk_id != disk_id or self._has_file(disk_id, volume):
-            disk_id = disk_id_of(record.vm_id, name, self._clock.now_ns())
+            disk_id = disk_id_of(record.vm_id, name, self.clock.now_ns())
         await self._move_out(record.vm_id, name, disk_id, origin)
-        await self._on_changed()
+        await self.on_changed()
 
     async def _take_from_point(self, record: VmRecord, name: str, point: PointRef) -> None:
         folder = self._restoring / record.vm_id
         try:
             await trio.to_thread.run_sync(_clear, folder, True)
-            await self._restore(record, point, folder, name)
-            await self._hypervisor.move_volume_in(record.vm_id, name, folder / disk_file(name))
+            await self.restore(record, point, folder, name)
+            await self.hypervisor.move_volume_in(record.vm_id, name, folder / disk_file(name))
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(_clear, folder, False)
-        await self._retention.add_notice(record, f"volume {name} continues from its copy, point {point.number}")
+        await self.retention.add_notice(record, f"volume {name} continues from its copy, point {point.number}")
         log.info("volume.restored", vm_id=record.vm_id, volume=name, set_id=point.set_id, number=point.number)
 
     async def _report(self, event: Event, object_id: str) -> None:
         # Without a quorum, each attempt would only queue another operation.
         with trio.move_on_after(REPORT_TIMEOUT_S):
-            while not self._state.status().has_quorum:  # noqa: ASYNC110 - no event announces a quorum
+            while not self.state.status().has_quorum:  # noqa: ASYNC110 - no event announces a quorum
                 await trio.sleep(SWEEP_S)
             try:
-                await self._state.append_event(event, object_id, level=Level.FINAL)
+                await self.state.append_event(event, object_id, level=Level.FINAL)
             except ConflictError as exc:
                 raise _ChangedError(exc.message) from exc
             return
         raise QuorumError("a named volume needs a quorum to change its VM", hint="formation status")
 
     def _path(self, disk_id: str, name: str) -> Path:
-        return self._retention.folders.path(disk_id) / disk_file(name)
+        return self.retention.folders.path(disk_id) / disk_file(name)
 
     def _has_file(self, disk_id: str, volume: VolumeRecord) -> bool:
         return self._is_own(disk_id, volume) and self._path(disk_id, volume.name).exists()
 
     def _is_own(self, disk_id: str, volume: VolumeRecord) -> bool:
         """A restore can name any retained set. One whose description was lost has no owner."""
-        origin = self._retention.origins.get(disk_id)
+        origin = self.retention.origins.get(disk_id)
         if origin is not None and origin.vm_id:
-            is_forgotten = origin.reason in (UNKNOWN_VM, NOT_IN_SPEC) and self._state.view.vm(origin.vm_id) is None
+            is_forgotten = origin.reason in (UNKNOWN_VM, NOT_IN_SPEC) and self.state.view.vm(origin.vm_id) is None
             return is_forgotten and origin.owner == volume.owner
         return origin is not None and origin.owner in ("", volume.owner)
 
     async def _vacate(self, disk_id: str, volume: VolumeRecord) -> None:
         """Delete a volume's set. In that of a VM, the other disks stay."""
-        if (origin := self._retention.origins.get(disk_id)) is not None and origin.vm_id:
-            await trio.to_thread.run_sync(self._retention.folders.drop_file, disk_id, volume.name)
+        if (origin := self.retention.origins.get(disk_id)) is not None and origin.vm_id:
+            await trio.to_thread.run_sync(self.retention.folders.drop_file, disk_id, volume.name)
         else:
-            await self._retention.remove(disk_id)
+            await self.retention.remove(disk_id)
 
     def _check_takable(self, record: VmRecord, volume: VolumeRecord) -> None:
         """Check a file that the owner has chosen among the retained disks."""
-        view, origin = self._state.view, self._retention.origins.get(volume.disk_id)
+        view, origin = self.state.view, self.retention.origins.get(volume.disk_id)
         if origin is not None and not is_within(record.spec.only_on, origin.only_on) and not volume.only_on:
             raise ConflictError(
                 f"volume {volume.name} was last used by a restricted VM",
                 hint=f"restrict this one to the same nodes: formation vm update {record.spec.name} --only-on NODE",
             )
-        for vm_id in self._hypervisor.inventory() if volume.disk_id and origin is None else ():
-            entry = self._retention.catalog.get(vm_id)
+        for vm_id in self.hypervisor.inventory() if volume.disk_id and origin is None else ():
+            entry = self.retention.catalog.get(vm_id)
             is_unknown = view.vm(vm_id) is None and not view.vm_is_deleted(vm_id)
             if is_unknown and entry.owner == volume.owner and volume.name in entry.volumes.wanted:
                 raise _ChangedError(f"volume {volume.name} waits for the shutdown of a VM that the cluster has forgotten")

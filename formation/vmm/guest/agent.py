@@ -14,6 +14,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Protocol
 
 import structlog
@@ -150,23 +151,20 @@ class GuestProgram:
             self._taken_bytes = 0
 
 
+@dataclass(eq=False, repr=False)
 class GuestAgent:
-    """The connection to one VM's guest agent.
+    """The connection to one VM's guest agent."""
 
-    Args:
-      on_message: receives the guest's raw status messages, such as `ready` and `failed REASON`.
-      on_log: stores a piece of the service's log; if None, the guest writes the log to its console.
-      clock: sets the guest's time; if None, the guest's clock is not changed.
-    """
+    vm_id: str
+    on_message: Callable[[bytes], Awaitable[None]]
+    """Receives the guest's raw status messages, such as `ready` and `failed REASON`."""
+    _: KW_ONLY
+    on_log: Callable[[bytes], Awaitable[None]] | None = None
+    """Stores a piece of the service's log; if None, the guest writes the log to its console."""
+    clock: Clock | None = None
+    """Sets the guest's time; if None, the guest's clock is not changed."""
 
-    def __init__(
-        self,
-        vm_id: str,
-        on_message: Callable[[bytes], Awaitable[None]],
-        *,
-        on_log: Callable[[bytes], Awaitable[None]] | None = None,
-        clock: Clock | None = None,
-    ) -> None:
+    def __post_init__(self) -> None:
         self.problem: str | None = None
         """The service problem that the guest reports; empty if healthy, None before the first report."""
         self.problem_changed = trio.Event()
@@ -180,10 +178,6 @@ class GuestAgent:
         """Set by `refresh_nowait`, and cleared by the `Timekeeper`."""
         self._is_silent = False
         """Whether nothing has arrived since a program was abandoned."""
-        self._vm_id = vm_id
-        self._on_message = on_message
-        self._on_log = on_log
-        self._clock = clock
         self._unacknowledged_bytes = 0
         """Log bytes that are stored but not yet acknowledged to the guest."""
         self._programs: dict[int, GuestProgram] = {}
@@ -209,7 +203,7 @@ class GuestAgent:
                 await self._read(port)
                 nursery.cancel_scope.cancel()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, UnavailableError):
-            log.debug("vm.agent_ended", vm_id=self._vm_id)
+            log.debug("vm.agent_ended", vm_id=self.vm_id)
         finally:
             self._outbox = None
             for _, is_counted in _left_in(outbox):
@@ -237,8 +231,8 @@ class GuestAgent:
         return self._outbox is None or self._outbox.statistics().current_buffer_used >= QUEUED_COUNT_MAX
 
     def _send_refresh(self) -> None:
-        if self._clock is not None:
-            self.send_nowait(refresh(self._clock.now_ns() // NS_PER_MS, secrets.token_bytes(SEED_SIZE_BYTES)))
+        if self.clock is not None:
+            self.send_nowait(refresh(self.clock.now_ns() // NS_PER_MS, secrets.token_bytes(SEED_SIZE_BYTES)))
 
     @asynccontextmanager
     async def start(self, program: Program) -> AsyncIterator[GuestProgram]:
@@ -338,7 +332,7 @@ class GuestAgent:
         if self._greeted.is_set():
             self._greeted = trio.Event()
         self._forget("the guest restarted")
-        self.send_nowait(greeting(nonce, wants_log=self._on_log is not None))
+        self.send_nowait(greeting(nonce, wants_log=self.on_log is not None))
 
     def _forget(self, why: str) -> None:
         programs = list(self._programs.values())
@@ -365,7 +359,7 @@ class GuestAgent:
             try:
                 is_asked = await self._take(bytes(data))
             except DecodeError as exc:
-                log.warning("vm.agent_not_understood", vm_id=self._vm_id, error=exc.message)
+                log.warning("vm.agent_not_understood", vm_id=self.vm_id, error=exc.message)
                 self._forget("the guest agent sent an invalid message")
                 await trio.sleep(GREET_PAUSE_S)
                 self._greet()
@@ -405,8 +399,8 @@ class GuestAgent:
 
     async def _store_log(self, output: bytearray) -> None:
         """Store and acknowledge the bytes, and empty the buffer."""
-        if output and self._on_log is not None:
-            await self._on_log(bytes(output))
+        if output and self.on_log is not None:
+            await self.on_log(bytes(output))
             self._unacknowledged_bytes += len(output)
         output.clear()
         # A guest that sends without reading must not grow the queue. A real one gets the sum with the next acknowledgement.
@@ -422,7 +416,7 @@ class GuestAgent:
             if self.service_exit is not None:
                 self.service_ended.set()
         elif name != b"problem":
-            await self._on_message(word)
+            await self.on_message(word)
         elif printable(text) != self.problem:
             self.problem = printable(text)
             self.problem_changed.set()

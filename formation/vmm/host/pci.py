@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable, Collection
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from formation.core.errors import HostError
@@ -52,25 +53,20 @@ def load_vfio() -> None:
         raise HostError(f"cannot load {VFIO_DRIVER}: {text}", hint="run the node as root, on a kernel that has this module")
 
 
+@dataclass(eq=False, repr=False)
 class PciBus:
-    """The host's PCI devices. All methods block.
+    """The host's PCI devices. All methods block."""
 
-    Args:
-      root: the sysfs mount point.
-      write: writes an attribute; tests use it to simulate the kernel.
-      load: loads vfio-pci if it is missing.
-    """
+    root: Path = SYSFS
+    """The sysfs mount point."""
+    _: KW_ONLY
+    write: Callable[[Path, str], None] = write_attribute
+    """Writes an attribute; tests use it to simulate the kernel."""
+    load: Callable[[], None] = load_vfio
+    """Loads vfio-pci if it is missing."""
 
-    def __init__(
-        self,
-        root: Path = SYSFS,
-        *,
-        write: Callable[[Path, str], None] = write_attribute,
-        load: Callable[[], None] = load_vfio,
-    ) -> None:
-        self._bus = root / "bus" / "pci"
-        self._write = write
-        self._load = load
+    def __post_init__(self) -> None:
+        self._bus = self.root / "bus" / "pci"
 
     def devices(self) -> tuple[PciDevice, ...]:
         """Return all devices, sorted by address; none if the host has no PCI bus."""
@@ -93,7 +89,7 @@ class PciBus:
         """Bind a device to vfio-pci and reset it. Raises `HostError`."""
         if self.driver(address) != VFIO_DRIVER:
             if not (self._bus / "drivers" / VFIO_DRIVER).is_dir():
-                self._load()
+                self.load()
             self._drive(address, driver=VFIO_DRIVER, override=VFIO_DRIVER)
         if (self._bus / "devices" / address / "reset").exists():
             self._write_checked(self._bus / "devices" / address / "reset", "1", f"cannot reset {address}")
@@ -157,7 +153,7 @@ class PciBus:
 
     def _write_checked(self, path: Path, text: str, what: str) -> None:
         try:
-            self._write(path, text)
+            self.write(path, text)
         except OSError as exc:
             raise HostError(f"{what}: {exc.strerror}", hint="run the node as root; see dmesg for details") from exc
 

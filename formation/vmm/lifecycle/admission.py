@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -39,31 +40,19 @@ class LowMemoryError(UnavailableError):
     """A boot waits for the host's memory, for as long as that takes."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Admission:
-    """Grants resources to this node's VMs.
+    """Grants resources to this node's VMs."""
 
-    Args:
-      catalog: returns the disk catalog; a callable, because its owner depends on this class.
-      measure: returns the bytes that a VM's disks take, without its snapshots.
-    """
-
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        reservations: Reservations,
-        ledger: Ledger,
-        runtimes: dict[str, RuntimeState],
-        catalog: Callable[[], DiskCatalog],
-        measure: Callable[[str], Awaitable[int]],
-        measure_disks: Callable[[str], Mapping[str, DiskSpace]] = lambda _: {},
-    ) -> None:
-        self._node_id = node_id
-        self._reservations = reservations
-        self._ledger = ledger
-        self._runtimes = runtimes
-        self._catalog = catalog
-        self._measure, self._measure_disks = measure, measure_disks
+    node_id: NodeId
+    reservations: Reservations
+    ledger: Ledger
+    runtimes: dict[str, RuntimeState]
+    catalog: Callable[[], DiskCatalog]
+    """Returns the disk catalog; a callable, because its owner depends on this class."""
+    measure: Callable[[str], Awaitable[int]]
+    """Returns the bytes that a VM's disks take, without its snapshots."""
+    measure_disks: Callable[[str], Mapping[str, DiskSpace]] = lambda _: {}
 
     def granted(self, record: VmRecord) -> Resources:
         """Return what a VM may use without another check. This survives a reboot of the host, because the status does."""
@@ -72,17 +61,17 @@ class Admission:
             # Until the boot, the status may show a size that was set while the VM was stopped, and never checked.
             return runtime.granted
         is_confirmed = record.status.has is not None and record.status.phase not in _UNCONFIRMED_PHASES
-        if runtime.vm is not None or runtime.granted is not None or (is_confirmed and record.vm_id in self._ledger):
-            return self._reservations.held(record)
+        if runtime.vm is not None or runtime.granted is not None or (is_confirmed and record.vm_id in self.ledger):
+            return self.reservations.held(record)
         return NOTHING
 
     def grant(self, record: VmRecord, needs: Resources) -> str:
         """Reserve `needs` for a VM. Returns why that is not possible; empty if it is reserved."""
         # Files that are already here need no permission.
-        sizes = {} if self._catalog().get(record.vm_id).has_overrun else disk_sizes_gib(self._ledger.folder / record.vm_id)
+        sizes = {} if self.catalog().get(record.vm_id).has_overrun else disk_sizes_gib(self.ledger.folder / record.vm_id)
         on_disk_gib = charged_gib(record.spec, sizes, self._loads(record))
         had = larger(self.granted(record), msgspec.structs.replace(NOTHING, disk_gib=on_disk_gib))
-        shortfall = self._reservations.shortfall(record, had=had, needs=needs)
+        shortfall = self.reservations.shortfall(record, had=had, needs=needs)
         if not shortfall:
             self._runtime(record).granted = larger(had, needs)
         return shortfall
@@ -102,14 +91,14 @@ class Admission:
           ConflictError: the VM does not fit at its previous size either.
           LowMemoryError: the host has no memory for it at present.
         """
-        if self._reservations.must_wait_for_memory(record):
+        if self.reservations.must_wait_for_memory(record):
             raise LowMemoryError("its node is low on memory", hint="stop other VMs or programs there, or add a node")
         spec, had, replace = record.spec, self.granted(record), msgspec.structs.replace
         shortfall = self.grant(record, self.size_of(record, incoming=incoming))
         if not shortfall:
             return record, ""
         smaller = replace(spec, vcpus=min(spec.vcpus, had.vcpus), memory_mib=min(spec.memory_mib, had.memory_mib))
-        sizes = disk_sizes_gib(self._ledger.folder / record.vm_id)
+        sizes = disk_sizes_gib(self.ledger.folder / record.vm_id)
         for candidate in (smaller, _with_disks(spec, sizes), _with_disks(smaller, sizes)) if had.vcpus else ():
             previous = replace(record, spec=candidate)
             if not self.grant(record, self.size_of(previous, incoming=incoming)):
@@ -127,9 +116,9 @@ class Admission:
           incoming: a snapshot or a retained set whose disks the VM is about to get. They may be of a larger VM.
           more_bytes: the data on growing disks that are about to be restored, by name.
         """
-        spec, removed = record.spec, self._catalog().get(record.vm_id).volumes.removed
+        spec, removed = record.spec, self.catalog().get(record.vm_id).volumes.removed
         sizes = Counter(spec.disk_sizes_gib)
-        own = disk_sizes_gib(self._ledger.folder / record.vm_id)
+        own = disk_sizes_gib(self.ledger.folder / record.vm_id)
         sizes |= Counter({name: size_gib for name, size_gib in own.items() if name not in removed})
         if incoming is not None:
             sizes |= Counter(disk_sizes_gib(incoming))
@@ -144,18 +133,18 @@ class Admission:
 
     def size_to_keep(self, record: VmRecord) -> Resources:
         """Like `size_of`, but growing disks keep their margin. Only `hold_disk` lowers what they hold."""
-        held = disk_only(self._reservations.held(record)) if record.spec.growing_disks else NOTHING
+        held = disk_only(self.reservations.held(record)) if record.spec.growing_disks else NOTHING
         return larger(self.size_of(record), held)
 
     def _loads(self, record: VmRecord, incoming: Path | None = None) -> dict[str, int]:
         if not record.spec.growing_disks:
             return {}
-        disks = {**self._measure_disks(record.vm_id), **({} if incoming is None else measure_disks(incoming))}
+        disks = {**self.measure_disks(record.vm_id), **({} if incoming is None else measure_disks(incoming))}
         return {name: load_bytes(disk) for name, disk in disks.items()}
 
     def held_disk_gib(self, record: VmRecord) -> int:
         """Return the disk space that a VM holds."""
-        return self._reservations.held(record).disk_gib
+        return self.reservations.held(record).disk_gib
 
     def hold_disk(self, record: VmRecord, disk_gib: int) -> None:
         """Change the disk space that a VM with growing disks holds, within its budget. Less applies once it is reported."""
@@ -165,7 +154,7 @@ class Admission:
 
     def ceiling(self, record: VmRecord) -> Size:
         """Return the vCPUs and memory that a VM's guest sees on this node."""
-        node, policy = self._reservations.node(self._node_id), self._reservations.sharing(self._node_id).policy
+        node, policy = self.reservations.node(self.node_id), self.reservations.sharing(self.node_id).policy
         return ceiling_of(record.spec, record.owner, policy, offer=NOTHING if node is None else node.capacity)
 
     def release_surplus(self, record: VmRecord, has: Resources) -> None:
@@ -186,9 +175,9 @@ class Admission:
 
     async def grant_snapshot(self, record: VmRecord, memory_mib: int) -> None:
         """Reserve the most space that a new snapshot can take. Raises `ConflictError` if the owner's limit forbids it."""
-        size_mib = max(1, -(-await self._measure(record.vm_id) // MIB) + memory_mib)
-        snapshot_mib = self._reservations.snapshot_mib(record)
-        had = usage_of(self._reservations.held(record), snapshot_mib=snapshot_mib)
+        size_mib = max(1, -(-await self.measure(record.vm_id) // MIB) + memory_mib)
+        snapshot_mib = self.reservations.snapshot_mib(record)
+        had = usage_of(self.reservations.held(record), snapshot_mib=snapshot_mib)
         if violation := self._violation(record, had=had, needs=had + Usage(disk_mib=size_mib)):
             raise ConflictError(violation, hint="formation account usage")
         self._runtime(record).snapshot_mib = snapshot_mib + size_mib
@@ -199,44 +188,44 @@ class Admission:
         Until the VM fits, it may not run, and its disks also count against the previous owner. Otherwise an account could
         exceed its limit by giving VMs away to accounts that it has created.
         """
-        runtime, entry = self._runtime(record), self._catalog().get(record.vm_id)
+        runtime, entry = self._runtime(record), self.catalog().get(record.vm_id)
         runtime.owner_violation = ""
-        if not entry.charged_to or record.placement is None or record.placement.node_id != self._node_id:
+        if not entry.charged_to or record.placement is None or record.placement.node_id != self.node_id:
             return
-        needs = usage_of(self._reservations.held(record), snapshot_mib=self._reservations.snapshot_mib(record))
+        needs = usage_of(self.reservations.held(record), snapshot_mib=self.reservations.snapshot_mib(record))
         if not self.is_evicted(record.vm_id):
             runtime.owner_violation = self._violation(record, had=NO_USAGE, needs=needs)
             if not runtime.owner_violation:
-                await self._catalog().put(record.vm_id, msgspec.structs.replace(entry, charged_to=""))
+                await self.catalog().put(record.vm_id, msgspec.structs.replace(entry, charged_to=""))
 
     def transfer_charge(self, record: VmRecord) -> UnusedDisk | None:
         """Return the disk space of a transferred VM that still counts against its previous owner."""
-        entry = self._catalog().get(record.vm_id)
+        entry = self.catalog().get(record.vm_id)
         # The catalog may not have seen the transfer yet.
         account = entry.charged_to or entry.owner
         if account in ("", record.owner):
             return None
-        usage = usage_of(self._reservations.held(record), snapshot_mib=self._reservations.snapshot_mib(record))
+        usage = usage_of(self.reservations.held(record), snapshot_mib=self.reservations.snapshot_mib(record))
         return UnusedDisk(account, min(usage.disk_mib, AMOUNT_MAX))
 
     def is_evicted(self, vm_id: str) -> bool:
         """Whether this node's operator has evicted a VM."""
-        return vm_id in self._reservations.sharing(self._node_id).policy.evicted
+        return vm_id in self.reservations.sharing(self.node_id).policy.evicted
 
     def bar_reason(self, record: VmRecord) -> str:
         """Return why a VM that is placed here may not run at all, for its owner; empty if it may."""
         if self.is_evicted(record.vm_id):
-            node = self._reservations.node(self._node_id)
-            return eviction_reason(record.vm_id, self._node_id if node is None else node.name, vm_name=record.spec.name)
+            node = self.reservations.node(self.node_id)
+            return eviction_reason(record.vm_id, self.node_id if node is None else node.name, vm_name=record.spec.name)
         violation = self._runtime(record).owner_violation
         return violation and NO_ROOM_FOR_OWNER + violation
 
     def _violation(self, record: VmRecord, *, had: Usage, needs: Usage) -> str:
-        node = self._reservations.node(self._node_id)
-        return "" if node is None else self._reservations.violation(node, record.vm_id, record.owner, had=had, needs=needs)
+        node = self.reservations.node(self.node_id)
+        return "" if node is None else self.reservations.violation(node, record.vm_id, record.owner, had=had, needs=needs)
 
     def _runtime(self, record: VmRecord) -> RuntimeState:
-        return self._runtimes.get(record.vm_id) or self._runtimes.setdefault(record.vm_id, RuntimeState())
+        return self.runtimes.get(record.vm_id) or self.runtimes.setdefault(record.vm_id, RuntimeState())
 
 
 def _with_disks(spec: VmSpec, sizes_gib: dict[str, int]) -> VmSpec:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import trio
 
@@ -50,53 +51,36 @@ _STATUS_BY_PHASE = {
 }
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class VmObserver:
-    """Computes the goal and the observed state of each VM.
+    """Computes the goal and the observed state of each VM."""
 
-    Args:
-      runtimes: the in-memory state by VM id.
-      is_spare: whether a VM's service has enough replicas without it.
-    """
+    node_id: NodeId
+    state: State
+    net: NetService
+    hypervisor: Hypervisor
+    ledger: Ledger
+    leases: Leases
+    migration: Migration
+    arrivals: MigrationTarget
+    runtimes: dict[str, RuntimeState]
+    """The in-memory state by VM id."""
+    placer: Placer
+    admission: Admission
+    is_spare: Callable[[VmRecord], bool]
+    """Whether a VM's service has enough replicas without it."""
+    clock: Clock
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        net: NetService,
-        hypervisor: Hypervisor,
-        ledger: Ledger,
-        leases: Leases,
-        migration: Migration,
-        arrivals: MigrationTarget,
-        runtimes: dict[str, RuntimeState],
-        placer: Placer,
-        admission: Admission,
-        is_spare: Callable[[VmRecord], bool],
-        clock: Clock,
-    ) -> None:
-        self.runtimes = runtimes
+    def __post_init__(self) -> None:
         self.retention = Retention(
-            node_id=node_id,
-            state=state,
-            hypervisor=hypervisor,
-            ledger=ledger,
-            is_unused_copy=arrivals.is_unused_copy,
-            moved_to=migration.moved_to,
+            node_id=self.node_id,
+            state=self.state,
+            hypervisor=self.hypervisor,
+            ledger=self.ledger,
+            is_unused_copy=self.arrivals.is_unused_copy,
+            moved_to=self.migration.moved_to,
         )
         self._level_since_s = math.inf
-        self._node_id = node_id
-        self._state = state
-        self._net = net
-        self._hypervisor = hypervisor
-        self._ledger = ledger
-        self._leases = leases
-        self._migration = migration
-        self._arrivals = arrivals
-        self._placer = placer
-        self._admission = admission
-        self._is_spare = is_spare
-        self._clock = clock
         self._reported_gone: set[str] = set()
         """Deleted VMs whose `vm.gone` event is not final yet."""
 
@@ -110,7 +94,7 @@ class VmObserver:
 
     def refresh(self) -> None:
         """Record whether the state is in sync with a quorum. Call it regularly."""
-        status = self._state.status()
+        status = self.state.status()
         is_level = status.has_quorum and status.is_level
         self._level_since_s = min(self._level_since_s, trio.current_time()) if is_level else math.inf
 
@@ -121,7 +105,7 @@ class VmObserver:
 
     def goal(self, vm_id: str) -> Goal | None:
         """Return the VM's desired state on this node; None if the VM is unknown."""
-        view = self._state.view
+        view = self.state.view
         if view.vm_is_deleted(vm_id):
             return Goal.GONE
         record = view.vm(vm_id)
@@ -130,13 +114,13 @@ class VmObserver:
             return Goal.ELSEWHERE if is_unknown and self.is_held(vm_id) else None
         if record.placement is None:
             return self._unplaced_goal(vm_id, record)
-        if record.placement.node_id != self._node_id:
-            if self._arrivals.is_awaited(vm_id, record.placement):
+        if record.placement.node_id != self.node_id:
+            if self.arrivals.is_awaited(vm_id, record.placement):
                 return Goal.UNDECIDED
             # Leftovers from an earlier placement are cleared first, and never become the VM's disks.
-            is_ours_next = not self.is_held(vm_id) and self._placer.is_lost(record) and self._placer.choose(record) is not None
+            is_ours_next = not self.is_held(vm_id) and self.placer.is_lost(record) and self.placer.choose(record) is not None
             return Goal.CLAIM if is_ours_next else Goal.ELSEWHERE
-        held, recovery = self._ledger.get(vm_id), record.spec.recovery
+        held, recovery = self.ledger.get(vm_id), record.spec.recovery
         if held is not None and recovery is not None and held.fence < recovery.fence:
             # The local files predate the recovery.
             return Goal.ELSEWHERE
@@ -148,23 +132,23 @@ class VmObserver:
         """Whether a stopped VM was moved here from a node that took a point after the local files were last used."""
         if not is_handed_over(placement) or held.comes_from or held.fence == placement.fence:
             return False
-        backup_set = self._state.view.backup_set(vm_id)
+        backup_set = self.state.view.backup_set(vm_id)
         newest = backup_set.points[-1] if backup_set is not None and backup_set.points else None
-        return newest is not None and newest.runner != self._node_id and newest.fence > held.fence
+        return newest is not None and newest.runner != self.node_id and newest.fence > held.fence
 
     def _held_goal(self, vm_id: str, record: VmRecord, placement: Placement) -> Goal:
-        may_run, holds = self._leases.may_run(vm_id, placement), self._leases.holds(vm_id, placement)
-        has_come, has_process = self._arrivals.has_come(vm_id), self.runtime(vm_id).vm is not None
-        if may_run and self._migration.is_undecided(vm_id):
+        may_run, holds = self.leases.may_run(vm_id, placement), self.leases.holds(vm_id, placement)
+        has_come, has_process = self.arrivals.has_come(vm_id), self.runtime(vm_id).vm is not None
+        if may_run and self.migration.is_undecided(vm_id):
             return Goal.UNDECIDED
-        if not has_come and self._placer.is_stranded(record):
+        if not has_come and self.placer.is_stranded(record):
             return Goal.STRANDED if holds else Goal.LEFT
         if record.spec.next_failover is not None and (may_run or not (has_process or has_come)):
             return Goal.NEW_POLICY
-        if may_run and self._is_spare(record):
+        if may_run and self.is_spare(record):
             return Goal.SPARE
-        is_leaving = self._placer.is_leaving(record) and not has_come
-        if may_run and holds and (is_leaving or self._migration.is_requested(vm_id)) and self._can_move(record):
+        is_leaving = self.placer.is_leaving(record) and not has_come
+        if may_run and holds and (is_leaving or self.migration.is_requested(vm_id)) and self._can_move(record):
             return Goal.MOVING
         if may_run and holds and not (has_process or has_come) and self._moves_stopped(record):
             return Goal.MOVING
@@ -173,9 +157,9 @@ class VmObserver:
         if not may_run:
             return Goal.LAPSED
         is_running = has_process and not self.runtime(vm_id).is_asleep
-        if not (holds or is_running or has_come or self._leases.is_verified):
+        if not (holds or is_running or has_come or self.leases.is_verified):
             return Goal.UNVERIFIED
-        if self._admission.bar_reason(record):
+        if self.admission.bar_reason(record):
             return Goal.BARRED
         return Goal.STOPPED if self._has_nothing_to_run(record) else GOAL_BY_DESIRED[record.spec.desired]
 
@@ -183,7 +167,7 @@ class VmObserver:
         """Return the tick for which a job should run now, 0 for a requested run, or None."""
         if record.spec.active_job is None or record.spec.desired is not Desired.RUNNING:
             return None
-        now_ms = self._clock.now_ns() // NS_PER_MS
+        now_ms = self.clock.now_ns() // NS_PER_MS
         return due_tick(record.spec.active_job, record.status.job, generation=record.spec.generation, now_ms=now_ms)
 
     def _has_nothing_to_run(self, record: VmRecord) -> bool:
@@ -197,14 +181,14 @@ class VmObserver:
         return run is not None and (run.number, run.generation) == (permitted, record.spec.generation)
 
     def _unplaced_goal(self, vm_id: str, record: VmRecord) -> Goal:
-        is_next = record.spec.desired is Desired.RUNNING and self._placer.choose(record) is not None
-        if not is_next and vm_id not in self._ledger:
+        is_next = record.spec.desired is Desired.RUNNING and self.placer.choose(record) is not None
+        if not is_next and vm_id not in self.ledger:
             return Goal.UNPLACED
         if self.retention.has_unplaced_disks(record):
             # The guest stops first, because only a boot reports again that it has its named volumes.
             return Goal.CLAIM if is_next and self.runtime(vm_id).vm is None else Goal.PARKED
         is_parked = record.status.phase is VmPhase.STANDBY
-        if self._placer.parked_at(record) == self._node_id:
+        if self.placer.parked_at(record) == self.node_id:
             return Goal.CLAIM if is_next else Goal.PARKED
         # Clear the leftovers of a standby replica, or from before a recovery, before the VM may return.
         is_stale = (is_parked or record.spec.recovery is not None) and self.is_held(vm_id)
@@ -214,16 +198,16 @@ class VmObserver:
         vm = self.runtime(record.vm_id).vm
         # An outdated VM restarts first, because the target would assume that it matches the current spec.
         is_current = vm is not None and vm.recipe in ("", boot_digest(record.spec))
-        return record.spec.desired is Desired.RUNNING and vm is not None and is_current and self._migration.is_able(record, vm)
+        return record.spec.desired is Desired.RUNNING and vm is not None and is_current and self.migration.is_able(record, vm)
 
     def _moves_stopped(self, record: VmRecord) -> bool:
         """Whether a stopped VM is to be moved, on request or by a drain. Only a request takes it away from its shares."""
-        is_requested = self._migration.is_requested(record.vm_id)
-        if not (is_requested or self._placer.cordon is Cordon.DRAINING) or not self.is_at_rest(record):
+        is_requested = self.migration.is_requested(record.vm_id)
+        if not (is_requested or self.placer.cordon is Cordon.DRAINING) or not self.is_at_rest(record):
             return False
-        if self._migration.why_not_stopped(record):
+        if self.migration.why_not_stopped(record):
             return False
-        return is_requested or (not record.spec.shares and self._placer.decide(record).node_id is not None)
+        return is_requested or (not record.spec.shares and self.placer.decide(record).node_id is not None)
 
     def is_at_rest(self, record: VmRecord) -> bool:
         """Whether a VM that is placed here is stopped, and its disks are as its spec requests."""
@@ -236,34 +220,34 @@ class VmObserver:
         """Whether a VM that is not running has disks here that it can migrate with once it runs."""
         if is_retrying(record.status):
             return False
-        has_run_here = record.status.boot_ms > 0 and record.vm_id in self._hypervisor.inventory()
-        return has_run_here and not migration_blocker(record.spec)[0] and not self._migration.why_not(record.vm_id)
+        has_run_here = record.status.boot_ms > 0 and record.vm_id in self.hypervisor.inventory()
+        return has_run_here and not migration_blocker(record.spec)[0] and not self.migration.why_not(record.vm_id)
 
     def is_held(self, vm_id: str) -> bool:
         """Whether the VM may have resources on this node."""
-        return vm_id in self._ledger or self._net.lease(vm_id) is not None or vm_id in self._hypervisor.inventory()
+        return vm_id in self.ledger or self.net.lease(vm_id) is not None or vm_id in self.hypervisor.inventory()
 
     def note_gone(self, vm_id: str) -> None:
         """Record that this node has reported the VM as gone."""
-        self._reported_gone = {vm_id, *filter(self._state.view.vm_is_deleted, self._reported_gone)}
+        self._reported_gone = {vm_id, *filter(self.state.view.vm_is_deleted, self._reported_gone)}
 
     def _must_report_gone(self, vm_id: str) -> bool:
         """Whether this node must still report a deleted VM as gone, even if it did nothing but claim it."""
-        view = self._state.view
+        view = self.state.view
         placement = view.claim(vm_id) if view.vm_is_deleted(vm_id) and vm_id not in self._reported_gone else None
-        return placement is not None and placement.node_id == self._node_id
+        return placement is not None and placement.node_id == self.node_id
 
     def observe(self, vm_id: str) -> Observed:
         """Return the VM's observed state on this node."""
         runtime = self.runtime(vm_id)
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         generation = record.spec.generation if record is not None else -1
         guest, vm = runtime.guest, runtime.live_vm
-        held = self._ledger.get(vm_id)
+        held = self.ledger.get(vm_id)
         placement = record.placement if record is not None else None
         is_gathered = record is None or runtime.provisions.gathered == boot_digest(record.spec)
         is_to_be_restored = record is not None and is_restore_pending(held, record.spec)
-        has_files = vm_id in self._hypervisor.inventory()
+        has_files = vm_id in self.hypervisor.inventory()
         reported = self.reported(vm_id, generation)
         is_down = reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED)
         is_serving = vm is not None and reported is ReportedStatus.READY and not runtime.is_asleep
@@ -280,15 +264,15 @@ class VmObserver:
             must_end_run=is_run_open and vm is None and not may_boot_run,
             is_held=self.is_held(vm_id) or self._must_report_gone(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
-            is_admitted=record is None or self._admission.granted(record).vcpus > 0,
+            is_admitted=record is None or self.admission.granted(record).vcpus > 0,
             has_image=runtime.provisions.image is not None and is_gathered,
-            has_nic=self._net.lease(vm_id) is not None,
+            has_nic=self.net.lease(vm_id) is not None,
             has_files=has_files,
             must_restore=record is not None and vm is None and self.retention.head_to_restore(record) is not None,
             must_retain=has_files and self.retention.must_retain(vm_id),
             is_attached=runtime.provisions.is_attached and is_gathered,
-            is_coming=self._arrivals.is_receiving(vm_id),
-            has_come=self._arrivals.has_come(vm_id),
+            is_coming=self.arrivals.is_receiving(vm_id),
+            has_come=self.arrivals.has_come(vm_id),
             must_adopt=runtime.must_adopt,
             must_abort=isinstance(guest, Failing),
             must_reap=isinstance(guest, Ended) or vm is not runtime.vm,
@@ -318,28 +302,28 @@ class VmObserver:
         )
 
     def _is_bar_outdated(self, record: VmRecord) -> bool:
-        if parse_reason(record.status.reason) is not Reason.BARRED or self._admission.bar_reason(record):
+        if parse_reason(record.status.reason) is not Reason.BARRED or self.admission.bar_reason(record):
             return False
-        shown = self._state.view.vm(record.vm_id, Level.OBSERVED)
+        shown = self.state.view.vm(record.vm_id, Level.OBSERVED)
         return shown is not None and parse_reason(shown.status.reason) is Reason.BARRED
 
     def _is_bar_shown(self, record: VmRecord) -> bool:
-        reason = self._admission.bar_reason(record)
-        shown = self._state.view.vm(record.vm_id, Level.OBSERVED) if reason else None
+        reason = self.admission.bar_reason(record)
+        shown = self.state.view.vm(record.vm_id, Level.OBSERVED) if reason else None
         return shown is not None and shown.status.reason == reason
 
     def _is_address_stale(self, vm_id: str, generation: int) -> bool:
         """Whether a ready VM's ports must be configured again, or the node restarted before it reported their address."""
-        if self._net.has_stale_ports(vm_id):
+        if self.net.has_stale_ports(vm_id):
             return True
         if self.runtime(vm_id).reported.generation == generation:
             return False
-        lease, shown = self._net.lease(vm_id), self._state.view.vm(vm_id, Level.OBSERVED)
+        lease, shown = self.net.lease(vm_id), self.state.view.vm(vm_id, Level.OBSERVED)
         return lease is not None and shown is not None and shown.status.address != lease.address
 
     def reported(self, vm_id: str, generation: int) -> ReportedStatus:
         """Return the last status reported for this generation, from memory or from the state."""
-        runtime, shown = self.runtime(vm_id), self._state.view.vm(vm_id, Level.OBSERVED)
+        runtime, shown = self.runtime(vm_id), self.state.view.vm(vm_id, Level.OBSERVED)
         if runtime.reported.generation == generation:
             status = runtime.reported.status
         elif shown is None or shown.status.generation != generation or shown.status.since_ms == 0:
@@ -350,7 +334,7 @@ class VmObserver:
 
     def _is_stop_replaced(self, vm_id: str) -> bool:
         """Whether a start has the generation of the stop before it, because it came through a node that had missed the stop."""
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         if record is None or record.spec.desired is not Desired.RUNNING or record.spec.job is not None:
             return False
         return self.retention.catalog.get(vm_id).stopped_generation == record.spec.generation
@@ -360,7 +344,7 @@ class VmObserver:
         reported = self.runtime(record.vm_id).reported
         if reported.generation == record.spec.generation:
             return reported.reason
-        shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        shown = (self.state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         kind = parse_reason(shown.reason)
         is_about_guest = kind.is_guest_report or kind in _ABOUT_GUEST
         return shown.reason if is_about_guest and shown.generation == record.spec.generation else ""
@@ -377,7 +361,7 @@ class VmObserver:
         # A new placement starts without a status, so its cause is the evidence.
         has_failed_over = record.placement is not None and bool(failover_source(record.placement))
         is_known = record.spec.app is not None or has_failed_over or record.spec.recovery is not None
-        return is_known or has_ever_run(record, self._state.view.vms(), self._state.view.has_run)
+        return is_known or has_ever_run(record, self.state.view.vms(), self.state.view.has_run)
 
     def is_retried(self, record: VmRecord) -> bool:
         """Whether a VM is booted again if its boot fails."""
@@ -389,12 +373,12 @@ class VmObserver:
         runtime = self.runtime(vm_id)
         if runtime.provisions.fitted_revision is not None:
             return runtime.provisions.fitted_revision
-        shown = self._state.view.vm(vm_id, Level.OBSERVED)
+        shown = self.state.view.vm(vm_id, Level.OBSERVED)
         return 0 if shown is None else shown.status.revision
 
     def fence(self, vm_id: str) -> tuple[int, int] | None:
         """Return the fence of the VM's placement, for log messages."""
-        placement = (record := self._state.view.vm(vm_id)) and record.placement
+        placement = (record := self.state.view.vm(vm_id)) and record.placement
         return placement.fence if placement else None
 
 

@@ -71,28 +71,19 @@ class _Guest:
         return self.vm.started_ms == vm.started_ms
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class TrafficGate:
-    """Keeps the announced state of this node's VMs current.
+    """Keeps the announced state of this node's VMs current."""
 
-    Args:
-      runtimes: the in-memory state by VM id.
-      spawn: starts a background task.
-    """
+    state: State
+    names: Names
+    announcer: Announcer
+    runtimes: Mapping[str, RuntimeState]
+    """The in-memory state by VM id."""
+    spawn: Callable[..., Any]
+    """Starts a background task."""
 
-    def __init__(
-        self,
-        *,
-        state: State,
-        names: Names,
-        announcer: Announcer,
-        runtimes: Mapping[str, RuntimeState],
-        spawn: Callable[..., Any],
-    ) -> None:
-        self._state = state
-        self._names = names
-        self._announcer = announcer
-        self._runtimes = runtimes
-        self._spawn = spawn
+    def __post_init__(self) -> None:
         self._guests: dict[str, _Guest] = {}
         self._last_to_leave: dict[tuple[str, str], str] = {}
         """(owner, service) -> the replica that a node drain has moved last."""
@@ -103,24 +94,24 @@ class TrafficGate:
         # As in Compose, a service that keeps ending or has not opened its port has started all the same.
         has_started = guest is not None and (guest.vm.boot_ms is not None or bool(guest.vm.agent.problem))
         may_serve = guest is not None and not (guest.vm.is_paused or lacks_service(guest.vm))
-        self._announcer.set_started(vm_id, has_started and may_serve)
-        self._announcer.set_serving(vm_id, guest is not None and may_serve and self._is_serving(guest, self._runtimes[vm_id]))
+        self.announcer.set_started(vm_id, has_started and may_serve)
+        self.announcer.set_serving(vm_id, guest is not None and may_serve and self._is_serving(guest, self.runtimes[vm_id]))
         if guest is not None and guest.vm.is_paused:
             if guest.record.spec.desired is Desired.PAUSED:
-                self._announcer.begin_drain(vm_id, has_successor=False)
+                self.announcer.begin_drain(vm_id, has_successor=False)
         elif (
             guest is None
             or trio.current_time() >= guest.drained_until_s
-            or (guest.keeps_running and self._announcer.is_draining(vm_id) and not self._successors(guest))
+            or (guest.keeps_running and self.announcer.is_draining(vm_id) and not self._successors(guest))
         ):
-            self._announcer.end_drain(vm_id)
+            self.announcer.end_drain(vm_id)
 
     def presence(self, record: VmRecord) -> Presence | None:
         """Return a placed VM's current state, wherever it is; None if its node is unreachable."""
         assert record.placement is not None
         if self._guest(record.vm_id) is not None:
-            return self._announcer.presence(record.vm_id)
-        return self._names.presence(record.placement.node_id, record.vm_id)
+            return self.announcer.presence(record.vm_id)
+        return self.names.presence(record.placement.node_id, record.vm_id)
 
     async def drain(self, vm_id: str, *, limit_s: float = DRAIN_S_MAX, keeps_running: bool = False) -> None:
         """Take a VM out of rotation until `release`, and wait for the requests in flight if it is published.
@@ -139,7 +130,7 @@ class TrafficGate:
         if keeps_running and not has_successor:
             return
         guest.drained_until_s, guest.keeps_running = math.inf, keeps_running
-        self._announcer.begin_drain(vm_id, has_successor=has_successor)
+        self.announcer.begin_drain(vm_id, has_successor=has_successor)
         if guest.vm.is_paused:
             return
         began_s = trio.current_time()
@@ -147,7 +138,7 @@ class TrafficGate:
             await trio.sleep(min(limit_s, CACHED_ANSWER_S))
         if not self._published_ports(guest):
             return
-        late = await self._announcer.wait_drained(vm_id, limit_s=limit_s if has_successor else min(limit_s, SHORT_DRAIN_S_MAX))
+        late = await self.announcer.wait_drained(vm_id, limit_s=limit_s if has_successor else min(limit_s, SHORT_DRAIN_S_MAX))
         log.info("vm.drained", vm_id=vm_id, took_ms=round((trio.current_time() - began_s) * 1000), unacknowledged=late)
 
     def release(self, vm_id: str, *, after_s: float = 0.0) -> None:
@@ -159,7 +150,7 @@ class TrafficGate:
     async def wait_turn(self, vm_id: str) -> None:
         """Wait until the previous replica that left this draining node serves again. Call `drain` right afterwards."""
         guest = self._guest(vm_id)
-        if guest is None or guest.record.spec.scaling is None or not self._is_serving(guest, self._runtimes[vm_id]):
+        if guest is None or guest.record.spec.scaling is None or not self._is_serving(guest, self.runtimes[vm_id]):
             return
         service = (guest.record.owner, guest.record.spec.scaling.service)
         previous, deadline_s = "", math.inf
@@ -174,17 +165,17 @@ class TrafficGate:
 
     def _successors(self, guest: _Guest) -> list[Machine]:
         record = guest.record
-        return self._names.live_siblings(record.owner, targets_of(record.spec), record.vm_id)
+        return self.names.live_siblings(record.owner, targets_of(record.spec), record.vm_id)
 
     def _is_under_way(self, vm_id: str) -> bool:
-        record, machine = self._state.view.vm(vm_id), self._names.machine(vm_id)
+        record, machine = self.state.view.vm(vm_id), self.names.machine(vm_id)
         if record is None or machine is None or record.placement is None or not shall_run(record):
             return False
-        return self._announcer.is_draining(vm_id) or not self._names.is_live(machine)
+        return self.announcer.is_draining(vm_id) or not self.names.is_live(machine)
 
     def _guest(self, vm_id: str) -> _Guest | None:
-        runtime, guest = self._runtimes.get(vm_id), self._guests.get(vm_id)
-        record = self._state.view.vm(vm_id) or (guest.record if guest is not None else None)
+        runtime, guest = self.runtimes.get(vm_id), self._guests.get(vm_id)
+        record = self.state.view.vm(vm_id) or (guest.record if guest is not None else None)
         if runtime is None or runtime.vm is None or runtime.vm.has_ended or record is None:
             self._guests.pop(vm_id, None)
             return None
@@ -208,7 +199,7 @@ class TrafficGate:
             guest.checked_ports |= ports
         for port in ports - guest.checked_ports:
             guest.checked_ports.add(port)
-            self._spawn(self._check_port, guest, port)
+            self.spawn(self._check_port, guest, port)
         if problem is Reason.CRASH_LOOP:
             return False
         # The guest reports only on the exposed ports, and the published ones may be others.
@@ -217,7 +208,7 @@ class TrafficGate:
 
     def _published_ports(self, guest: _Guest) -> set[int]:
         """Return the guest ports to which ingress nodes send requests, or did until just now."""
-        names, record, spec = self._names, guest.record, guest.record.spec
+        names, record, spec = self.names, guest.record, guest.record.spec
         if guest.names_serial == names.serial:
             return guest.published_ports
         # The index has dropped a deleted VM, but not its owner's claims.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import structlog
@@ -16,25 +17,20 @@ import trio
 log = structlog.get_logger(__name__)
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Workers:
-    """The reconciliation workers of one node.
+    """The reconciliation workers of one node."""
 
-    Args:
-      reconcile: moves a VM towards its desired state.
-      interrupt: cancels a VM's current step if it is no longer wanted.
-      rest: delays a VM's next reconciliation after an unexpected exception.
-    """
+    reconcile: Callable[[str], Awaitable[None]]
+    """Moves a VM towards its desired state."""
+    interrupt: Callable[[str], None]
+    """Cancels a VM's current step if it is no longer wanted."""
+    rest: Callable[[str], None]
+    """Delays a VM's next reconciliation after an unexpected exception."""
 
-    def __init__(
-        self,
-        *,
-        reconcile: Callable[[str], Awaitable[None]],
-        interrupt: Callable[[str], None],
-        rest: Callable[[str], None],
-    ) -> None:
+    def __post_init__(self) -> None:
         self.fault_count = 0
         """The number of unexpected exceptions."""
-        self._reconcile, self._interrupt, self._rest = reconcile, interrupt, rest
         self._dirty: set[str] = set()
         self._working: set[str] = set()
         self._nursery: trio.Nursery | None = None
@@ -61,7 +57,7 @@ class Workers:
     def schedule(self, vm_id: str) -> None:
         """Schedule a reconciliation of a VM."""
         self._dirty.add(vm_id)
-        self._interrupt(vm_id)
+        self.interrupt(vm_id)
         if self._nursery is not None and vm_id not in self._working:
             self._working.add(vm_id)
             self._nursery.start_soon(self._work, vm_id)
@@ -88,11 +84,11 @@ class Workers:
         try:
             while vm_id in self._dirty:
                 self._dirty.discard(vm_id)
-                await self._reconcile(vm_id)
+                await self.reconcile(vm_id)
         except Exception:
             self.fault_count += 1
             log.exception("vm.worker_failed", vm_id=vm_id)
-            self._rest(vm_id)
+            self.rest(vm_id)
         finally:
             self._working.discard(vm_id)
         if vm_id in self._dirty:

@@ -108,35 +108,22 @@ class _Request:
     error: FormationError | None = None
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Migration:
-    """Sends this node's running VMs to other nodes. The reconciler makes one call at a time per VM.
+    """Sends this node's running VMs to other nodes. The reconciler makes one call at a time per VM."""
 
-    Args:
-      pick: returns the target with the given id, or the allocator's choice for an empty id; raises ConflictError.
-    """
+    node_id: NodeId
+    state: State
+    streams: Streams
+    hypervisor: Hypervisor
+    ledger: Ledger
+    leases: Leases
+    copies: Copies
+    secrets: SecretStore
+    pick: Callable[[VmRecord, str], NodeRecord]
+    """Returns the target with the given id, or the allocator's choice for an empty id; raises ConflictError."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        streams: Streams,
-        hypervisor: Hypervisor,
-        ledger: Ledger,
-        leases: Leases,
-        copies: Copies,
-        secrets: SecretStore,
-        pick: Callable[[VmRecord, str], NodeRecord],
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._streams = streams
-        self._hypervisor = hypervisor
-        self._ledger = ledger
-        self._leases = leases
-        self._copies = copies
-        self._secrets = secrets
-        self._pick = pick
+    def __post_init__(self) -> None:
         self._limiter = trio.CapacityLimiter(SEND_COUNT_MAX)
         self._requests: dict[str, _Request] = {}
         self._sending: set[str] = set()
@@ -148,7 +135,7 @@ class Migration:
         """VM id -> (target, fence) of the lease transfer that this process sent."""
         self._failures: dict[str, tuple[int, str]] = {}
         """VM id -> (failure count, last cause). After TRY_COUNT_MAX there are no automatic retries."""
-        streams.serve_requests(ASK_PROTOCOL, self._serve_outcome, request_size_max_bytes=FRAME_SIZE_MAX_BYTES)
+        self.streams.serve_requests(ASK_PROTOCOL, self._serve_outcome, request_size_max_bytes=FRAME_SIZE_MAX_BYTES)
 
     # --- requests ---
 
@@ -183,14 +170,14 @@ class Migration:
 
     def why_not(self, vm_id: str) -> str:
         """Return why the hypervisor cannot migrate, or why this VM is no longer retried; empty otherwise."""
-        can = self._hypervisor.capabilities
+        can = self.hypervisor.capabilities
         if Feature.MIGRATE not in can.features:
             return f"{can.name} does not support live migration"
         return self._last_failure(vm_id)
 
     def why_not_stopped(self, record: VmRecord) -> str:
         """Return why a stopped VM cannot be moved, or is no longer retried; empty otherwise."""
-        return stopped_move_blocker(record, self._state.view)[0] or self._last_failure(record.vm_id)
+        return stopped_move_blocker(record, self.state.view)[0] or self._last_failure(record.vm_id)
 
     def _last_failure(self, vm_id: str) -> str:
         count, why = self._failures.get(vm_id, (0, ""))
@@ -202,13 +189,13 @@ class Migration:
 
     def is_undecided(self, vm_id: str) -> bool:
         """Whether a VM that this node appears to hold may have been transferred."""
-        held = self._ledger.get(vm_id)
+        held = self.ledger.get(vm_id)
         return held is not None and held.goes_to != "" and vm_id not in self._sending
 
     def moved_to(self, vm_id: str) -> Handover | None:
         """Return where this process has transferred the VM with the disks that are here, if that node still holds it."""
         handover, fence = self._handed_over.get(vm_id, (None, None))
-        held, placement = self._ledger.get(vm_id), self._state.view.claim(vm_id)
+        held, placement = self.ledger.get(vm_id), self.state.view.claim(vm_id)
         if handover is None or held is None or (held.goes_to, held.fence) != (handover.to, fence):
             return None
         return handover if placement and placement.node_id == handover.to and is_handed_over(placement) else None
@@ -231,13 +218,13 @@ class Migration:
         try:
             async with self._limiter:
                 began_s = trio.current_time()
-                to = self._pick(record, request.to if request is not None else "")
-                await self._secrets.hand_over(record, NodeId(to.node_id))
+                to = self.pick(record, request.to if request is not None else "")
+                await self.secrets.hand_over(record, NodeId(to.node_id))
                 if vm is None:
                     await self._send_stopped(record, to)
                 else:
                     # A later point could need a key that the target has not been given.
-                    with trio.fail_after(MOVE_S_MAX), self._copies.copier.suspended(vm_id):
+                    with trio.fail_after(MOVE_S_MAX), self.copies.copier.suspended(vm_id):
                         await self._send_to(record, vm, to, began_s)
         except trio.TooSlowError as exc:
             failure = ConflictError(
@@ -259,37 +246,37 @@ class Migration:
                 self.refuse(vm_id, failure or meanwhile)
 
     async def _send_stopped(self, record: VmRecord, to: NodeRecord) -> None:
-        vm_id, held = record.vm_id, self._ledger.get(record.vm_id)
+        vm_id, held = record.vm_id, self.ledger.get(record.vm_id)
         assert record.placement is not None
         log.info("vm.moves", vm_id=vm_id, to=to.node_id)
         held = held or LedgerEntry(name=record.spec.name, trace_id=record.trace_id)
         held = msgspec.structs.replace(held, fence=record.placement.fence)
-        await self._ledger.add(vm_id, held)
-        point = await send_disks(self._copies, record, to)
+        await self.ledger.add(vm_id, held)
+        point = await send_disks(self.copies, record, to)
         with trio.CancelScope(shield=True):
-            await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
+            await self.ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
             self._promised[vm_id] = Handover(to=NodeId(to.node_id), point=point)
 
     def _departure(self, record: VmRecord, to: NodeRecord) -> VmMoving | VmBooted:
         """Return the status during a migration. It tells the target whether the service has been healthy in this boot."""
-        shown = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
+        shown = (self.state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         trace_id, generation = record.trace_id, record.spec.generation
         if (record.spec.health is not None or record.spec.is_in_maintenance) and shown.phase is not VmPhase.RUNNING:
             return VmBooted(trace_id=trace_id, generation=generation, reason=shown.reason)
         return VmMoving(trace_id=trace_id, generation=generation, reason=MOVING_TO + to.name, to_node=to.node_id)
 
     async def _send_to(self, record: VmRecord, vm: BootedVm, to: NodeRecord, began_s: float) -> None:
-        vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self._ledger.get(record.vm_id)
+        vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self.ledger.get(record.vm_id)
         assert record.placement is not None
         assert held is not None
         log.info("vm.moves", vm_id=vm_id, to=to_id)
         # This is durable on return, so the current lane is known after a restart (rule 2).
-        await self._state.append_event(self._departure(record, to), vm_id)
-        stream = await self._streams.open_stream(to_id, PROTOCOL)
+        await self.state.append_event(self._departure(record, to), vm_id)
+        stream = await self.streams.open_stream(to_id, PROTOCOL)
         try:
             offer = Offer(PlacementRef(vm_id, *record.placement.fence), vm.generation, vm.capabilities.name, vm.recipe)
             token = await request_on(stream, encode(offer), timeout_s=PREPARE_TIMEOUT_S)
-            await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to_id))
+            await self.ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to_id))
             try:
                 stood_ms = await self._carry(vm, to_id, token)
             except HostError as exc:
@@ -310,12 +297,12 @@ class Migration:
         pulse = StallDetector(still_s_max=STALL_S_MAX)
 
         async def open_channel(name: str) -> ByteStream:
-            stream = await self._streams.open_stream(to, DATA_PROTOCOL)
+            stream = await self.streams.open_stream(to, DATA_PROTOCOL)
             await send_frame(stream, encode(Channel(token, name)))
             return MonitoredStream(stream, pulse)
 
         def is_permitted() -> bool:
-            record = self._state.view.vm(vm.vm_id)
+            record = self.state.view.vm(vm.vm_id)
             return record is None or permits(record.spec.only_on, to)
 
         async def wait_excluded() -> None:
@@ -323,8 +310,8 @@ class Migration:
                 await trio.sleep(RESTRICTION_POLL_S)
 
         async def send() -> int:
-            await give_keys(self._copies, vm.vm_id, to)
-            is_seeded = vm.vm_id not in self._unseeded and await request_seed(self._copies, vm.vm_id, to, open_channel)
+            await give_keys(self.copies, vm.vm_id, to)
+            is_seeded = vm.vm_id not in self._unseeded and await request_seed(self.copies, vm.vm_id, to, open_channel)
             self._unseeded.discard(vm.vm_id)
             try:
                 return await vm.send(open_channel, is_seeded=is_seeded)
@@ -333,7 +320,7 @@ class Migration:
                     self._unseeded.add(vm.vm_id)
                 raise
 
-        renew_keys = partial(keep_giving_keys, self._copies, vm.vm_id, to)
+        renew_keys = partial(keep_giving_keys, self.copies, vm.vm_id, to)
         # The owner may have narrowed the restriction since the target was chosen.
         with suppress(CallerGoneError):
             if is_permitted():
@@ -344,9 +331,9 @@ class Migration:
         """Resume after an aborted attempt. No lease transfer was sent, so this node still holds the VM."""
         with trio.CancelScope(shield=True, deadline=trio.current_time() + GO_ON_S_MAX):
             try:
-                if vm.is_paused and trio.current_time() < self._leases.runs_until_s(vm.vm_id):
+                if vm.is_paused and trio.current_time() < self.leases.runs_until_s(vm.vm_id):
                     await vm.resume()
-                await self._ledger.add(vm.vm_id, held)
+                await self.ledger.add(vm.vm_id, held)
             except FormationError as exc:
                 # The process has exited or the disk is full; `settle` cleans up.
                 log.warning("vm.not_resumed", vm_id=vm.vm_id, error=exc.message)
@@ -361,17 +348,17 @@ class Migration:
         try:
             if handover is not None and await self._hand_over(vm_id, handover):
                 return False
-            await self._leases.confirm(vm_id)
-            if not self._state.is_settled:
+            await self.leases.confirm(vm_id)
+            if not self.state.is_settled:
                 raise UnavailableError(
                     "this node may have transferred the VM before it restarted", hint="try again in a few seconds"
                 )
             # Check only now: an operation from before a restart may have been ordered after the renewal.
-            if self._holder_of(vm_id) != self._node_id:
+            if self._holder_of(vm_id) != self.node_id:
                 raise ConflictError("this node no longer holds the VM", hint="find its node with: formation vm show")
-            held = self._ledger.get(vm_id)
+            held = self.ledger.get(vm_id)
             assert held is not None
-            await self._ledger.add(vm_id, msgspec.structs.replace(held, goes_to=""))
+            await self.ledger.add(vm_id, msgspec.structs.replace(held, goes_to=""))
             if vm is not None and vm.is_paused:
                 await vm.resume()
             self.refuse(
@@ -386,11 +373,11 @@ class Migration:
 
     async def _hand_over(self, vm_id: str, handover: Handover) -> bool:
         to = handover.to
-        self._handed_over = {other: known for other, known in self._handed_over.items() if other in self._ledger}
-        if (held := self._ledger.get(vm_id)) is not None:
+        self._handed_over = {other: known for other, known in self._handed_over.items() if other in self.ledger}
+        if (held := self.ledger.get(vm_id)) is not None:
             self._handed_over[vm_id] = (handover, held.fence)
         try:
-            await self._leases.hand_over(vm_id, to)
+            await self.leases.hand_over(vm_id, to)
         except ConflictError as exc:
             log.warning("vm.not_handed_over", vm_id=vm_id, to=to, reason=exc.message)
             return False
@@ -409,14 +396,14 @@ class Migration:
         return True
 
     def _holder_of(self, vm_id: str) -> str:
-        record = self._state.view.vm(vm_id)
+        record = self.state.view.vm(vm_id)
         return record.placement.node_id if record is not None and record.placement is not None else ""
 
     async def _serve_outcome(self, _caller: NodeId, raw: bytes) -> bytes:
         """Tell a target whether this node keeps the VM under this fence, so that no earlier transfer can take effect."""
         hold = decode(raw, PlacementRef)
-        held = self._ledger.get(hold.vm_id)
-        is_ours = hold.is_of(self._state.view.vm(hold.vm_id), self._node_id)
+        held = self.ledger.get(hold.vm_id)
+        is_ours = hold.is_of(self.state.view.vm(hold.vm_id), self.node_id)
         return encode(is_ours and held is not None and not held.goes_to)
 
 

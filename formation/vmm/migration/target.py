@@ -109,48 +109,32 @@ class MigrationResult:
     """The part of the downtime between this node's acknowledgement and the resume."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class MigrationTarget:
-    """Receives running VMs from other nodes.
+    """Receives running VMs from other nodes."""
 
-    Args:
-      lack: returns why this node cannot take a VM now; empty if it can.
-      schedule: requests a reconciliation of a VM after a number of seconds.
-    """
+    node_id: NodeId
+    state: State
+    pack: Pack
+    net: NetService
+    streams: Streams
+    hypervisor: Hypervisor
+    ledger: Ledger
+    leases: Leases
+    copies: Copies
+    clock: Clock
+    lack: Callable[[VmRecord], str]
+    """Returns why this node cannot take a VM now; empty if it can."""
+    schedule: Callable[[str, float], None]
+    """Requests a reconciliation of a VM after a number of seconds."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        pack: Pack,
-        net: NetService,
-        streams: Streams,
-        hypervisor: Hypervisor,
-        ledger: Ledger,
-        leases: Leases,
-        copies: Copies,
-        clock: Clock,
-        lack: Callable[[VmRecord], str],
-        schedule: Callable[[str, float], None],
-    ) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._pack = pack
-        self._net = net
-        self._streams = streams
-        self._hypervisor = hypervisor
-        self._ledger = ledger
-        self._leases = leases
-        self._copies = copies
-        self._clock = clock
-        self._lack = lack
-        self._schedule = schedule
+    def __post_init__(self) -> None:
         self._coming: dict[str, _IncomingVm] = {}
         self._offers = Slots(count_max=OFFER_COUNT_MAX, per_peer_max=ARRIVAL_COUNT_MAX)
         self._slots = Slots(count_max=ARRIVAL_COUNT_MAX, per_peer_max=ARRIVAL_PER_PEER_MAX)
         self._channels = Slots(count_max=ARRIVAL_COUNT_MAX * CHANNEL_COUNT_MAX, per_peer_max=CHANNEL_COUNT_MAX)
-        streams.serve_stream(PROTOCOL, self._serve)
-        streams.serve_stream(DATA_PROTOCOL, self._serve_channel, is_bulk=True)
+        self.streams.serve_stream(PROTOCOL, self._serve)
+        self.streams.serve_stream(DATA_PROTOCOL, self._serve_channel, is_bulk=True)
 
     def promised(self) -> Iterator[tuple[str, Resources]]:
         """Yield (VM id, reserved resources) for each incoming VM."""
@@ -163,19 +147,19 @@ class MigrationTarget:
 
     def is_awaited(self, vm_id: str, placement: Placement) -> bool:
         """Whether the VM's current holder may still transfer its lease to this node."""
-        held = self._ledger.get(vm_id)
+        held = self.ledger.get(vm_id)
         if held is None or not held.comes_from or not placement.expires_ms:
             return False
         return (placement.node_id, placement.fence) == (held.comes_from, held.fence)
 
     def has_come(self, vm_id: str) -> bool:
         """Whether a VM that this node now holds was migrated here and has not been resumed yet."""
-        held = self._ledger.get(vm_id)
+        held = self.ledger.get(vm_id)
         return held is not None and held.comes_from != ""
 
     def is_unused_copy(self, vm_id: str) -> bool:
         """Whether the VM's files here are a copy on which no guest has run, so that the source still has the original."""
-        held, placement = self._ledger.get(vm_id), self._state.view.claim(vm_id)
+        held, placement = self.ledger.get(vm_id), self.state.view.claim(vm_id)
         if vm_id in self._coming:
             return True
         # After a restart of this node, only an unchanged placement proves that the VM was never taken here.
@@ -193,18 +177,18 @@ class MigrationTarget:
         """
         # The guard still has the deadline for the transfer. It needs the lease's deadline before the guest runs, because this
         # node may crash at any moment and another node starts the VM when the lease expires.
-        runs_until_s = self._leases.runs_until_s(record.vm_id)
-        self._hypervisor.extend_lease(record.vm_id, runs_until_s)
-        coming, held = self._coming.pop(record.vm_id, None), self._ledger.get(record.vm_id)
+        runs_until_s = self.leases.runs_until_s(record.vm_id)
+        self.hypervisor.extend_lease(record.vm_id, runs_until_s)
+        coming, held = self._coming.pop(record.vm_id, None), self.ledger.get(record.vm_id)
         assert held is not None
-        self._leases.expect_no_more(record.vm_id)
+        self.leases.expect_no_more(record.vm_id)
         vm: BootedVm | None = None
         try:
             if coming is not None and coming.arrival is not None:
                 vm = await coming.arrival.take()
-            elif (vm := await self._hypervisor.adopt_vm(record.vm_id)) is not None:
+            elif (vm := await self.hypervisor.adopt_vm(record.vm_id)) is not None:
                 # The VM arrived before this node restarted.
-                self._hypervisor.extend_lease(record.vm_id, runs_until_s)
+                self.hypervisor.extend_lease(record.vm_id, runs_until_s)
                 if vm.is_paused:
                     await vm.resume()
         except HostError as exc:
@@ -229,12 +213,12 @@ class MigrationTarget:
         assert placement is not None
         if await self._is_kept(record.vm_id, placement):
             log.info("vm.stayed", vm_id=record.vm_id, holder=placement.node_id)
-            await self._hypervisor.remove_vm(record.vm_id)
+            await self.hypervisor.remove_vm(record.vm_id)
             await self.drop(record.vm_id)
             return
-        if self._clock.now_ns() // NS_PER_MS > placement.expires_ms + LAPSE_MARGIN_MS:
+        if self.clock.now_ns() // NS_PER_MS > placement.expires_ms + LAPSE_MARGIN_MS:
             # Consensus time advances only with writes, so write something to let the lease expire.
-            await self._leases.confirm(record.vm_id)
+            await self.leases.confirm(record.vm_id)
         raise UnavailableError(
             "the outcome of the migration is not known yet", hint="check for a quorum with: formation status"
         )
@@ -253,23 +237,23 @@ class MigrationTarget:
         await self._await_no_more(vm_id)
 
     async def _await_no_more(self, vm_id: str) -> None:
-        held = self._ledger.get(vm_id)
+        held = self.ledger.get(vm_id)
         if held is not None and held.comes_from:
-            await self._ledger.add(vm_id, msgspec.structs.replace(held, comes_from=""))
+            await self.ledger.add(vm_id, msgspec.structs.replace(held, comes_from=""))
 
     async def _end(self, vm_id: str, coming: _IncomingVm) -> None:
         if self._coming.get(vm_id) is not coming:
             return
         if coming.arrival is not None:
             await coming.arrival.give_up()
-        self._leases.expect_no_more(vm_id)
+        self.leases.expect_no_more(vm_id)
         self._coming.pop(vm_id, None)
 
     async def _is_kept(self, vm_id: str, placement: Placement) -> bool:
         height, index = placement.fence
         try:
             with trio.fail_after(ASK_TIMEOUT_S):
-                response = await self._streams.request(
+                response = await self.streams.request(
                     NodeId(placement.node_id),
                     ASK_PROTOCOL,
                     encode(PlacementRef(vm_id, height, index)),
@@ -302,7 +286,7 @@ class MigrationTarget:
         """Return the VM once this node's state shows the caller as its lease holder."""
         with trio.move_on_after(VIEW_WAIT_S):
             while True:
-                record = self._state.view.vm(hold.vm_id)
+                record = self.state.view.vm(hold.vm_id)
                 if record is not None and hold.is_of(record, caller):
                     return record
                 await trio.sleep(VIEW_POLL_S)
@@ -312,7 +296,7 @@ class MigrationTarget:
         )
 
     def _check(self, record: VmRecord, offer: Offer) -> None:
-        can = self._hypervisor.capabilities
+        can = self.hypervisor.capabilities
         need_feature(can, Feature.MIGRATE)
         if not offer.hypervisor or offer.hypervisor not in (can.name, can.other):
             raise ConflictError(
@@ -325,9 +309,9 @@ class MigrationTarget:
             )
         if record.spec.desired is not Desired.RUNNING:
             raise ConflictError("the VM's desired state is not running", hint="formation vm start")
-        if record.vm_id in self._coming or record.vm_id in self._ledger or record.vm_id in self._hypervisor.inventory():
+        if record.vm_id in self._coming or record.vm_id in self.ledger or record.vm_id in self.hypervisor.inventory():
             raise UnavailableError("the target node is still removing old files of this VM", hint="try again in a moment")
-        if lack := self._lack(record):
+        if lack := self.lack(record):
             raise UnavailableError(lack, hint=f"see which nodes can take it with: formation vm why {record.spec.name}")
 
     async def _receive(self, caller: NodeId, record: VmRecord, offer: Offer, stream: ByteStream) -> None:
@@ -339,7 +323,7 @@ class MigrationTarget:
                 await stream.send_all(encode_response(coming.token))
                 asked = partial(receive_frame, stream, size_max_bytes=FRAME_SIZE_MAX_BYTES)
                 whole = decode(await coming.pulse.run(asked), TransferDone)
-                self._leases.expect(vm_id)
+                self.leases.expect(vm_id)
                 coming.whole, coming.whole_s = whole, trio.current_time()
                 await stream.send_all(encode_response(b""))
         finally:
@@ -347,7 +331,7 @@ class MigrationTarget:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + GIVE_UP_S_MAX):
                     await self._forget(vm_id, coming)
             coming.ended.set()
-            self._schedule(vm_id, 0.0 if coming.whole is None else ASK_AFTER_S)
+            self.schedule(vm_id, 0.0 if coming.whole is None else ASK_AFTER_S)
 
     async def _forget(self, vm_id: str, coming: _IncomingVm) -> None:
         try:
@@ -361,28 +345,26 @@ class MigrationTarget:
         vm_id, placement = record.vm_id, record.placement
         assert placement is not None
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, comes_from=coming.holder)
-        await self._ledger.add(vm_id, held)
-        known = self._state.view.image(running_image(record.spec))
-        holders = [NodeId(node_id) for node_id in (known.holders if known is not None else ()) if node_id != self._node_id]
+        await self.ledger.add(vm_id, held)
+        known = self.state.view.image(running_image(record.spec))
+        holders = [NodeId(node_id) for node_id in (known.holders if known is not None else ()) if node_id != self.node_id]
 
         def on_progress(_: object) -> None:
             patience.deadline = trio.current_time() + FETCH_S_MAX
 
         try:
             with trio.fail_after(FETCH_S_MAX) as patience:
-                image = await self._pack.resolve_image(
-                    Digest(running_image(record.spec)), holders=holders, progress=on_progress
-                )
+                image = await self.pack.resolve_image(Digest(running_image(record.spec)), holders=holders, progress=on_progress)
         except trio.TooSlowError as exc:
             raise UnavailableError(
                 f"the target node could not fetch the image: no progress for {FETCH_S_MAX:.0f} s", hint="try again"
             ) from exc
         can_move_ports = offer.hypervisor.startswith("qemu/")
-        nic = await self._net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=can_move_ports)
-        ceiling = ceiling_of(record.spec, record.owner, self._state.view.sharing(self._node_id).policy, offer=None)
+        nic = await self.net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=can_move_ports)
+        ceiling = ceiling_of(record.spec, record.owner, self.state.view.sharing(self.node_id).policy, offer=None)
         request = boot_request(record, image=image, nic=nic, runs_until_s=trio.current_time() + MOVE_S_MAX, ceiling=ceiling)
         came_as = replace(request, generation=offer.generation, boot_ms=record.status.boot_ms, hypervisor=offer.hypervisor)
-        coming.arrival = await self._hypervisor.receive_vm(came_as)
+        coming.arrival = await self.hypervisor.receive_vm(came_as)
         log.info("vm.comes", vm_id=vm_id, holder=coming.holder)
 
     async def _serve_channel(self, caller: NodeId, stream: ByteStream) -> None:
@@ -395,7 +377,7 @@ class MigrationTarget:
             coming = self._coming_by(caller, channel.token)
             assert coming.arrival is not None
             if channel.name == SEED_CHANNEL:
-                serve = partial(serve_seed, self._copies, coming.record, coming.arrival, MonitoredStream(stream, coming.pulse))
+                serve = partial(serve_seed, self.copies, coming.record, coming.arrival, MonitoredStream(stream, coming.pulse))
                 await run_while(serve, coming.ended.wait)
             else:
                 await coming.arrival.accept(channel.name, MonitoredStream(stream, coming.pulse))

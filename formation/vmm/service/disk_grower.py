@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 
 import structlog
 import trio
@@ -62,22 +62,18 @@ class _Guest:
     failed_count: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class DiskGrower:
-    """Grows and limits the disks without a stated size.
+    """Grows and limits the disks without a stated size."""
 
-    Args:
-      capacity: returns the GiB of this node's capacity that nobody holds, and all of it.
-      account_free_mib: returns what an account's limit has left on this node; None if there is none.
-    """
+    context: LifecycleContext
+    _: KW_ONLY
+    capacity: Callable[[], tuple[int, int]]
+    """Returns the GiB of this node's capacity that nobody holds, and all of it."""
+    account_free_mib: Callable[[str], int | None]
+    """Returns what an account's limit has left on this node; None if there is none."""
 
-    def __init__(
-        self,
-        context: LifecycleContext,
-        *,
-        capacity: Callable[[], tuple[int, int]],
-        account_free_mib: Callable[[str], int | None],
-    ) -> None:
-        self._context, self._capacity, self._account_free_mib = context, capacity, account_free_mib
+    def __post_init__(self) -> None:
         self._guests: dict[BootedVm, _Guest] = {}
         self._reported_s: dict[str, float] = {}
         self.rooms: dict[str, tuple[int, DiskLimit]] = {}
@@ -87,9 +83,9 @@ class DiskGrower:
         """Run until cancelled."""
         while True:
             await trio.sleep(ROUND_S)
-            vm_ids = [vm_id for vm_id in self._context.ledger.vm_ids() if self._find(vm_id)]
+            vm_ids = [vm_id for vm_id in self.context.ledger.vm_ids() if self._find(vm_id)]
             host, measured = await trio.to_thread.run_sync(self._measure, vm_ids) if vm_ids else ((0, 0), {})
-            running, now_s = set(self._context.observer.running().values()), trio.current_time()
+            running, now_s = set(self.context.observer.running().values()), trio.current_time()
             self._guests = {vm: guest for vm, guest in self._guests.items() if vm in running}
             self._reported_s = {vm_id: at_s for vm_id, at_s in self._reported_s.items() if now_s < at_s + REPORT_PAUSE_S}
             self.rooms = {}
@@ -107,19 +103,19 @@ class DiskGrower:
         )
         host_bytes = growth.usable_bytes(free_bytes=host[0], total_bytes=host[1], grown_bytes=grown_bytes)
         for record, disks in found:
-            capacity = capacity or self._capacity()
+            capacity = capacity or self.capacity()
             if record.owner not in accounts:
-                accounts[record.owner] = self._account_free_mib(record.owner)
+                accounts[record.owner] = self.account_free_mib(record.owner)
             if self._follow(record, disks, host_bytes=host_bytes, capacity=capacity, account_free_mib=accounts[record.owner]):
                 capacity, accounts = None, {}
 
     def _find(self, vm_id: str) -> VmRecord | None:
-        record = self._context.state.view.vm(vm_id)
-        is_here = record is not None and record.placement is not None and record.placement.node_id == self._context.node_id
+        record = self.context.state.view.vm(vm_id)
+        is_here = record is not None and record.placement is not None and record.placement.node_id == self.context.node_id
         return record if is_here and record is not None and record.spec.growing_disks else None
 
     def _measure(self, vm_ids: list[str]) -> tuple[tuple[int, int], dict[str, Mapping[str, DiskSpace]]]:
-        hypervisor = self._context.hypervisor
+        hypervisor = self.context.hypervisor
         return hypervisor.host_space(), {vm_id: hypervisor.measure_disks(vm_id) for vm_id in vm_ids}
 
     def _follow(
@@ -132,7 +128,7 @@ class DiskGrower:
         account_free_mib: int | None,
     ) -> bool:
         """Apply the rules to one VM, and return whether it now holds another amount."""
-        context, spec, runtime = self._context, record.spec, self._context.observer.runtime(record.vm_id)
+        context, spec, runtime = self.context, record.spec, self.context.observer.runtime(record.vm_id)
         growing = [disk for name, disk in disks.items() if growth.is_charged_by_use(spec, name)]
         sizes_gib = {} if is_growth_rejected(record.status.rest) else dict(spec.disk_sizes_gib)
         sizes_gib |= {name: max(disk.size_bytes // GIB, sizes_gib.get(name, 0)) for name, disk in disks.items()}
@@ -165,7 +161,7 @@ class DiskGrower:
         return wanted_gib != held_gib
 
     def _hold(self, record: VmRecord, disk_gib: int) -> None:
-        context = self._context
+        context = self.context
         has = (context.state.view.vm(record.vm_id, Level.OBSERVED) or record).status.has
         if has is None:
             return
@@ -208,7 +204,7 @@ class DiskGrower:
             guest.regrow_count += 1
         if caps or sizes_gib or guest.has_small_file_system:
             guest.busy_until_s = math.inf
-            self._context.workers.spawn(self._send, vm, guest, caps, sizes_gib, budget_bytes)
+            self.context.workers.spawn(self._send, vm, guest, caps, sizes_gib, budget_bytes)
 
     async def _send(
         self, vm: BootedVm, guest: _Guest, caps: dict[str, tuple[int, int]], sizes_gib: dict[str, int], budget_bytes: int
@@ -231,8 +227,8 @@ class DiskGrower:
 
     async def _stop(self, vm: BootedVm) -> None:
         log.warning("vm.disks_overrun", vm_id=vm.vm_id)
-        self._context.post(vm, Failed(End(Cause.INVALID_REQUEST, OVERRUN_REASON)))
-        catalog = self._context.observer.retention.catalog
+        self.context.post(vm, Failed(End(Cause.INVALID_REQUEST, OVERRUN_REASON)))
+        catalog = self.context.observer.retention.catalog
         try:
             await catalog.put(vm.vm_id, replace(catalog.get(vm.vm_id), has_overrun=True))
             await vm.stop(ask_guest=False)

@@ -13,6 +13,7 @@ holder that restarts without a quorum never finds `PINNED` when the voters have 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import structlog
 import trio
@@ -36,25 +37,19 @@ def next_pin(pin: Pin, *, is_wanted: bool) -> Pin:
     return Pin.ENDING if pin is Pin.PINNED else Pin.NONE
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Pins:
-    """Keeps the pins of this node's VMs in step with the cluster.
+    """Keeps the pins of this node's VMs in step with the cluster."""
 
-    Args:
-      has_other_host: whether another member could take a VM over.
-      update_guard: gives a VM's guard its current deadline, and returns False if that failed.
-    """
+    node_id: NodeId
+    state: State
+    leases: Leases
+    has_other_host: Callable[[VmRecord], bool]
+    """Whether another member could take a VM over."""
+    update_guard: Callable[[str], bool]
+    """Gives a VM's guard its current deadline, and returns False if that failed."""
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        leases: Leases,
-        has_other_host: Callable[[VmRecord], bool],
-        update_guard: Callable[[str], bool],
-    ) -> None:
-        self._node_id, self._state, self._leases = node_id, state, leases
-        self._has_other_host, self._update_guard = has_other_host, update_guard
+    def __post_init__(self) -> None:
         self._wanted = trio.Event()
 
     def refresh(self) -> None:
@@ -66,34 +61,34 @@ class Pins:
         while True:
             await self._wanted.wait()
             self._wanted = trio.Event()
-            if not self._state.view.has_level(VmPinned.since):
+            if not self.state.view.has_level(VmPinned.since):
                 continue
-            for vm in self._state.view.vms():
-                if vm.placement is not None and vm.placement.node_id == self._node_id:
+            for vm in self.state.view.vms():
+                if vm.placement is not None and vm.placement.node_id == self.node_id:
                     try:
                         await self._step(vm.vm_id)
                     except (FormationError, trio.TooSlowError) as exc:
                         log.warning("vm.pin_not_changed", vm_id=vm.vm_id, reason=str(exc) or "no quorum")
 
     async def _step(self, vm_id: str) -> None:
-        record, pin = self._state.view.vm(vm_id), self._state.view.pin(vm_id)
-        if record is None or record.placement is None or record.placement.node_id != self._node_id:
+        record, pin = self.state.view.vm(vm_id), self.state.view.pin(vm_id)
+        if record is None or record.placement is None or record.placement.node_id != self.node_id:
             return
         wanted = next_pin(pin, is_wanted=self._is_wanted(record, pin))
-        if wanted is pin or not (self._leases.holds(vm_id, record.placement) and self._state.status().has_quorum):
+        if wanted is pin or not (self.leases.holds(vm_id, record.placement) and self.state.status().has_quorum):
             return
         # The lease is about to count again, so it must be fresh.
-        if wanted is Pin.ENDING and not await self._leases.confirm(vm_id):
+        if wanted is Pin.ENDING and not await self.leases.confirm(vm_id):
             return
-        if wanted is Pin.NONE and not self._update_guard(vm_id):
+        if wanted is Pin.NONE and not self.update_guard(vm_id):
             return
         with trio.fail_after(CLAIM_DEADLINE_S):
-            await self._state.append_event(VmPinned(pin=wanted), vm_id, level=Level.FINAL)
+            await self.state.append_event(VmPinned(pin=wanted), vm_id, level=Level.FINAL)
         log.info("vm.pin_changed", vm_id=vm_id, pin=wanted)
         if wanted is Pin.ENDING:
             self.refresh()
 
     def _is_wanted(self, record: VmRecord, pin: Pin) -> bool:
         # A node that every quorum needs ignores its leases anyway.
-        is_needless = pin is Pin.NONE and self._leases.is_indispensable
-        return policy_of(record.spec).when_cut_off is WhenCutOff.STOP and not is_needless and not self._has_other_host(record)
+        is_needless = pin is Pin.NONE and self.leases.is_indispensable
+        return policy_of(record.spec).when_cut_off is WhenCutOff.STOP and not is_needless and not self.has_other_host(record)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
@@ -47,28 +48,22 @@ class UseReport(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     vms: Report
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Uses:
-    """The latest measurement of each VM in the cluster.
+    """The latest measurement of each VM in the cluster."""
 
-    Args:
-      running: returns this node's VMs that have a process or are saved, by id.
-      room_of: returns what a local VM's growing disks can still take, and what limits them.
-    """
+    node_id: NodeId
+    state: State
+    streams: Streams
+    hypervisor: Hypervisor
+    kernels: GuestKernels
+    running: Callable[[], Mapping[str, BootedVm]]
+    """Returns this node's VMs that have a process or are saved, by id."""
+    room_of: Callable[[str], tuple[int, DiskLimit] | None]
+    """Returns what a local VM's growing disks can still take, and what limits them."""
+    is_live: Callable[[NodeId], bool]
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        state: State,
-        streams: Streams,
-        hypervisor: Hypervisor,
-        kernels: GuestKernels,
-        running: Callable[[], Mapping[str, BootedVm]],
-        room_of: Callable[[str], tuple[int, DiskLimit] | None],
-        is_live: Callable[[NodeId], bool],
-    ) -> None:
-        self._node_id, self._state, self._hypervisor = node_id, state, hypervisor
-        self._running, self._room_of, self._kernels = running, room_of, kernels
+    def __post_init__(self) -> None:
         self._own: dict[str, VmUse] = {}
         self._cpu: dict[BootedVm, tuple[float, float]] = {}
         """Process -> its CPU seconds, and when they were read."""
@@ -76,10 +71,10 @@ class Uses:
             PROTOCOL,
             empty=UseReport({}),
             size_max_bytes=SIZE_MAX_BYTES,
-            node_id=node_id,
-            state=state,
-            streams=streams,
-            is_live=is_live,
+            node_id=self.node_id,
+            state=self.state,
+            streams=self.streams,
+            is_live=self.is_live,
             is_news=is_news,
         )
 
@@ -87,14 +82,14 @@ class Uses:
         """Return a VM's use; None if it is unplaced or new, or its node is unreachable or older than 0.3.0."""
         if record.placement is None:
             return None
-        if record.placement.node_id == self._node_id:
+        if record.placement.node_id == self.node_id:
             return self._own.get(record.vm_id)
         return self._reports.of(record.placement.node_id).vms.get(record.vm_id)
 
     def kernels_of(self, record: VmRecord) -> tuple[KernelBuild | None, KernelBuild | None]:
         """Return a guest's kernel, and the newer one that a restart would bring. Those of a local guest are never late."""
-        if record.placement is not None and record.placement.node_id == self._node_id:
-            return self._kernels.running(record.vm_id), self._kernels.pending(record.vm_id)
+        if record.placement is not None and record.placement.node_id == self.node_id:
+            return self.kernels.running(record.vm_id), self.kernels.pending(record.vm_id)
         use = self.of(record) or VmUse()
         return use.kernel or None, use.next_kernel or None
 
@@ -108,8 +103,8 @@ class Uses:
                 await trio.sleep(ROUND_S)
 
     async def _measure(self) -> None:
-        records = [vm for vm in self._state.view.vms() if vm.placement is not None and vm.placement.node_id == self._node_id]
-        running = self._running()
+        records = [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
+        running = self.running()
         readings = await trio.to_thread.run_sync(self._read, [vm.vm_id for vm in records], running) if records else []
         now_s, before, self._cpu, self._own = trio.current_time(), self._cpu, {}, {}
         for record, (usage, disks) in zip(records, readings, strict=True):
@@ -119,7 +114,7 @@ class Uses:
                 self._cpu[vm] = usage.cpu_s, now_s
                 if vm in before and now_s > before[vm][1]:
                     cpu_percent = max(0, round(100 * (usage.cpu_s - before[vm][0]) / (now_s - before[vm][1])))
-            rooms = dict.fromkeys(record.spec.growing_disks, self._room_of(record.vm_id) or (None, DiskLimit.NODE))
+            rooms = dict.fromkeys(record.spec.growing_disks, self.room_of(record.vm_id) or (None, DiskLimit.NODE))
             fills = [_fill(name, space, *rooms.get(name, ())) for name, space in disks.items() if name in disks_of(record.spec)]
             memory_bytes = 0 if usage is None else usage.memory_bytes
             kernel, next_kernel = self.kernels_of(record)
@@ -134,7 +129,7 @@ class Uses:
     def _read(
         self, vm_ids: list[str], running: Mapping[str, BootedVm]
     ) -> list[tuple[HostUsage | None, Mapping[str, DiskSpace]]]:
-        return [(_footprint(running.get(vm_id)), self._hypervisor.measure_disks(vm_id)) for vm_id in vm_ids]
+        return [(_footprint(running.get(vm_id)), self.hypervisor.measure_disks(vm_id)) for vm_id in vm_ids]
 
 
 def is_news(old: UseReport, new: UseReport) -> bool:

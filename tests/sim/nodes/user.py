@@ -161,7 +161,7 @@ class User:
         if any(process.vm_id == vm_id for process in world.processes()):
             return None
         for node_index, node in world.running.items():
-            for disk_id, origin in node.vmm.disks._retention.origins.items():
+            for disk_id, origin in node.vmm.disks.retention.origins.items():
                 if origin.vm_id == vm_id and any(f"moved to n{index}" in origin.reason for index in world.destroyed):
                     return VmRecovered(node_id=world.node_ids[node_index], disk_id=disk_id)
         return None

@@ -206,7 +206,7 @@ class Cluster(trio.abc.Instrument):
         self._nursery.start_soon(migrate)
 
     def wire(self, name: str) -> Wire:
-        wire = self.rigs[name].service._migration._streams
+        wire = self.rigs[name].service._migration.streams
         assert isinstance(wire, Wire)
         return wire
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 import structlog
@@ -47,32 +47,28 @@ class _Entry:
     """The generation at which the VM was last seen without a process."""
 
 
+@dataclass(eq=False, repr=False)
 class Copier:
-    """Takes points of this node's VMs, and gets them to their holders.
+    """Takes points of this node's VMs, and gets them to their holders."""
 
-    Args:
-      suspects: returns a set's holders that failed their samples, each with the reason.
-    """
+    context: CopyContext
+    _: KW_ONLY
+    stores: Stores
+    transfer: Transfer
+    keys: Keys
+    suspects: Callable[[str], Mapping[str, str]]
+    """Returns a set's holders that failed their samples, each with the reason."""
 
-    def __init__(
-        self,
-        context: CopyContext,
-        *,
-        stores: Stores,
-        transfer: Transfer,
-        keys: Keys,
-        suspects: Callable[[str], Mapping[str, str]],
-    ) -> None:
+    def __post_init__(self) -> None:
         self.statistics = CopierStatistics()
-        self._context = context
         self._parts = Parts(
-            context=context,
-            stores=stores,
-            transfer=transfer,
-            keys=keys,
-            suspects=suspects,
-            stager=Stager(context, stores.spare_bytes),
-            bases=Bases(context.ledger.folder / BASES_FOLDER),
+            context=self.context,
+            stores=self.stores,
+            transfer=self.transfer,
+            keys=self.keys,
+            suspects=self.suspects,
+            stager=Stager(self.context, self.stores.spare_bytes),
+            bases=Bases(self.context.ledger.folder / BASES_FOLDER),
             statistics=self.statistics,
         )
         self._entries: dict[str, _Entry] = {}
@@ -87,7 +83,7 @@ class Copier:
         try:
             async with trio.open_nursery() as self._nursery:
                 while True:
-                    if held != (held := self._context.ledger.vm_ids()):
+                    if held != (held := self.context.ledger.vm_ids()):
                         await self._parts.bases.keep_only(held)
                     self._inventory = frozenset()
                     for vm_id in sorted({*held, *self._entries}):
@@ -130,13 +126,13 @@ class Copier:
     def copied(self) -> Iterator[str]:
         """Yield the VMs whose disks were found equal to a copy within the last two intervals."""
         for vm_id, entry in self._entries.items():
-            record = self._context.state.view.vm(vm_id)
+            record = self.context.state.view.vm(vm_id)
             policy = None if record is None else record.spec.copies
             if policy is not None and trio.current_time() <= entry.job.copied_s + 2 * policy.every_s:
                 yield vm_id
 
     def _sweep(self, vm_id: str) -> None:
-        entry, record = self._entries.get(vm_id), self._context.state.view.vm(vm_id)
+        entry, record = self._entries.get(vm_id), self.context.state.view.vm(vm_id)
         if entry is None and (record is None or record.spec.copies is None):
             return
         try:
@@ -149,7 +145,7 @@ class Copier:
             # The job meets the same error, and it is reported as its problem.
             assert record is not None
         entry = self._entry(record)
-        runtime = self._context.runtimes.get(vm_id)
+        runtime = self.context.runtimes.get(vm_id)
         before, entry.stopped_at = entry.stopped_at, record.spec.generation if runtime is None or runtime.vm is None else None
         if entry.stopped_at not in (None, before):
             entry.job.cadence.hurry()
@@ -158,7 +154,7 @@ class Copier:
 
     def _entry(self, record: VmRecord) -> _Entry:
         """Return the job for a VM's present disks, starting it if needed."""
-        vm_id, held = record.vm_id, self._context.ledger.get(record.vm_id)
+        vm_id, held = record.vm_id, self.context.ledger.get(record.vm_id)
         assert held is not None
         if self._nursery is None:
             raise ConflictError("the node is starting or stopping", hint="try again in a moment")
@@ -174,7 +170,7 @@ class Copier:
             current=partial(self._current, vm_id, origin),
             is_suspended=partial(self._is_suspended, vm_id),
         )
-        entry = self._entries[vm_id] = _Entry(job=job, reporter=CopyReporter(self._context, job))
+        entry = self._entries[vm_id] = _Entry(job=job, reporter=CopyReporter(self.context, job))
         self._nursery.start_soon(self._run_job, job)
         return entry
 
@@ -193,23 +189,23 @@ class Copier:
     def _is_suspended(self, vm_id: str) -> bool:
         if vm_id in self._suspensions:
             return True
-        if (runtime := self._context.runtimes.get(vm_id)) is None:
+        if (runtime := self.context.runtimes.get(vm_id)) is None:
             return False
         if runtime.must_adopt or runtime.is_doing(Trait.REPLACES_DISKS):
             return True
-        vm, now_ms = runtime.vm, self._context.clock.now_ns() // NS_PER_MS
+        vm, now_ms = runtime.vm, self.context.clock.now_ns() // NS_PER_MS
         return vm is not None and vm.boot_ms is None and 0 <= now_ms - vm.started_ms < BOOT_WAIT_S * 1000
 
     def _current(self, vm_id: str, origin: Origin) -> VmRecord:
         """Return a VM's record. Raises `ConflictError` unless its current disks are here, and have this origin."""
-        record, held = self._local(vm_id), self._context.ledger.get(vm_id)
+        record, held = self._local(vm_id), self.context.ledger.get(vm_id)
         assert held is not None
         if origin != Origin(fence=held.fence, restored=held.restored):
             raise ConflictError(f"the disks of {record.spec.name} were replaced", hint="try again in a moment")
         return record
 
     def _local(self, vm_id: str) -> VmRecord:
-        context = self._context
+        context = self.context
         record, held = context.state.view.vm(vm_id), context.ledger.get(vm_id)
         if record is None or record.placement is None or record.placement.node_id != context.node_id:
             raise ConflictError(f"{vm_id} is not placed on this node", hint="find its node with: formation vm list --all")
@@ -229,6 +225,6 @@ class Copier:
     def _has_disks(self, vm_id: str) -> bool:
         """List the directory of all VMs once for each sweep, instead of once for each stopped VM. Raises `HostError`."""
         if vm_id not in self._inventory:
-            with storage_errors("list", self._context.ledger.folder):
-                self._inventory = frozenset(self._context.hypervisor.inventory())
+            with storage_errors("list", self.context.ledger.folder):
+                self._inventory = frozenset(self.context.hypervisor.inventory())
         return vm_id in self._inventory

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 
 import structlog
 import trio
@@ -36,37 +36,27 @@ class Sending:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
+@dataclass(eq=False, repr=False)
 class Delivery:
-    """The requests of one VM's runner, at most one for each holder.
+    """The requests of one VM's runner, at most one for each holder."""
 
-    Args:
-      on_change: called when a request has ended.
-    """
+    set_id: str
+    _: KW_ONLY
+    stores: Stores
+    transfer: Transfer
+    keys: Keys
+    candidates: Candidates
+    nursery: trio.Nursery
+    on_change: Callable[[], None]
+    """Called when a request has ended."""
 
-    def __init__(
-        self,
-        set_id: str,
-        *,
-        stores: Stores,
-        transfer: Transfer,
-        keys: Keys,
-        candidates: Candidates,
-        nursery: trio.Nursery,
-        on_change: Callable[[], None],
-    ) -> None:
+    def __post_init__(self) -> None:
         self.sending: dict[str, Sending] = {}
         """By node id."""
         self.unserved: bytes | None = None
         """A point with an object for which a holder found no source. It is not offered again until the caller resets this."""
         self.errors: dict[str, FormationError] = {}
         """Node id -> why its last request failed. The caller may clear this."""
-        self._set_id = set_id
-        self._stores = stores
-        self._transfer = transfer
-        self._keys = keys
-        self._candidates = candidates
-        self._nursery = nursery
-        self._on_change = on_change
         self._receipts: dict[str, tuple[bytes, float, Receipt]] = {}
 
     def receipts(self, root: bytes) -> dict[str, Receipt]:
@@ -97,14 +87,14 @@ class Delivery:
           is_whole: the runner stored all of the point's objects. While it has them, a holder that lacks them is at fault.
         """
         for node_id in () if root == self.unserved else node_ids:
-            if node_id not in self.sending and node_id not in self.receipts(root) and self._candidates.is_ready(node_id):
-                await self._nursery.start(self._send, NodeId(node_id), root, size_bytes, is_whole)
+            if node_id not in self.sending and node_id not in self.receipts(root) and self.candidates.is_ready(node_id):
+                await self.nursery.start(self._send, NodeId(node_id), root, size_bytes, is_whole)
 
     async def _send(
         self, node_id: NodeId, root: bytes, size_bytes: int, is_whole: bool, *, task_status: TaskStatus[None]
     ) -> None:
         sending = Sending(root=root, started_s=trio.current_time())
-        async with self._stores.pin(self._set_id, root):
+        async with self.stores.pin(self.set_id, root):
             self.sending[node_id] = sending
             try:
                 task_status.started(None)
@@ -112,21 +102,21 @@ class Delivery:
                     receipt = await self._request(node_id, sending, size_bytes)
                     self._receipts[node_id] = (root, trio.current_time(), receipt)
                     self.errors.pop(node_id, None)
-                    self._candidates.note_success(node_id)
+                    self.candidates.note_success(node_id)
             except FormationError as exc:
-                log.info("copy.not_sent", vm_id=self._set_id, to=node_id, error=exc.message)
+                log.info("copy.not_sent", vm_id=self.set_id, to=node_id, error=exc.message)
                 if isinstance(exc, NotFoundError) and not (is_whole and await self._is_still_whole(root)):
                     self.unserved = root
                 else:
                     self.errors[node_id] = exc
-                    self._candidates.note_failure(node_id, exc)
+                    self.candidates.note_failure(node_id, exc)
             finally:
                 del self.sending[node_id]
-                self._on_change()
+                self.on_change()
 
     async def _is_still_whole(self, root: bytes) -> bool:
         try:
-            return await self._stores.is_whole(self._set_id, root)
+            return await self.stores.is_whole(self.set_id, root)
         except FormationError:
             return False
 
@@ -135,5 +125,5 @@ class Delivery:
             sending.done_bytes, sending.total_bytes = done_bytes, total_bytes
 
         with trio.move_on_after(SHARE_TIMEOUT_S):
-            await self._keys.share(self._set_id, node_id)
-        return await self._transfer.request_copy(node_id, self._set_id, sending.root, size_bytes, progress)
+            await self.keys.share(self.set_id, node_id)
+        return await self.transfer.request_copy(node_id, self.set_id, sending.root, size_bytes, progress)

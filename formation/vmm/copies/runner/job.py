@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 
 import structlog
@@ -92,29 +92,24 @@ class Request:
         self.done.set()
 
 
+@dataclass(eq=False, repr=False)
 class CopyJob:
-    """One VM's loop.
+    """One VM's loop."""
 
-    Args:
-      current: returns the VM's record, or raises `ConflictError` if the disks here are not its current ones.
-      is_suspended: whether only requested points may be taken.
-    """
+    parts: Parts
+    vm_id: str
+    _: KW_ONLY
+    origin: Origin
+    current: Callable[[], VmRecord]
+    """Returns the VM's record, or raises `ConflictError` if the disks here are not its current ones."""
+    is_suspended: Callable[[], bool]
+    """Whether only requested points may be taken."""
 
-    def __init__(
-        self,
-        parts: Parts,
-        vm_id: str,
-        *,
-        origin: Origin,
-        current: Callable[[], VmRecord],
-        is_suspended: Callable[[], bool],
-    ) -> None:
-        self.vm_id = vm_id
-        self.origin = origin
+    def __post_init__(self) -> None:
         self.scope = trio.CancelScope()
         self.requests: list[Request] = []
         self.cadence = Cadence()
-        self.candidates = Candidates(parts.context, vm_id)
+        self.candidates = Candidates(self.parts.context, self.vm_id)
         self.problem = ""
         """Why the last round failed."""
         self.reading: Sending | None = None
@@ -123,10 +118,7 @@ class CopyJob:
         self.copied_s = -math.inf
         """The same on trio's clock."""
         self.has_planned = False
-        self._parts = parts
-        self._context = parts.context
-        self._current = current
-        self._is_suspended = is_suspended
+        self._context = self.parts.context
         self._wake = trio.Event()
         self._round_scope = trio.CancelScope()
         self._delivery: Delivery | None = None
@@ -184,8 +176,8 @@ class CopyJob:
         self._invited.append(node_id)
         self.wake()
         try:
-            while not (self.scope.cancel_called or self.problem or self._is_suspended() or self._delivery is None):
-                record, head = self._current(), self._head()
+            while not (self.scope.cancel_called or self.problem or self.is_suspended() or self._delivery is None):
+                record, head = self.current(), self._head()
                 if head is None or not is_automatic(record.spec.copies) or not self.candidates.is_live(node_id):
                     return
                 if node_id in head.holders or self._delivery.has_outcome(node_id):
@@ -215,16 +207,16 @@ class CopyJob:
             async with trio.open_nursery() as nursery:
                 delivery = self._delivery = Delivery(
                     self.vm_id,
-                    stores=self._parts.stores,
-                    transfer=self._parts.transfer,
-                    keys=self._parts.keys,
+                    stores=self.parts.stores,
+                    transfer=self.parts.transfer,
+                    keys=self.parts.keys,
                     candidates=self.candidates,
                     nursery=nursery,
                     on_change=self.wake,
                 )
                 while True:
                     self._wake = trio.Event()
-                    if self.requests or not (self._is_suspended() or trio.current_time() < self.cadence.retry_at_s):
+                    if self.requests or not (self.is_suspended() or trio.current_time() < self.cadence.retry_at_s):
                         with trio.CancelScope() as self._round_scope:
                             await self._guarded_round(delivery, nursery)
                     with trio.move_on_at(self._next_round_s()):
@@ -242,7 +234,7 @@ class CopyJob:
         now_s, record = trio.current_time(), self._context.state.view.vm(self.vm_id)
         policy = None if record is None else record.spec.copies
         due_s = math.inf if policy is None else self.cadence.due_s(policy.every_s)
-        pause_s = ROUND_S_MIN if self.requests or self._is_suspended() else ROUND_S_MAX
+        pause_s = ROUND_S_MIN if self.requests or self.is_suspended() else ROUND_S_MAX
         return min(at_s for at_s in (due_s, self.cadence.retry_at_s, now_s + pause_s) if at_s > now_s)
 
     async def _guarded_round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
@@ -258,14 +250,14 @@ class CopyJob:
             self.fail_requests(exc)
             # Copying resumes as soon as there is a quorum.
             if not isinstance(exc, QuorumError):
-                self._parts.statistics.failure_count += 1
+                self.parts.statistics.failure_count += 1
                 self.cadence.note_failure(trio.current_time())
         else:
             self.problem = ""
             self.cadence.note_success()
 
     async def _round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
-        record = self._current()
+        record = self.current()
         if not self.requests and not is_automatic(record.spec.copies):
             if self._pending is not None:
                 delivery.keep_only(())
@@ -275,7 +267,7 @@ class CopyJob:
             raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
         if record.placement is None or not record.placement.expires_ms:
             raise QuorumError("its node's lease on the VM has expired", hint="try again once the node has renewed it")
-        keyring = await self._parts.keys.for_runner(record)
+        keyring = await self.parts.keys.for_runner(record)
         holders = await self._plan(record, keyring, delivery)
         delivery.keep_only(holders)
         targets = self._targets(holders)
@@ -295,9 +287,9 @@ class CopyJob:
 
     async def _plan(self, record: VmRecord, keyring: Keyring, delivery: Delivery) -> tuple[str, ...]:
         """Choose the holders, and record them and the keys if either has changed."""
-        backup_set, keys = self._set(), self._parts.keys
+        backup_set, keys = self._set(), self.parts.keys
         current = () if backup_set is None else backup_set.holders
-        self.candidates.refresh(current, self._parts.suspects(self.vm_id))
+        self.candidates.refresh(current, self.parts.suspects(self.vm_id))
         holders = self._choose(record, backup_set)
         extras = {*self._invited, *(request.also_to for request in self.requests if request.also_to is not None)}
         is_usable = any(self.candidates.is_live(one) and one not in delivery.errors for one in holders)
@@ -376,7 +368,7 @@ class CopyJob:
         def progress(done_bytes: int, total_bytes: int) -> None:
             reading.done_bytes, reading.total_bytes = done_bytes, total_bytes
 
-        stores, stager = self._parts.stores, self._parts.stager
+        stores, stager = self.parts.stores, self.parts.stager
         try:
             async with stores.pin(self.vm_id, None):
                 base = await self._find_base(delivery)
@@ -388,13 +380,13 @@ class CopyJob:
                 is_brief = self._pending is None and (head := self._head()) is not None and bool(head.copy_holders)
                 stage = partial(stager.stage, progress=progress, on_captured=self._note_capture, may_borrow=is_brief)
                 try:
-                    staged = await stage(self._current(), stores.open(self.vm_id), keyring, base)
+                    staged = await stage(self.current(), stores.open(self.vm_id), keyring, base)
                 except (ConflictError, DecodeError, NotFoundError) as exc:
                     if base is None:
                         raise
                     log.warning("copy.base_unreadable", vm_id=self.vm_id, error=exc.message)
                     base = None
-                    staged = await stage(self._current(), stores.open(self.vm_id), keyring, None)
+                    staged = await stage(self.current(), stores.open(self.vm_id), keyring, None)
                 await self._repin(staged.root)
         except BaseException:
             self.cadence.hurry()
@@ -403,15 +395,15 @@ class CopyJob:
             self.reading = None
         self._is_whole = self._is_whole or base is None or base.is_lost
         self._base, self._pending, delivery.unserved = staged.base, staged, None
-        self._parts.statistics.staged_bytes += staged.new_bytes
+        self.parts.statistics.staged_bytes += staged.new_bytes
         for request in requests:
             request.is_staged = True
         log.debug("copy.staged", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms)
 
     def _note_capture(self, capture: Capture) -> None:
         self.cadence.note_pause(capture.pause_ms / 1000)
-        self._parts.statistics.capture_count += 1
-        self._parts.statistics.pause_ms += capture.pause_ms
+        self.parts.statistics.capture_count += 1
+        self.parts.statistics.pause_ms += capture.pause_ms
 
     async def _find_base(self, delivery: Delivery) -> Base | None:
         """Return the point to write against, if any."""
@@ -422,17 +414,17 @@ class CopyJob:
             return self._base
         sources = [NodeId(one) for one in head.holders if self._is_source(one)]
         try:
-            await self._parts.transfer.fetch(self.vm_id, head.root, sources, index_only=True)
+            await self.parts.transfer.fetch(self.vm_id, head.root, sources, index_only=True)
         except FormationError as exc:
             log.info("copy.base_not_fetched", vm_id=self.vm_id, error=exc.message)
             return None
-        return await self._parts.bases.load(self.vm_id, head.root, origin=self.origin)
+        return await self.parts.bases.load(self.vm_id, head.root, origin=self.origin)
 
     async def _repin(self, root: bytes | None) -> None:
         with trio.CancelScope(shield=True):
             old, self._pin = self._pin, AsyncExitStack()
             if root is not None:
-                await self._pin.enter_async_context(self._parts.stores.pin(self.vm_id, root))
+                await self._pin.enter_async_context(self.parts.stores.pin(self.vm_id, root))
             await old.aclose()
 
     # --- recording ---
@@ -480,7 +472,7 @@ class CopyJob:
     async def _record(self, staged: Staged, delivery: Delivery) -> None:
         receipts: tuple[Receipt, ...] = tuple(delivery.receipts(staged.root).values())
         delivery.forget_receipts()
-        self._current()
+        self.current()
         event = PointRecorded(
             fence=self.origin.fence,
             root=staged.root,
@@ -492,7 +484,7 @@ class CopyJob:
         )
         # No timeout: without a quorum, a retry would only queue another operation.
         await self._context.state.append_event(event, self.vm_id, level=Level.FINAL)
-        self._parts.statistics.point_count += 1
+        self.parts.statistics.point_count += 1
         log.info("copy.recorded", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms, holders=len(receipts))
 
     async def _complete(self, staged: Staged, *, is_copy: bool) -> None:
@@ -504,7 +496,7 @@ class CopyJob:
         else:
             self._own_due_s = trio.current_time() + OWN_INTERVAL_S
         self._partial_holders = ()
-        await self._parts.bases.save(self.vm_id, staged.base, origin=self.origin)
+        await self.parts.bases.save(self.vm_id, staged.base, origin=self.origin)
         await self._release(staged)
         for request in [request for request in self.requests if request.is_staged]:
             request.finish(PointRef(self.vm_id, head.number))
@@ -514,11 +506,11 @@ class CopyJob:
 
     async def _release(self, staged: Staged) -> None:
         """Drop the blocks of a point that a holder has, and keep its index as the next base."""
-        self._parts.stores.keep_index(self.vm_id, staged.root)
+        self.parts.stores.keep_index(self.vm_id, staged.root)
         self._pending, self._is_whole = None, False
         await self._repin(None)
         if staged.is_partial:
-            await self._parts.stores.collect(self.vm_id)
+            await self.parts.stores.collect(self.vm_id)
 
     def _set(self) -> BackupSet | None:
         return self._context.state.view.backup_set(self.vm_id, Level.FINAL)

@@ -23,7 +23,7 @@ FILES = {"disk.raw", "volume-data.raw", "volume-other.raw"}
 async def recover(nodes, **changes):
     """Return a function that lists the files that are still retained."""
     origin = Origin(**{"vm_id": "vm-" + "a" * 16, "owner": USER.account_id, "reason": UNKNOWN_VM} | changes)
-    folder = await nodes[0].vmm.disks._retention.open_set(DISK_ID, origin)
+    folder = await nodes[0].vmm.disks.retention.open_set(DISK_ID, origin)
     for name in FILES:
         (folder / name).write_text(json.dumps([1, 0, []]))
     restored = RestoredVolume(name="data", size_gib=1, node_id=nodes.keys[0].node_id, disk_id=DISK_ID)

@@ -15,6 +15,7 @@ import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import KW_ONLY, dataclass
 from heapq import merge
 
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
@@ -55,39 +56,31 @@ class _ReadAhead(threading.local):
         self.blocks: dict[int, list[memoryview]] = {}
 
 
+@dataclass(eq=False, repr=False)
 class NbdDisk:
-    """A `DiskSource` behind an NBD connection, of which it takes ownership. Call `prepare` first.
+    """A `DiskSource` behind an NBD connection, of which it takes ownership. Call `prepare` first."""
 
-    Args:
-      bitmap: the exported dirty bitmap that lists the changed blocks; empty to read all data.
-      check: called before each batch; raises `HostError` to abandon the capture.
-      saved_blocks: yields the blocks that have data in the scratch file, in ascending order.
-    """
+    sock: socket.socket
+    _: KW_ONLY
+    name: str
+    size_bytes: int
+    bitmap: str
+    """The exported dirty bitmap that lists the changed blocks; empty to read all data."""
+    check: Callable[[], None]
+    """Called before each batch; raises `HostError` to abandon the capture."""
+    saved_blocks: Callable[[], Iterable[int]]
+    """Yields the blocks that have data in the scratch file, in ascending order."""
 
-    def __init__(
-        self,
-        sock: socket.socket,
-        *,
-        name: str,
-        size_bytes: int,
-        bitmap: str,
-        check: Callable[[], None],
-        saved_blocks: Callable[[], Iterable[int]],
-    ) -> None:
-        self.name = name
-        self.size_bytes = size_bytes
-        self.is_incremental = bool(bitmap)
-        self._context = f"qemu:dirty-bitmap:{bitmap}" if bitmap else "base:allocation"
-        self._check = check
-        self._saved_blocks = saved_blocks
-        self._sock = sock
+    def __post_init__(self) -> None:
+        self.is_incremental = bool(self.bitmap)
+        self._context = f"qemu:dirty-bitmap:{self.bitmap}" if self.bitmap else "base:allocation"
         self._unread = memoryview(b"")
         self._ahead = _ReadAhead()
         self._lock = threading.Lock()
         self._runs: list[range] = []
         self._data_runs = self._runs
         """The parts of `_runs` that are not known to be zeros."""
-        sock.settimeout(RESPONSE_DEADLINE_S)
+        self.sock.settimeout(RESPONSE_DEADLINE_S)
 
     def prepare(self, export: str) -> None:
         """Open the export, list the blocks to read, and tell QEMU that it need not preserve the others."""
@@ -130,7 +123,7 @@ class NbdDisk:
         if self._is_hole(block):
             return ZERO_BLOCK[: self.size_bytes - block * BLOCK_SIZE_BYTES]
         if block not in self._ahead.blocks:
-            self._check()
+            self.check()
             following = range(block + 1, block - block % _BATCH_BLOCK_COUNT + _BATCH_BLOCK_COUNT)
             self._ahead.blocks = self._read_blocks([block, *(each for each in following if _is_in(self._data_runs, each))])
         return b"".join(self._ahead.blocks.pop(block))
@@ -156,16 +149,16 @@ class NbdDisk:
     def close(self) -> None:
         """End the connection, and with it any call in another thread."""
         with suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
+            self.sock.shutdown(socket.SHUT_RDWR)
         with self._lock:
-            self._sock.close()
+            self.sock.close()
 
     def _is_hole(self, block: int) -> bool:
         return _is_in(self._runs, block) and not _is_in(self._data_runs, block)
 
     def _with_saved_blocks(self, runs: list[range]) -> list[range]:
         """Add the saved blocks to runs that were just listed. The filter saves a block before the guest can make it a hole."""
-        saved = (range(block, block + 1) for block in self._saved_blocks())
+        saved = (range(block, block + 1) for block in self.saved_blocks())
         merged: list[range] = []
         for run in merge(runs, saved, key=lambda run: run.start):
             _add_run(merged, run)
@@ -178,19 +171,19 @@ class NbdDisk:
             try:
                 yield
             except TimeoutError as exc:
-                self._sock.close()
+                self.sock.close()
                 raise HostError(f"QEMU did not send disk {self.name} in time", hint="check the node's disk with dmesg") from exc
             except OSError as exc:
-                self._sock.close()
+                self.sock.close()
                 raise CaptureInterruptedError(f"the VM stopped or changed while disk {self.name} was being read") from exc
             except HostError:
-                self._sock.close()
+                self.sock.close()
                 raise
 
     def _handshake(self, export: str) -> None:
         if not self._receive(len(nbd.GREETING) + 2).startswith(nbd.GREETING):
             raise self._invalid("no NBD greeting")
-        self._sock.sendall(nbd.FIXED_NEWSTYLE.to_bytes(4))
+        self.sock.sendall(nbd.FIXED_NEWSTYLE.to_bytes(4))
         self._negotiate(Option.STRUCTURED_REPLY, b"")
         contexts = _counted(export) + (1).to_bytes(4) + _counted(self._context)
         if OptionReply.META_CONTEXT not in self._negotiate(Option.SET_META_CONTEXT, contexts):
@@ -199,7 +192,7 @@ class NbdDisk:
 
     def _negotiate(self, option: Option, data: bytes) -> list[int]:
         """Send an option, and return the types of the replies before its acknowledgement."""
-        self._sock.sendall(nbd.OPTION.pack(nbd.OPTION_MAGIC, option, len(data)) + data)
+        self.sock.sendall(nbd.OPTION.pack(nbd.OPTION_MAGIC, option, len(data)) + data)
         kinds: list[int] = []
         while len(kinds) < _OPTION_REPLY_COUNT_MAX:
             magic, _, kind, size_bytes = nbd.OPTION_REPLY.unpack(self._receive(nbd.OPTION_REPLY.size))
@@ -241,7 +234,7 @@ class NbdDisk:
     def _send(self, command: Command, extents: Iterable[tuple[int, int]], *, flags: int = 0) -> None:
         """Send a request for each offset and size. The replies may come in any order."""
         requests = (nbd.REQUEST.pack(nbd.REQUEST_MAGIC, flags, command, handle, *each) for handle, each in enumerate(extents))
-        self._sock.sendall(b"".join(requests))
+        self.sock.sendall(b"".join(requests))
 
     def _receive_reply(self, expected: ChunkType) -> memoryview:
         """Return the payload of a reply, which has one chunk for each request that we make."""
@@ -269,7 +262,7 @@ class NbdDisk:
         pieces = []
         while size_bytes:
             # Reading ahead takes a batch's replies in a few system calls, each of which gives up the GIL.
-            if not (unread := self._unread or memoryview(self._sock.recv(_RECEIVE_SIZE_BYTES))):
+            if not (unread := self._unread or memoryview(self.sock.recv(_RECEIVE_SIZE_BYTES))):
                 raise ConnectionResetError
             pieces.append(unread[:size_bytes])
             self._unread, size_bytes = unread[size_bytes:], size_bytes - len(pieces[-1])
