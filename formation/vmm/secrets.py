@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UnavailableError
+from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import FORMAT, DamagedFileError, check_format, damaged, read_bytes
@@ -34,6 +34,7 @@ from formation.core.spec import VmRecord
 from formation.p2p.kad.wire import secrets_key
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import StateView, Streams
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.secret_uses import Use, digests_of, find_uses, holder_of, is_entitled, rank_spares, restrictions_of
 
 SECRETS_FOLDER = "secrets"
@@ -365,13 +366,9 @@ class SecretStore:
         # The digest proves that `data` may replace a damaged file. A file in a newer format is not overwritten.
         with suppress(DamagedFileError):
             self._read(digest)
-        try:
+        with host_errors(f"cannot store secrets in {self._folder}", hint=CHECK_SPACE):
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             replace_durably(self._path(digest), b"%s%d\n%s" % (FILE_MARKER, FORMAT, data), mode=0o600)
-        except OSError as exc:
-            raise HostError(
-                f"cannot store secrets in {self._folder}: {exc.strerror}", hint="check the free space on the node's disk"
-            ) from exc
 
     def _path(self, digest: Digest) -> Path:
         return self._folder / digest.removeprefix("sha256:")

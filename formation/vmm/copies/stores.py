@@ -33,6 +33,7 @@ from formation.core.units import GIB, MIB, format_size
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keeping import Catalog, is_abandoned, updated
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 log = structlog.get_logger(__name__)
@@ -285,10 +286,8 @@ class Stores:
     def spare_bytes(self) -> int:
         """Return the free space above the reserve, which may be negative. Raises `HostError`."""
         folder = self._context.folder
-        try:
+        with host_errors("cannot measure the free space", hint="check the disk with dmesg"):
             usage = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists()))
-        except OSError as exc:
-            raise HostError(f"cannot measure the free space: {exc.strerror}", hint="check the disk with dmesg") from exc
         reserve_bytes = min(max(int(usage.total * RESERVE_SHARE), RESERVE_MIN_BYTES), RESERVE_MAX_BYTES, usage.total // 4)
         return usage.free - reserve_bytes
 
@@ -421,10 +420,8 @@ def _is_whole(store: ObjectStore, root: bytes, complete: list[bytes], index_only
 
 
 def _write_catalog(folder: Path, catalog: Catalog) -> None:
-    try:
+    with host_errors(f"cannot create {folder}", hint=CHECK_SPACE):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as exc:
-        raise HostError(f"cannot create {folder}: {exc.strerror}", hint="check the free space on the node's disk") from exc
     write_durably(folder / CATALOG_FILE, encode_file(catalog))
 
 

@@ -26,6 +26,7 @@ from formation.vmm.dependencies import State
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, disk_id_of, members_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.guest.exit_reason import last_line
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.disk_check import replayed_copies
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -112,10 +113,8 @@ class DiskSets:
             disks = (path for path in members_of(self.data_dir / vm_id) if path.parent.name != SNAPSHOTS_FOLDER)
             return describe(vm_id, Origin(), disks).size_bytes
 
-        try:
+        with host_errors("cannot measure the VM's disks", hint="check the disk with dmesg"):
             return await trio.to_thread.run_sync(measure)
-        except OSError as exc:
-            raise HostError(f"cannot measure the VM's disks: {exc.strerror}", hint="check the disk with dmesg") from exc
 
     def find(self, disk_id: str) -> LocatedDiskSet:
         """Find a set by id. Raises `NotFoundError`."""
@@ -168,12 +167,10 @@ class DiskSets:
     async def _send_archive(
         self, command: Sequence[str], located: LocatedDiskSet, send: Callable[[bytes], Awaitable[None]]
     ) -> None:
-        try:
+        with host_errors("cannot run tar", hint=install_hint("tar")):
             tar = await trio.lowlevel.open_process(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
             )
-        except OSError as exc:
-            raise HostError(f"cannot run tar: {exc.strerror}", hint=install_hint("tar")) from exc
         assert tar.stdout is not None
         assert tar.stderr is not None
         try:

@@ -18,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from formation.core.errors import HostError
+from formation.vmm.host.errors import host_errors
 from formation.vmm.host.gpu import VFIO_DRIVER, PciDevice, read_names
 
 SYSFS = Path("/sys")
@@ -152,10 +153,8 @@ class PciBus:
             return ""
 
     def _write_checked(self, path: Path, text: str, what: str) -> None:
-        try:
+        with host_errors(what, hint="run the node as root; see dmesg for details"):
             self.write(path, text)
-        except OSError as exc:
-            raise HostError(f"{what}: {exc.strerror}", hint="run the node as root; see dmesg for details") from exc
 
 
 def product_names(wanted: Collection[str], files: Collection[Path] = NAME_FILES) -> dict[str, str]:

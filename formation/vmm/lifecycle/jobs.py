@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import ConflictError, FormationError, HostError
+from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmStopped
 from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
 from formation.core.model.process import stop_timeout_s
@@ -28,6 +28,7 @@ from formation.state.change_feed import Level
 from formation.state.machine.jobs import removal_time_ms
 from formation.vmm.dependencies import node_name
 from formation.vmm.guest.run_log import RunLog, keep_runs, logged_vm_ids
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated
@@ -198,10 +199,8 @@ class JobRunner:
 
     async def read_log(self, vm_id: str, number: int, offset: int) -> RunLogChunk:
         """Return a part of a run's output. Raises `HostError`."""
-        try:
+        with host_errors(f"cannot read the log of run {number}", hint="check the node's disk"):
             return await trio.to_thread.run_sync(RunLog(self._root, vm_id, number).read, offset)
-        except OSError as exc:
-            raise HostError(f"cannot read the log of run {number}: {exc.strerror}", hint="check the node's disk") from exc
 
     def _now_ms(self) -> int:
         return self._clock.now_ns() // NS_PER_MS

@@ -15,6 +15,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
 from formation.vmm.guest.console import Console
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.sandbox.serial_port import INPUT_LINK, OUTPUT_PIPE
 
@@ -24,12 +25,10 @@ HANG_UP_DEADLINE_S = 2.0
 
 def make_serial_port(folder: VmDirectory) -> None:
     """Make the VM's next guard set up the port. Raises `HostError`."""
-    try:
+    with host_errors(f"cannot create the console of {folder.vm_id}"):
         folder.unmark(INPUT_LINK)
         folder.unmark(OUTPUT_PIPE)
         os.mkfifo(folder.path / OUTPUT_PIPE, 0o600)
-    except OSError as exc:
-        raise HostError(f"cannot create the console of {folder.vm_id}: {exc.strerror}", hint="see the node's log") from exc
 
 
 def open_output(folder_fd: int) -> trio.lowlevel.FdStream | None:

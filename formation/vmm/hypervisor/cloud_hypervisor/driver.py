@@ -25,6 +25,7 @@ from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import CLONE_NEWUSER
 from formation.net.config.plan import MTU
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.cloud_hypervisor.config import EVENTS_PIPE, mesh_config, program_arguments, vm_config
 from formation.vmm.hypervisor.cloud_hypervisor.console import make_serial_port
 from formation.vmm.hypervisor.cloud_hypervisor.migrate import CloudHypervisorArrival
@@ -89,14 +90,10 @@ class CloudHypervisor(ProcessHypervisor[CloudHypervisorVm]):
 
     async def _make_disks(self, folder: VmDirectory, request: BootRequest) -> tuple[Path, ...]:
         pipe = folder.path / EVENTS_PIPE
-        try:
+        with host_errors(f"cannot create the event pipe for {folder.vm_id}"):
             pipe.unlink(missing_ok=True)
             os.mkfifo(pipe, 0o600)
             folder.give(EVENTS_PIPE)
-        except OSError as exc:
-            raise HostError(
-                f"cannot create the event pipe for {folder.vm_id}: {exc.strerror}", hint="see the node's log"
-            ) from exc
         if request.snapshot is None:
             return await super()._make_disks(folder, request)
         await trio.to_thread.run_sync(partial(bring_memory, request, folder, disk_mib=self._quota.disk_mib))

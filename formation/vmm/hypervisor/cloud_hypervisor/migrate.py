@@ -20,9 +20,10 @@ from typing import Annotated, Generic, TypeVar
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError, HostError
+from formation.core.errors import ConflictError
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.host.processor import processor_digest
 from formation.vmm.hypervisor.cloud_hypervisor.config import MEMORY_STEP_MIB, TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine
@@ -173,14 +174,9 @@ class CloudHypervisorArrival(ProcessArrival[V], Generic[V]):
         return shape
 
     def _create_files(self, shape: Shape) -> tuple[Path, ...]:
-        try:
+        with host_errors("cannot create the directory of the incoming VM", hint=CHECK_SPACE):
             self._folder.make()
             self._folder.mark(ARRIVING_FILE)
             self._folder.mark(PAUSED_FILE)
             self._moving.mkdir(mode=0o700)
-        except OSError as exc:
-            raise HostError(
-                f"cannot create the directory of the incoming VM: {exc.strerror}",
-                hint="check the free space on the node's disk",
-            ) from exc
         return self._folder.make_empty_disks(shape.disks)

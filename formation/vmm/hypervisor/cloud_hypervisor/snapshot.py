@@ -24,6 +24,7 @@ import msgspec
 from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.units import MIB
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.cloud_hypervisor.config import (
     restored_config,
     restored_net_config,
@@ -45,13 +46,10 @@ _PARTIAL_SUFFIX = ".partial"
 
 def begin_memory(vm_folder: VmDirectory) -> str:
     """Create the staging directory and return its URL. Raises `HostError` on a disk error."""
-    try:
-        with _new_memory_folder(vm_folder) as folder_fd:
-            # Give it to the VM's user, who owns the parent directory.
-            owner = os.stat(vm_folder.path / RUN_FOLDER)
-            os.fchown(folder_fd, owner.st_uid, owner.st_gid)
-    except OSError as exc:
-        raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="check the free space on the node's disk") from exc
+    with host_errors("cannot write the snapshot", hint=CHECK_SPACE), _new_memory_folder(vm_folder) as folder_fd:
+        # Give it to the VM's user, who owns the parent directory.
+        owner = os.stat(vm_folder.path / RUN_FOLDER)
+        os.fchown(folder_fd, owner.st_uid, owner.st_gid)
     return memory_url(vm_folder)
 
 
@@ -84,32 +82,26 @@ def make_partial(folder: Path) -> Path:
     if folder.exists():
         raise ConflictError(f"snapshot {folder.name} already exists", hint="choose another name")
     partial = folder.with_name(folder.name + _PARTIAL_SUFFIX)
-    try:
+    with host_errors("cannot write the snapshot", hint=CHECK_SPACE):
         # Remove the leftovers of an interrupted attempt.
         shutil.rmtree(partial, ignore_errors=True)
         partial.mkdir(parents=True, mode=0o700)
-    except OSError as exc:
-        raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="check the free space on the node's disk") from exc
     return partial
 
 
 def take_memory(vm_folder: VmDirectory, target: Path) -> None:
     """Move the staged files into `target`, creating it if needed. Raises `HostError` on a disk error."""
-    try:
+    with host_errors("cannot write the snapshot", hint=CHECK_SPACE):
         target.mkdir(mode=0o700, exist_ok=True)
         with _opened(vm_folder.path / MEMORY_FOLDER) as folder_fd:
             for name in HYPERVISOR_FILES:
                 _take(folder_fd, target / name)
-    except OSError as exc:
-        raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="check the free space on the node's disk") from exc
 
 
 def finish_snapshot(folder: Path, partial: Path) -> None:
     """Sync a snapshot and rename it into place. Raises `HostError` on a disk error."""
-    try:
+    with host_errors("cannot write the snapshot", hint=CHECK_SPACE):
         publish_directory(partial, folder)
-    except OSError as exc:
-        raise HostError(f"cannot write the snapshot: {exc.strerror}", hint="check the free space on the node's disk") from exc
 
 
 def _take(folder_fd: int, target: Path) -> None:
@@ -167,7 +159,7 @@ def check_machine(machine: VmConfig, request: BootRequest) -> None:
 def bring_memory(request: BootRequest, vm_folder: VmDirectory, *, disk_mib: int) -> None:
     """Stage a snapshot's files before the hypervisor starts; `drop_memory` removes them. Raises `HostError`."""
     assert request.snapshot is not None
-    try:
+    with host_errors("cannot read the snapshot", hint=CHECK_SPACE):
         with _new_memory_folder(vm_folder) as folder_fd:
             os.fchmod(folder_fd, 0o755)
             for name in HYPERVISOR_FILES[1:]:
@@ -179,8 +171,6 @@ def bring_memory(request: BootRequest, vm_folder: VmDirectory, *, disk_mib: int)
         config = restored_config(read_machine(request.snapshot), request, disk_mib=disk_mib)
         (vm_folder.path / MEMORY_FOLDER / MACHINE_FILE).write_bytes(msgspec.json.encode(config))
         vm_folder.give(f"{MEMORY_FOLDER}/{MACHINE_FILE}", is_read_only=True)
-    except OSError as exc:
-        raise HostError(f"cannot read the snapshot: {exc.strerror}", hint="check the free space on the node's disk") from exc
 
 
 def drop_memory(vm_folder: VmDirectory) -> None:

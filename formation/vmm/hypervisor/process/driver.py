@@ -26,6 +26,7 @@ from formation.core.spec import Snapshot
 from formation.p2p.transport import TaskStatus
 from formation.vmm.guard import STOP_FILE
 from formation.vmm.guest.console import FileLog
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, KILL_DEADLINE_S, BootRequest, Capabilities
@@ -194,10 +195,8 @@ class ProcessHypervisor(Generic[V]):
 
     async def adopt_vm(self, vm_id: str) -> V | SleepingVm | None:
         """See `Hypervisor`."""
-        try:
+        with host_errors(f"cannot clean up the directory of {vm_id}"):
             return await self._adopt(vm_id)
-        except OSError as exc:
-            raise HostError(f"cannot clean up the directory of {vm_id}: {exc.strerror}", hint="see the node's log") from exc
 
     async def _adopt(self, vm_id: str) -> V | SleepingVm | None:
         if vm_id in self._vms and not self._vms[vm_id].has_ended:

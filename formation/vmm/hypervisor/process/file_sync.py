@@ -25,6 +25,7 @@ from formation.core.errors import HostError
 from formation.core.linux.syscalls import call
 from formation.core.units import GIB
 from formation.p2p.transport import ByteStream
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.process.disk_files import block_digest, blocks_in_use
 from formation.vmm.hypervisor.process.migrate import LineReader
 from formation.vmm.hypervisor.process.seed import Digests
@@ -143,11 +144,9 @@ class FileSender:
         """Send the changed blocks. Raises `HostError` on a read error, and `UnavailableError` if the stream breaks."""
         for index, path in enumerate(self._paths):
             batches = self._changes(index)
-            try:
+            with host_errors(f"cannot read {path.name}", hint="see dmesg"):
                 while batch := await trio.to_thread.run_sync(next, batches, b""):
                     await stream.send_all(batch)
-            except OSError as exc:
-                raise HostError(f"cannot read {path.name}: {exc.strerror}", hint="see dmesg") from exc
         await stream.send_all(END_OF_ROUND)
 
     def _changes(self, index: int) -> Iterator[bytes]:
@@ -200,17 +199,17 @@ async def receive_round(source: LineReader, files: Sequence[tuple[Path, int]]) -
 
 
 def _write(path: Path, kind: _Kind, at: int, size_bytes: int, data: bytes) -> None:
-    try:
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | _OPEN_FLAGS, 0o600), "wb") as file:
-            file.seek(at)
-            if kind is _Kind.SIZE:
-                file.truncate()
-            elif kind is _Kind.DATA:
-                file.write(data)
-            elif size_bytes and not _punch_hole(file.fileno(), at, size_bytes):
-                file.writelines(ZERO_BLOCK[: size_bytes - done] for done in range(0, size_bytes, BLOCK_SIZE_BYTES))
-    except OSError as exc:
-        raise HostError(f"cannot write {path.name}: {exc.strerror}", hint="check the free space on the node's disk") from exc
+    with (
+        host_errors(f"cannot write {path.name}", hint=CHECK_SPACE),
+        open(os.open(path, os.O_WRONLY | os.O_CREAT | _OPEN_FLAGS, 0o600), "wb") as file,
+    ):
+        file.seek(at)
+        if kind is _Kind.SIZE:
+            file.truncate()
+        elif kind is _Kind.DATA:
+            file.write(data)
+        elif size_bytes and not _punch_hole(file.fileno(), at, size_bytes):
+            file.writelines(ZERO_BLOCK[: size_bytes - done] for done in range(0, size_bytes, BLOCK_SIZE_BYTES))
 
 
 def _punch_hole(fd: int, at: int, size_bytes: int) -> bool:

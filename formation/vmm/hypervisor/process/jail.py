@@ -39,6 +39,7 @@ from formation.core.linux.user_namespaces import GENERAL_FIX, find_restriction
 from formation.net.config.egress import EgressTarget, reach_rules
 from formation.net.host.resolver import machine_resolvers
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.process.handle import guard_arguments
 from formation.vmm.hypervisor.process.layout import RUN_FOLDER
@@ -265,7 +266,7 @@ def _sandbox(jail: Jail, folder: Path, program: Path, reach: Iterable[EgressTarg
 def own_folder(folder: Path) -> None:
     """Set up a VM's directory so that its process can create entries only below `run`. Idempotent; raises `HostError`."""
     run = folder / RUN_FOLDER
-    try:
+    with host_errors(f"cannot assign a user id to {folder.name}"):
         run.mkdir(mode=0o700, exist_ok=True)
         (folder / NODE_FOLDER).mkdir(mode=0o700, exist_ok=True)
         if os.geteuid() == 0:
@@ -273,8 +274,6 @@ def own_folder(folder: Path) -> None:
             os.chown(folder, 0, user)
             folder.chmod(0o710)
             os.chown(run, user, user)
-    except OSError as exc:
-        raise HostError(f"cannot assign a user id to {folder.name}: {exc.strerror}", hint="see the node's log") from exc
 
 
 def give(path: Path, folder: Path, *, is_read_only: bool = False) -> None:

@@ -15,6 +15,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.spec import Snapshot
 from formation.core.units import format_size
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_copy import copy_disks, restore_disks
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -97,15 +98,13 @@ def drop_snapshot(folder: VmDirectory, name: str) -> None:
     """Delete a snapshot. Idempotent. Blocks, and raises `HostError`."""
     path = snapshot_path(folder, name)
     partial = path.with_name(name + _PARTIAL_SUFFIX)
-    try:
+    with host_errors(f"cannot remove the snapshot {name}"):
         if path.exists():
             shutil.rmtree(partial, ignore_errors=True)
             # Rename first, so that a crash cannot leave a partial snapshot.
             path.rename(partial)
         if partial.exists():
             shutil.rmtree(partial)
-    except OSError as exc:
-        raise HostError(f"cannot remove the snapshot {name}: {exc.strerror}", hint="see the node's log") from exc
 
 
 def _recreate(partial: Path) -> None:

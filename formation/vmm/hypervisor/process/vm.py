@@ -30,6 +30,7 @@ from formation.vmm.guest.readiness import Readiness
 from formation.vmm.guest.run_log import RunLog
 from formation.vmm.guest.timekeeper import Timekeeper
 from formation.vmm.host.cpus import bind_threads
+from formation.vmm.host.errors import host_errors
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature
@@ -202,10 +203,8 @@ class VmProcess:
     async def bind_cpus(self, share: CpuShare) -> None:
         """See `BootedVm`."""
         threads = await self._vcpu_threads() if share.vcpus else {}
-        try:
+        with host_errors(f"the threads of {self.vm_id} cannot be bound to CPUs", hint="see dmesg"):
             bind_threads(self._process.identity.pid, threads, share)
-        except OSError as exc:
-            raise HostError(f"the threads of {self.vm_id} cannot be bound to CPUs: {exc.strerror}", hint="see dmesg") from exc
 
     async def watch(self, stderr_fd: int | None, *, task_status: TaskStatus[None]) -> None:
         """Own the connections until the process exits or the task is cancelled.

@@ -56,6 +56,7 @@ from formation.core.linux.packages import install_hint
 from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE, LEASE_SOCKET, SHUTDOWN_FILE
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder
@@ -131,10 +132,8 @@ class VmDirectory:
 
     def give(self, name: str, *, is_read_only: bool = False) -> None:
         """Let the VM's process open a file in this directory. Raises `HostError` on a disk error."""
-        try:
+        with host_errors(f"cannot give {self.vm_id} access to {name}"):
             give(self.path / name, self.path, is_read_only=is_read_only)
-        except OSError as exc:
-            raise HostError(f"cannot give {self.vm_id} access to {name}: {exc.strerror}", hint="see the node's log") from exc
 
     def make_disks(self, disk_gib: int, volumes: Iterable[Volume]) -> tuple[Path, ...]:
         """Create the VM's missing disks and return their paths. On `HostError`, the new ones are removed again."""
@@ -152,7 +151,7 @@ class VmDirectory:
     def make_empty_disks(self, sizes_bytes: Mapping[str, int]) -> tuple[Path, ...]:
         """Create the disks that a migration fills, empty or from `SEED_FOLDER`, and return their paths. Raises `HostError`."""
         paths = {self.path / disk_file(name): size_bytes for name, size_bytes in sizes_bytes.items()}
-        try:
+        with host_errors(f"cannot create the disks of {self.vm_id}", hint=CHECK_SPACE):
             for path, size_bytes in paths.items():
                 seed = self.path / SEED_FOLDER / path.name
                 with seed.open("r+b") if seed.exists() else path.open("xb") as file:
@@ -161,10 +160,6 @@ class VmDirectory:
                     seed.rename(path)
                 self.give(path.name)
             remove_tree(self.path / SEED_FOLDER)
-        except OSError as exc:
-            raise HostError(
-                f"cannot create the disks of {self.vm_id}: {exc.strerror}", hint="check the free space on the node's disk"
-            ) from exc
         return tuple(paths)
 
     def make_disk(self, disk_gib: int, *, name: str = ROOT_DISK) -> bool:
@@ -239,10 +234,8 @@ class VmDirectory:
 
     def drop_volume(self, name: str) -> None:
         """Delete a volume's file, if it exists. Raises `HostError`."""
-        try:
+        with host_errors(f"cannot remove volume {name}"):
             self.volume_path(name).unlink(missing_ok=True)
-        except OSError as exc:
-            raise HostError(f"cannot remove volume {name}: {exc.strerror}", hint="see the node's log") from exc
 
     def move_volume_to(self, name: str, target: Path) -> None:
         """Sync a volume's file and rename it to `target`. Raises `HostError`."""
@@ -267,12 +260,8 @@ class VmDirectory:
 
     def mark(self, name: str) -> None:
         """Create a marker such as `PAUSED_FILE`, which survives a node restart. Raises `HostError`."""
-        try:
+        with host_errors(f"cannot write to the directory of {self.vm_id}"):
             (self.path / name).touch()
-        except OSError as exc:
-            raise HostError(
-                f"cannot write to the directory of {self.vm_id}: {exc.strerror}", hint="see the node's log"
-            ) from exc
 
     def unmark(self, name: str) -> None:
         """Remove a marker. Idempotent."""
@@ -304,29 +293,20 @@ class VmDirectory:
     def write_initrd(self, paths: Iterable[Path], config_cpio: bytes) -> None:
         """Concatenate the initrds; the kernel unpacks archives one after the other, each padded to 4 bytes."""
         target = self.path / INITRD_FILE
-        try:
-            with target.open("wb") as file:
-                for path in paths:
-                    with path.open("rb") as source:
-                        shutil.copyfileobj(source, file, 1024 * 1024)
-                    file.write(b"\0" * (-file.tell() % 4))
-                file.write(config_cpio)
-        except OSError as exc:
-            raise HostError(
-                f"cannot write the initrd in {self.path}: {exc.strerror}", hint="check the free space on the node's disk"
-            ) from exc
+        with host_errors(f"cannot write the initrd in {self.path}", hint=CHECK_SPACE), target.open("wb") as file:
+            for path in paths:
+                with path.open("rb") as source:
+                    shutil.copyfileobj(source, file, 1024 * 1024)
+                file.write(b"\0" * (-file.tell() % 4))
+            file.write(config_cpio)
         os.chmod(target, 0o600)
         self.give(INITRD_FILE, is_read_only=True)
 
     def write_spec(self, arguments: tuple[str, ...]) -> None:
         """Record the hypervisor's command line, for operators and for host shutdown. Not synced. Raises `HostError`."""
         text = msgspec.json.format(encode_file({"arguments": arguments}), indent=1)
-        try:
+        with host_errors(f"cannot write {SPEC_FILE}", hint=CHECK_SPACE):
             (self.path / SPEC_FILE).write_bytes(text)
-        except OSError as exc:
-            raise HostError(
-                f"cannot write {SPEC_FILE}: {exc.strerror}", hint="check the free space on the node's disk"
-            ) from exc
 
     def write_lease(self, left_s: float) -> None:
         """Set the guard's deadline to `left_s` from now, which may be infinite. On `HostError` the old deadline applies."""
@@ -461,11 +441,9 @@ class VmDirectory:
 
     def drop(self) -> None:
         """Remove the directory and its content. Raises `HostError`."""
-        try:
+        with host_errors(f"cannot remove the directory of {self.vm_id}"):
             remove_tree(self.path)
             self.sleep_record.unlink(missing_ok=True)
-        except OSError as exc:
-            raise HostError(f"cannot remove the directory of {self.vm_id}: {exc.strerror}", hint="see the node's log") from exc
 
 
 def tool_environment() -> dict[str, str]:
@@ -509,11 +487,9 @@ def vm_ids_in(root: Path) -> tuple[str, ...]:
 
 def write_durably(path: Path, data: bytes) -> None:
     """Replace a file so that a crash leaves either the old or the new content. Raises `HostError`."""
-    try:
+    with host_errors(f"cannot write {path}", hint=CHECK_SPACE):
         # Deleting a VM or a volume needs these records.
         replace_durably(path, data, kept_count=0)
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the free space on the node's disk") from exc
 
 
 def _deadline_text(left_s: float) -> str:

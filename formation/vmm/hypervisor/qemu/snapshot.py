@@ -23,6 +23,7 @@ import trio
 from formation.core.errors import ConflictError, HostError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.qemu.qmp_connection import MIGRATION, QmpConnection
 from formation.vmm.hypervisor.qemu.topology import Shape, parse_shape
@@ -96,10 +97,8 @@ async def load_memory(qmp: QmpConnection, snapshot: Path) -> None:
     """Load a snapshot into a waiting QEMU, and leave the guest paused. Raises `HostError`."""
     states = [{"capability": "events", "state": True}]
     await qmp.execute("migrate-set-capabilities", {"capabilities": states})
-    try:
+    with host_errors("cannot open its file", hint="restore another snapshot"):
         fd = os.open(snapshot / MEMORY_FILE, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as exc:
-        raise HostError(f"cannot open its file: {exc.strerror}", hint="restore another snapshot") from exc
     try:
         uri = await pass_memory_file(qmp, fd, fdset_id=0)
     finally:
