@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
+import trio
+
 from formation.core.crypto.wireguard_key import public_of
 from formation.core.errors import HostError
 from formation.net.config.plan import (
@@ -45,8 +47,6 @@ class FakeFabric:
 
     async def ended(self) -> None:
         """Implements `Fabric`."""
-        import trio
-
         await trio.sleep_forever()
 
     async def read_device(self) -> Device:

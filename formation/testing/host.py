@@ -104,7 +104,7 @@ class FakeVm:
         self.shutdown_grace_s = 0.0
         self.memory = ""
         """The content of the guest's memory, which snapshots and migrations preserve."""
-        self._can = can
+        self.capabilities = can
         self.console = Console(world.logs.setdefault(request.vm_id, MemoryLog()), self._type, clock)
         self.guest = FakeGuestAgent()
         """The guest side of the agent."""
@@ -117,11 +117,6 @@ class FakeVm:
             self._settled.set()
         self._exited = trio.Event()
         self._exit_reason = self._stall_reason = ""
-
-    @property
-    def capabilities(self) -> Capabilities:
-        """See `BootedVm`."""
-        return self._can
 
     @property
     def stall_reason(self) -> str:
@@ -184,7 +179,7 @@ class FakeVm:
     async def resize(self, size: Size) -> Size:
         """See `BootedVm`."""
         await self._check()
-        features = self._can.features
+        features = self.capabilities.features
         if (Feature.ADD_VCPUS if size.vcpus > self.size.vcpus else Feature.REMOVE_VCPUS) in features:
             self.size = replace(self.size, vcpus=size.vcpus)
         if (Feature.ADD_MEMORY if size.memory_mib > self.size.memory_mib else Feature.REMOVE_MEMORY) in features:
@@ -260,7 +255,7 @@ class FakeVm:
     async def _check(self, feature: Feature | None = None) -> None:
         await trio.lowlevel.checkpoint()
         if feature is not None:
-            need_feature(self._can, feature)
+            need_feature(self.capabilities, feature)
         if self.has_ended:
             raise ConflictError(f"{self.vm_id} is not running", hint="start it with: formation vm start")
 

@@ -191,7 +191,7 @@ class LoopbackTransport:
 
     def __init__(self, network: LoopbackNetwork, node_id: NodeId) -> None:
         self._network = network
-        self._node_id = node_id
+        self.node_id = node_id
         self._handlers: dict[str, StreamHandler] = {}
         self._topics: dict[str, tuple[Validate, Deliver]] = {}
         self._callbacks: list[ConnectionCallback] = []
@@ -203,18 +203,13 @@ class LoopbackTransport:
         self._published_count = 0
         self._verdict_counts = dict.fromkeys(Verdict, 0)
 
-    @property
-    def node_id(self) -> NodeId:
-        """Implements `Transport`."""
-        return self._node_id
-
     async def run(self, *, task_status: TaskStatus[tuple[str, ...]] = trio.TASK_STATUS_IGNORED) -> None:
         """Implements `Transport`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._network.attach(self)
             try:
-                task_status.started((address_of(self._node_id),))
+                task_status.started((address_of(self.node_id),))
                 await trio.sleep_forever()
             finally:
                 self._network.detach(self)
@@ -228,7 +223,7 @@ class LoopbackTransport:
             await trio.lowlevel.checkpoint()
             return ""
         await trio.sleep(self._network.delay_s())
-        if address_of(node_id) not in addresses or not self._network.connect(self._node_id, node_id):
+        if address_of(node_id) not in addresses or not self._network.connect(self.node_id, node_id):
             raise UnavailableError(
                 f"cannot reach {node_id}", hint="check that the node is running and that its address is correct"
             )
@@ -236,7 +231,7 @@ class LoopbackTransport:
 
     def connected(self) -> frozenset[NodeId]:
         """Implements `Transport`."""
-        return self._network.peers_of(self._node_id) if self._nursery is not None else frozenset()
+        return self._network.peers_of(self.node_id) if self._nursery is not None else frozenset()
 
     def advertised_addresses(self, node_id: NodeId) -> tuple[str, ...]:
         """Implements `Transport`."""
@@ -248,12 +243,12 @@ class LoopbackTransport:
 
     def own_addresses(self) -> tuple[str, ...]:
         """Implements `Transport`."""
-        return () if self._nursery is None else (address_of(self._node_id),)
+        return () if self._nursery is None else (address_of(self.node_id),)
 
     async def close_peer(self, node_id: NodeId) -> None:
         """Implements `Transport`."""
         await trio.lowlevel.checkpoint()
-        self._network.disconnect(frozenset((self._node_id, node_id)))
+        self._network.disconnect(frozenset((self.node_id, node_id)))
 
     def block_peers(self, is_refused: Callable[[NodeId], bool]) -> None:
         """Implements `Transport`."""
@@ -279,11 +274,11 @@ class LoopbackTransport:
     async def open_stream(self, node_id: NodeId, protocol: str) -> ByteStream:
         """Implements `Transport`."""
         await trio.sleep(self._network.delay_s())
-        connection, other = self._network.connection(self._node_id, node_id), self._network.node(node_id)
+        connection, other = self._network.connection(self.node_id, node_id), self._network.node(node_id)
         if connection is None or other is None:
             raise UnavailableError(f"not connected to {node_id}", hint="check that the node is running")
-        there, back = _Pipe(self._network, node_id), _Pipe(self._network, self._node_id)
-        if not other.take_stream(self._node_id, protocol, LoopbackStream(inward=there, outward=back)):
+        there, back = _Pipe(self._network, node_id), _Pipe(self._network, self.node_id)
+        if not other.take_stream(self.node_id, protocol, LoopbackStream(inward=there, outward=back)):
             raise UnavailableError(f"cannot open a {protocol} stream to {node_id}", hint="the node may run another version")
         connection.pipes = [pipe for pipe in connection.pipes if not pipe.is_done] + [there, back]
         return LoopbackStream(inward=back, outward=there)
@@ -319,7 +314,7 @@ class LoopbackTransport:
             )
         self._published_count += 1
         self._sequence += 1
-        message = _Message(author=self._node_id, sequence=self._sequence, topic=topic, data=data)
+        message = _Message(author=self.node_id, sequence=self._sequence, topic=topic, data=data)
         self._mark_seen(message)
         self._forward(message)
 

@@ -55,7 +55,6 @@ SHUTDOWN_MARGIN_S = 10.0
 SHUTDOWN_LEASE_SHARE_MAX = 0.25
 # After a start, a node tries for this long to reach a quorum before it boots VMs from what may be an outdated state.
 VERIFY_S_MAX = 10.0
-# The status reason of a VM that is down for lack of a quorum. Other nodes compare it, so it must not change.
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +94,7 @@ class Leases:
     """Whether this node gave up a VM's lease on purpose."""
 
     def __post_init__(self) -> None:
-        self._is_indispensable = False
+        self.is_indispensable = False
         """No quorum can exist without this node, so no other node can be granted its VMs while it is away."""
         self._verified_by_s = math.inf
         """From this time on, VMs may boot by this node's state."""
@@ -121,19 +120,14 @@ class Leases:
 
     def refresh(self) -> None:
         """Update from the committee. Call it before the first use, when a change of it is decided, and regularly."""
-        self._is_indispensable = self.state.status().is_indispensable
+        self.is_indispensable = self.state.status().is_indispensable
         self._verified_by_s = min(self._verified_by_s, trio.current_time() + VERIFY_S_MAX)
         self._deadlines_changed.set()
 
     @property
-    def is_indispensable(self) -> bool:
-        """Whether every quorum needs this node."""
-        return self._is_indispensable
-
-    @property
     def is_verified(self) -> bool:
         """Whether a quorum has responded to this process, or has had enough time to."""
-        return self._has_heard_quorum or self._is_indispensable or trio.current_time() >= self._verified_by_s
+        return self._has_heard_quorum or self.is_indispensable or trio.current_time() >= self._verified_by_s
 
     def may_run(self, vm_id: str, placement: Placement) -> bool:
         """Whether a VM that is placed on this node may run here now."""
@@ -176,7 +170,7 @@ class Leases:
         return None if is_uncertain or until_s == -math.inf else until_s
 
     def _cannot_be_replaced(self, vm_id: str) -> bool:
-        return self._is_indispensable or self.state.view.pin(vm_id) is Pin.PINNED
+        return self.is_indispensable or self.state.view.pin(vm_id) is Pin.PINNED
 
     def _keeps_running(self, record: VmRecord) -> bool:
         return self._cannot_be_replaced(record.vm_id) or failover.policy_of(record.spec).when_cut_off is WhenCutOff.RUN

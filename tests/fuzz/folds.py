@@ -46,7 +46,7 @@ from formation.state.log.validate import validate_block
 from formation.state.machine.apply import State
 from formation.state.view import View
 from formation.vmm.allocator.replicas import count_replicas, read_replica
-from formation.vmm.allocator.scoring import Constraints, place, promises_of
+from formation.vmm.allocator.scoring import NOTHING, Constraints, add, place, promised
 from tests.fuzz.mutations import EDGE_TEXTS, cose, edit_value
 from tests.unit.state.replicas import KEYS, NETWORK_ID, NOW_MS, USERS, node_id, seats, signer
 from tests.wire.state_values import VALUES
@@ -107,9 +107,15 @@ class Side:
             view.sharing(each)
         _join_mesh(nodes, vms, read_networks(view), now_ms)
         self._name(nodes, vms)
+        promises = {}
+        for vm in vms:
+            if vm.placement is not None:
+                promises[vm.placement.node_id] = add(
+                    promises.get(vm.placement.node_id, NOTHING), vm.spec.reserved(promised(vm))
+                )
         for vm in vms:
             wants = Constraints(require=vm.spec.require, apart=vm.spec.apart, shares=vm.spec.shares)
-            place(vm.vm_id, vm.spec.resources, nodes=nodes, promises=promises_of(vms), wants=wants)
+            place(vm.vm_id, vm.spec.resources, nodes=nodes, promises=promises, wants=wants)
             if vm.spec.scaling is not None:
                 count_replicas(vm.spec.scaling, [read_replica(vm)], now_ms=now_ms)
 

@@ -106,17 +106,13 @@ class Placer:
         self._stalls = Absence()
         """By the id of a local VM that the full disk keeps down."""
         self._cordon_path = self.data_dir / _CORDON_FILE
-        self._cordon = _read_cordon(self._cordon_path)
-
-    @property
-    def cordon(self) -> Cordon:
-        """Whether this node accepts new VMs."""
-        return self._cordon
+        self.cordon = _read_cordon(self._cordon_path)
+        """Whether this node accepts new VMs. Change it with `set_cordon`."""
 
     async def set_cordon(self, cordon: Cordon) -> None:
         """Set the cordon state durably. On `HostError` nothing has changed."""
         await trio.to_thread.run_sync(write_durably, self._cordon_path, cordon.encode())
-        self._cordon = cordon
+        self.cordon = cordon
 
     def choose(self, record: VmRecord) -> str | None:
         """Return why this node should claim the VM; None if it should not."""
@@ -326,7 +322,7 @@ class Placer:
         """Whether a VM should leave this node: the node is draining, and another one can take the VM."""
         # Snapshots exist only on this node, and a drain must not lose them.
         is_free = shall_run(record) and not record.spec.snapshots
-        is_draining = self._cordon is Cordon.DRAINING and not self.is_pinned(record)
+        is_draining = self.cordon is Cordon.DRAINING and not self.is_pinned(record)
         return is_draining and is_free and self.decide(record).node_id is not None
 
     def is_pinned(self, record: VmRecord) -> bool:
@@ -365,7 +361,7 @@ class Placer:
     def live_nodes(self) -> list[NodeRecord]:
         """Return the reachable nodes, with this node's current cordon state."""
         live = [node for node in self.state.view.nodes() if self.is_up(node.node_id)]
-        return [msgspec.structs.replace(n, cordon=self._cordon) if n.node_id == self.node_id else n for n in live]
+        return [msgspec.structs.replace(n, cordon=self.cordon) if n.node_id == self.node_id else n for n in live]
 
     def is_up(self, node_id: str) -> bool:
         """Whether a node is reachable."""

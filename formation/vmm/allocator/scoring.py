@@ -296,15 +296,6 @@ def promised(vm: VmRecord, *, has_process: bool = False) -> Resources:
     return disk_only(held) if status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not has_process else held
 
 
-def promises_of(vms: Iterable[VmRecord]) -> dict[str, Resources]:
-    """Sum the reservations of the placed VMs by node id."""
-    sums: dict[str, Resources] = {}
-    for vm in vms:
-        if vm.placement is not None:
-            sums[vm.placement.node_id] = add(sums.get(vm.placement.node_id, NOTHING), vm.spec.reserved(promised(vm)))
-    return sums
-
-
 def weight(vm_id: str, node_id: str) -> bytes:
     """Return the 32-byte rendezvous hash; the node with the highest wins."""
     return hashlib.sha256(f"{vm_id}\0{node_id}".encode()).digest()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.clock import Clock
+from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.model.sharing import Sharing
@@ -54,3 +54,7 @@ class CopyContext:
     """Raises `HostError` if one of a local VM's disks is missing or damaged."""
     rate_bytes_per_s: int = 0
     """The bandwidth limit of background transfers in each direction; 0: unlimited."""
+
+    def now_ms(self) -> int:
+        """Return the wall clock, in milliseconds since the Unix epoch."""
+        return self.clock.now_ns() // NS_PER_MS

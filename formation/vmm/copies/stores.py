@@ -22,7 +22,6 @@ import trio
 from msgspec.structs import replace
 
 from formation.backup.store import ObjectStore
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import DamagedFileError, encode_file, read_file
 from formation.core.files.space import describe_disk
@@ -257,7 +256,7 @@ class Stores:
                     await self._destroy(set_id, holding)
                     return
             else:
-                node_id, now_ms = self._context.node_id, self._context.clock.now_ns() // NS_PER_MS
+                node_id, now_ms = self._context.node_id, self._context.now_ms()
                 catalog = updated(
                     holding.catalog,
                     final,
@@ -384,7 +383,7 @@ class Stores:
             holding.saved = catalog
 
     def _load(self, set_id: str) -> Holding:
-        folder, now_ms = self._folder(set_id), self._context.clock.now_ns() // NS_PER_MS
+        folder, now_ms = self._folder(set_id), self._context.now_ms()
         try:
             saved = read_file(folder / CATALOG_FILE, Catalog, fix="")
         except DamagedFileError as exc:

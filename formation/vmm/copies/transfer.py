@@ -9,7 +9,6 @@ import trio
 
 from formation.backup.objects import LEAF_LEVEL, children_of, decode_header, object_id
 from formation.backup.store import ObjectStore
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, HostError, NotFoundError, RemoteFault
 from formation.core.event.copies import Receipt, is_receipt_valid
@@ -109,7 +108,7 @@ class Transfer:
         self, set_id: str, root: bytes, *, is_offered: bool, is_whole: bool = False, received_bytes: int = 0
     ) -> None:
         """Record an arrival durably. Raises `HostError`."""
-        at_ms = self._context.clock.now_ns() // NS_PER_MS
+        at_ms = self._context.now_ms()
         arrival = Arrival(root=root, at_ms=at_ms, is_offered=is_offered, is_whole=is_whole, received_bytes=received_bytes)
         await self._stores.change(set_id, lambda catalog: with_arrival(catalog, arrival))
 

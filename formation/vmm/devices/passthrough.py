@@ -333,7 +333,22 @@ async def find_host_devices(
       private: the node's own files and directories, which no host folder may overlap.
       bus: defaults to this host's PCI bus.
     """
-    return await trio.to_thread.run_sync(partial(_find, named, can, folder, shares, private, bus or PciBus()))
+
+    def find(bus: PciBus, shares: Sequence[Share]) -> HostDevices:
+        gpus, missing = examine_gpus(named, can=can, bus=bus)
+        for gpu in gpus:
+            log.info("gpu.found", address=gpu.address, model=gpu.model, why_not=gpu.why_not)
+        for which in missing:
+            log.warning("gpu.missing", which=which, why="listed in node.gpus, but not found on this host")
+        if shares and (why_not := why_not_shared(can)):
+            log.warning("shares.not_given", names=[share.name for share in shares], why=why_not)
+            shares = ()
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        cpus = read_cpus() if Feature.PIN_CPUS in can.features else ()
+        folders = FolderOffers(folder, private=private, why_not=partial(why_no_folders, can))
+        return HostDevices(folder=folder, bus=bus, gpus=gpus, cpus=cpus, shares=shares, folders=folders)
+
+    return await trio.to_thread.run_sync(find, bus or PciBus(), shares)
 
 
 def examine_gpus(
@@ -349,28 +364,6 @@ def examine_gpus(
     known = {which for device in devices for which in (device.address, device.ids)}
     missing = tuple(each.which for each in named or () if each.which not in known)
     return tuple(replace(gpu, why_not=gpu.why_not or lack) for gpu in gpus), missing
-
-
-def _find(
-    named: Sequence[GpuSelector] | None,
-    can: Capabilities,
-    folder: Path,
-    shares: Sequence[Share],
-    private: Sequence[Path],
-    bus: PciBus,
-) -> HostDevices:
-    gpus, missing = examine_gpus(named, can=can, bus=bus)
-    for gpu in gpus:
-        log.info("gpu.found", address=gpu.address, model=gpu.model, why_not=gpu.why_not)
-    for which in missing:
-        log.warning("gpu.missing", which=which, why="listed in node.gpus, but not found on this host")
-    if shares and (why_not := why_not_shared(can)):
-        log.warning("shares.not_given", names=[share.name for share in shares], why=why_not)
-        shares = ()
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    cpus = read_cpus() if Feature.PIN_CPUS in can.features else ()
-    folders = FolderOffers(folder, private=private, why_not=partial(why_no_folders, can))
-    return HostDevices(folder=folder, bus=bus, gpus=gpus, cpus=cpus, shares=shares, folders=folders)
 
 
 def _bind_node(share: CpuShare) -> None:

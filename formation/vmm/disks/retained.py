@@ -172,11 +172,7 @@ class RetainedDirectories:
         return disk_id_of(vm_id, fence, number)
 
     def prepare(self, origin: Origin) -> str:
-        """Describe a new set and return its id. The caller moves the directory to `path`.
-
-        Raises:
-          HostError: the description cannot be written.
-        """
+        """Describe a new set and return its id. The caller moves the directory to `path`. Raises `HostError`."""
         with disk_errors(self._root):
             make_directory(self._root)
         disk_id = self.free_id(origin.vm_id, origin.fence)
@@ -184,11 +180,7 @@ class RetainedDirectories:
         return disk_id
 
     def write_origin(self, disk_id: str, origin: Origin) -> None:
-        """Replace a set's description.
-
-        Raises:
-          HostError: it cannot be written.
-        """
+        """Replace a set's description. Raises `HostError`."""
         write_durably(self.path(disk_id).with_suffix(".json"), encode_file(origin))
 
     def open(self, disk_id: str, origin: Origin) -> Path:
@@ -213,11 +205,7 @@ class RetainedDirectories:
             (folder / disk_file(name)).unlink(missing_ok=True)
 
     def prune(self, disk_id: str, *, volumes: Collection[str], snapshots: Collection[str]) -> None:
-        """Delete all of a set except these volumes and snapshots.
-
-        Raises:
-          HostError: the disk fails.
-        """
+        """Delete all of a set except these volumes and snapshots. Raises `HostError`."""
         folder = self.path(disk_id)
         kept = {*(folder / disk_file(name) for name in volumes), *(folder / SNAPSHOTS_FOLDER / name for name in snapshots)}
         with disk_errors(folder):
@@ -228,11 +216,7 @@ class RetainedDirectories:
                     member.unlink()
 
     def remove(self, disk_id: str) -> None:
-        """Delete a set, and finish deletions that a crash interrupted. Idempotent.
-
-        Raises:
-          HostError: the disk fails.
-        """
+        """Delete a set, and finish deletions that a crash interrupted. Idempotent. Raises `HostError`."""
         path = self.path(disk_id)
         with disk_errors(self._root):
             for leftover in self._root.glob(f"*{_REMOVING_SUFFIX}"):

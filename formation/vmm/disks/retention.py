@@ -33,7 +33,7 @@ from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
 from formation.core.spec import ROOT_DISK, Placement, VmRecord
 from formation.core.spec.kept_data import has_disposable_root, is_disposable
-from formation.vmm.dependencies import State
+from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.catalog import DiskCatalog, DiskReceipt, Entry, disks_of
 from formation.vmm.disks.retained import UNKNOWN_VM, Origin, RetainedDirectories, disk_sizes_gib, members_of
 from formation.vmm.hypervisor.interface import Hypervisor
@@ -399,9 +399,8 @@ class Retention:
             return "the VM was deleted after it had left this node" if view.vm_is_deleted(vm_id) else UNKNOWN_VM
         if record.placement is None or record.placement.node_id == self.node_id:
             return "its owner recovered the VM" if record.spec.recovery is not None else "the VM lost its placement"
-        holder = view.node(record.placement.node_id)
         verb = "moved to" if is_handed_over(record.placement) else "was started on"
-        return f"the VM {verb} {record.placement.node_id if holder is None else holder.name}"
+        return f"the VM {verb} {node_name(view, record.placement.node_id)}"
 
     async def open_set(self, disk_id: str, origin: Origin) -> Path:
         """Create a retained set for single files, and return its directory. Raises `HostError`."""
@@ -420,11 +419,7 @@ class Retention:
         return next((volume for volume in volumes if volume is not None and volume.disk_id == disk_id), None)
 
     async def remove(self, disk_id: str) -> None:
-        """Delete a retained set.
-
-        Raises:
-          HostError: the disk fails.
-        """
+        """Delete a retained set. Raises `HostError`."""
         with trio.CancelScope(shield=True):
             async with self._lock:
                 await trio.to_thread.run_sync(self.folders.remove, disk_id)

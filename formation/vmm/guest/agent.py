@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import structlog
 import trio
@@ -37,9 +37,6 @@ from formation.vmm.guest.agent_wire import (
     refresh,
 )
 from formation.vmm.guest.exit_reason import ServiceExit, parse_service_exit, printable
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 log = structlog.get_logger(__name__)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
+from typing import NoReturn
 
 import trio
 
@@ -13,7 +14,7 @@ from formation.core.spec import Snapshot
 from formation.p2p.transport import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskSpace
-from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Capabilities
+from formation.vmm.hypervisor.interface import Capabilities
 
 
 class MissingHypervisor:
@@ -27,37 +28,18 @@ class MissingHypervisor:
         task_status.started(None)
         await trio.sleep_forever()
 
-    async def boot_vm(self, request: BootRequest) -> BootedVm:
-        """Raise `HostError`."""
+    async def _reject(self, *_: object, **__: object) -> NoReturn:
         raise HostError(f"this node cannot run VMs: {self.capabilities.why}", hint=self.capabilities.hint)
 
-    async def receive_vm(self, request: BootRequest) -> Arrival:
-        """Raise `HostError`."""
-        raise HostError(f"this node cannot run VMs: {self.capabilities.why}", hint=self.capabilities.hint)
+    async def _ignore(self, *_: object, **__: object) -> None:
+        pass
 
-    async def adopt_vm(self, vm_id: str) -> BootedVm | None:
-        """Return nothing."""
-        return None
+    def _ignore_nowait(self, *_: object, **__: object) -> None:
+        pass
 
-    async def sleep_vm(self, request: BootRequest, *, prepare: Callable[[], Awaitable[None]]) -> BootedVm:
-        """Raise `HostError`."""
-        raise HostError(f"this node cannot run VMs: {self.capabilities.why}", hint=self.capabilities.hint)
-
-    def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
-        """Do nothing."""
-
-    async def remove_vm(self, vm_id: str) -> None:
-        """Do nothing."""
-
-    async def move_out(self, vm_id: str, target: Path) -> None:
-        """Do nothing."""
-
-    async def move_in(self, vm_id: str, source: Path) -> None:
-        """Raise `HostError`."""
-        raise HostError(f"this node cannot run VMs: {self.capabilities.why}", hint=self.capabilities.hint)
-
-    def set_shutdown_grace(self, vm_id: str, grace_s: float) -> None:
-        """Do nothing."""
+    boot_vm = receive_vm = sleep_vm = move_in = keep_disks = _reject
+    adopt_vm = remove_vm = move_out = drop_volume = move_volume_out = move_volume_in = bring_disks = drop_snapshot = _ignore
+    extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait
 
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return nothing."""
@@ -70,15 +52,6 @@ class MissingHypervisor:
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """Return nothing."""
         return {}
-
-    async def drop_volume(self, vm_id: str, name: str) -> None:
-        """Do nothing."""
-
-    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
-        """Do nothing."""
-
-    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
-        """Do nothing."""
 
     async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
         """Find none."""
@@ -99,19 +72,6 @@ class MissingHypervisor:
     def snapshot_path(self, vm_id: str, name: str) -> Path:
         """Return a placeholder path."""
         return Path(vm_id, name)
-
-    def check_snapshot_space(self, vm_id: str, *, memory_mib: int) -> None:
-        """Do nothing."""
-
-    async def keep_disks(self, vm_id: str, name: str) -> None:
-        """Raise `HostError`."""
-        raise HostError(f"this node cannot run VMs: {self.capabilities.why}", hint=self.capabilities.hint)
-
-    async def bring_disks(self, vm_id: str, name: str, *, of: str) -> None:
-        """Do nothing."""
-
-    async def drop_snapshot(self, vm_id: str, name: str) -> None:
-        """Do nothing."""
 
     def inventory(self) -> tuple[str, ...]:
         """Return no VMs."""

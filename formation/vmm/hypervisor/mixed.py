@@ -18,10 +18,8 @@ from pathlib import Path
 import trio
 
 from formation.core.errors import HostError
-from formation.core.spec import Snapshot
-from formation.p2p.transport import ByteStream, TaskStatus
+from formation.p2p.transport import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import DiskSpace
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
@@ -68,7 +66,14 @@ class MixedHypervisor:
         self._drivers = drivers
         self._usable = usable
         # Every driver handles files alike.
-        self._preferred = drivers[usable[0]]
+        self._preferred = files = drivers[usable[0]]
+        self.inventory, self.move_in, self.read_log = files.inventory, files.move_in, files.read_log
+        self.host_space, self.measure_disks = files.host_space, files.measure_disks
+        self.volumes, self.drop_volume = files.volumes, files.drop_volume
+        self.move_volume_out, self.move_volume_in = files.move_volume_out, files.move_volume_in
+        self.find_damage, self.repair_disk = files.find_damage, files.repair_disk
+        self.snapshots, self.snapshot_path, self.drop_snapshot = files.snapshots, files.snapshot_path, files.drop_snapshot
+        self.check_snapshot_space, self.keep_disks = files.check_snapshot_space, files.keep_disks
         all_usable = [drivers[kind].capabilities for kind in usable]
         self.capabilities = replace(
             all_usable[0],
@@ -160,90 +165,18 @@ class MixedHypervisor:
         await self._preferred.bring_disks(vm_id, name, of=of)
         _record(folder, kind)
 
-    async def move_in(self, vm_id: str, source: Path) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.move_in(vm_id, source)
-
-    def volumes(self, vm_id: str) -> tuple[str, ...]:
-        """See `Hypervisor`."""
-        return self._preferred.volumes(vm_id)
-
-    def host_space(self) -> tuple[int, int]:
-        """See `Hypervisor`."""
-        return self._preferred.host_space()
-
-    def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
-        """See `Hypervisor`."""
-        return self._preferred.measure_disks(vm_id)
-
-    async def drop_volume(self, vm_id: str, name: str) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.drop_volume(vm_id, name)
-
-    async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.move_volume_out(vm_id, name, target)
-
-    async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.move_volume_in(vm_id, name, source)
-
-    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
-        """See `Hypervisor`."""
-        return await self._preferred.find_damage(vm_id, name, replays=replays)
-
-    async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
-        """See `Hypervisor`."""
-        return await self._preferred.repair_disk(vm_id, name, keep=keep)
-
-    def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
-        """See `Hypervisor`."""
-        return self._preferred.snapshots(vm_id)
-
-    def snapshot_path(self, vm_id: str, name: str) -> Path:
-        """See `Hypervisor`."""
-        return self._preferred.snapshot_path(vm_id, name)
-
-    def check_snapshot_space(self, vm_id: str, *, memory_mib: int) -> None:
-        """See `Hypervisor`."""
-        self._preferred.check_snapshot_space(vm_id, memory_mib=memory_mib)
-
-    async def keep_disks(self, vm_id: str, name: str) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.keep_disks(vm_id, name)
-
-    async def drop_snapshot(self, vm_id: str, name: str) -> None:
-        """See `Hypervisor`."""
-        await self._preferred.drop_snapshot(vm_id, name)
-
-    def inventory(self) -> tuple[str, ...]:
-        """See `Hypervisor`."""
-        return self._preferred.inventory()
-
-    async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
-        """See `Hypervisor`."""
-        return await self._preferred.read_log(vm_id, tail_lines=tail_lines, is_timed=is_timed)
-
 
 class _RecordedArrival:
     """An `Arrival` that records the hypervisor of the VM once the guest is here."""
 
     def __init__(self, arrival: Arrival, folder: VmDirectory, kind: str) -> None:
         self._arrival, self._folder, self._kind = arrival, folder, kind
-
-    async def seed(self, fill: Callable[[Path], Awaitable[None]]) -> None:
-        await self._arrival.seed(fill)
-
-    async def accept(self, name: str, stream: ByteStream) -> None:
-        await self._arrival.accept(name, stream)
+        self.seed, self.accept, self.give_up = arrival.seed, arrival.accept, arrival.give_up
 
     async def take(self) -> BootedVm:
         vm = await self._arrival.take()
         _record(self._folder, self._kind)
         return vm
-
-    async def give_up(self) -> None:
-        await self._arrival.give_up()
 
 
 def _record(folder: VmDirectory, kind: str) -> None:

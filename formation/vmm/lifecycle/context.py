@@ -9,8 +9,11 @@ import trio
 from formation.core.clock import Clock
 from formation.core.ids import NodeId
 from formation.net.service import NetService
+from formation.vmm.allocator.placement import Placer
+from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.dependencies import State
 from formation.vmm.devices.kernels import GuestKernels
+from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger
@@ -20,7 +23,10 @@ from formation.vmm.lifecycle.reporter import StatusReporter
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.workers import Workers
 from formation.vmm.machine.transition import GuestEvent
+from formation.vmm.migration.source import Migration
+from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal
+from formation.vmm.secrets import SecretStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +46,13 @@ class LifecycleContext:
     reporter: StatusReporter
     traffic: TrafficGate
     kernels: GuestKernels
+    placer: Placer
+    reservations: Reservations
+    migration: Migration
+    arrivals: MigrationTarget
+    secrets: SecretStore
+    host_devices: HostDevices | None
+    """None on a node without GPUs, dedicated CPUs and host folders."""
 
     def post(self, vm: BootedVm, event: GuestEvent) -> None:
         """Post what a watcher has seen, and call the worker. It is dropped if the VM has another guest by now."""

@@ -16,7 +16,7 @@ from formation.core.model.workload.reasons import WAITING_PREFIX
 from formation.core.share import is_folder
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
-from formation.vmm.devices.folders.offers import FolderMissingError, FolderOffers
+from formation.vmm.devices.folders.offers import FolderMissingError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.machine.status import Notice
@@ -45,8 +45,8 @@ def is_gated(record: VmRecord, step: Step) -> bool:
 class DependencyGate:
     """Holds VMs back before their boot."""
 
-    def __init__(self, context: LifecycleContext, folders: FolderOffers | None = None) -> None:
-        self._folders = folders
+    def __init__(self, context: LifecycleContext) -> None:
+        self._folders = context.host_devices.folders if context.host_devices else None
         self._state, self._net, self._observer = context.state, context.net, context.observer
         self._reporter, self._traffic = context.reporter, context.traffic
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,7 +15,6 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.event.base import release_of
 from formation.core.ids import Digest, NodeId
-from formation.core.model.secret import Secrets
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
 from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
@@ -28,7 +26,6 @@ from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.hotplug import HotplugResult, apply_snapshots, apply_to_running, drop_removed_volumes
-from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.disks.catalog import disks_of
 from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.retained import disk_sizes_gib
@@ -58,29 +55,22 @@ class InvalidRequestError(FormationError):
 
 
 class Provisioner:
-    """Runs the steps from a placement to a running VM, and applies later spec changes.
-
-    Args:
-      host_devices: assigns GPUs and dedicated CPUs; None if there are none.
-      find_secrets: returns the secrets to pass to a VM at boot.
-    """
+    """Runs the steps from a placement to a running VM, and applies later spec changes."""
 
     def __init__(
         self,
         context: LifecycleContext,
+        supervisor: ProcessSupervisor,
         *,
         pack: Pack,
-        host_devices: HostDevices | None,
         volumes: NamedVolumes,
         integrity: DiskIntegrity,
-        find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
-        supervisor: ProcessSupervisor,
     ) -> None:
         self._node_id, self._state, self._net = context.node_id, context.state, context.net
         self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
-        self._pack, self._host_devices, self._volumes, self._kernels = pack, host_devices, volumes, context.kernels
-        self._find_secrets, self._supervisor, self._integrity = find_secrets, supervisor, integrity
+        self._pack, self._host_devices, self._volumes, self._kernels = pack, context.host_devices, volumes, context.kernels
+        self._secrets, self._supervisor, self._integrity = context.secrets, supervisor, integrity
 
     async def hold(self, record: VmRecord) -> None:
         """Add the VM to the ledger, and report it as scheduled."""
@@ -104,7 +94,7 @@ class Provisioner:
         try:
             await self.resolve_image(record, is_shown=True)
             if spec.secrets:
-                await self._find_secrets(record)
+                await self._secrets.find(record)
             previous = spec.previous if spec.trial is not None else None
             if previous is not None and (spec.vcpus > previous.vcpus or spec.memory_mib > previous.memory_mib):
                 needs = msgspec.structs.replace(spec.resources, disk_gib=0)
@@ -222,7 +212,7 @@ class Provisioner:
         for volume in spec.volumes:
             if volume.name in spec.named_volumes:
                 await self._volumes.take(record, volume.name)
-        secrets = await self._find_secrets(record) if spec.secrets else None
+        secrets = await self._secrets.find(record) if spec.secrets else None
         request = boot_request(
             record,
             image=runtime.provisions.image,

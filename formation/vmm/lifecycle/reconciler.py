@@ -28,7 +28,6 @@ from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End, Ended, Failing
 from formation.vmm.machine.steps import Step, Trait
 from formation.vmm.machine.transition import Signal
-from formation.vmm.migration.source import Migration
 from formation.vmm.plan import Goal, next_step
 from formation.vmm.runtime_state import RETRY_COUNT_MAX, CurrentStep
 
@@ -45,10 +44,10 @@ _OVERRIDING_GOALS = frozenset({Goal.GONE, Goal.ELSEWHERE, Goal.LAPSED})
 class Reconciler:
     """Runs the steps that `next_step` chooses."""
 
-    def __init__(self, context: LifecycleContext, *, steps: StepRunner, migration: Migration, trials: Trials) -> None:
+    def __init__(self, context: LifecycleContext, *, steps: StepRunner, trials: Trials) -> None:
         self._context, self._state, self._ledger = context, context.state, context.ledger
         self._admission, self._observer, self._traffic = context.admission, context.observer, context.traffic
-        self._steps, self._migration, self._trials = steps, migration, trials
+        self._steps, self._migration, self._trials = steps, context.migration, trials
 
     def interrupt(self, vm_id: str) -> None:
         """React to a change without waiting for the worker: start watchers, and cancel a step that no longer applies."""

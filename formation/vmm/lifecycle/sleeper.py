@@ -7,7 +7,7 @@ change. Nothing here waits for the cluster: the status flag is reported afterwar
 from __future__ import annotations
 
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,13 +23,12 @@ from formation.net.held_traffic import relay
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.state.change_feed import Level
-from formation.vmm.allocator.reservations import Reservations
-from formation.vmm.dependencies import Image
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import InUseError, SleepingVm, UnusableMemoryError
 from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.states import Asleep, Guest, Running, Saving
@@ -73,24 +72,15 @@ _ENDING_GOALS = (Goal.STOPPED, Goal.GONE, Goal.BARRED)
 class Sleeper:
     """Runs the steps SLEEP and WAKE, and the tasks that ask for them.
 
-    Args:
-      resolve_image: returns a VM's image.
-      reserved_percent: the share of a sleeping VM's memory and vCPUs that stays reserved.
+    `reserved_percent` is the share of a sleeping VM's memory and vCPUs that stays reserved.
     """
 
     def __init__(
-        self,
-        context: LifecycleContext,
-        *,
-        reservations: Reservations,
-        resolve_image: Callable[[VmRecord], Awaitable[Image]],
-        supervisor: ProcessSupervisor,
-        reserved_percent: int,
+        self, context: LifecycleContext, provisioner: Provisioner, supervisor: ProcessSupervisor, *, reserved_percent: int
     ) -> None:
         self._context, self._state, self._net = context, context.state, context.net
         self._hypervisor, self._leases, self._observer = context.hypervisor, context.leases, context.observer
-        self._workers = context.workers
-        self._reservations, self._resolve_image = reservations, resolve_image
+        self._workers, self._reservations, self._provisioner = context.workers, context.reservations, provisioner
         self._supervisor, self._reserved_percent = supervisor, reserved_percent
         self._reading = trio.CapacityLimiter(READING_CONCURRENCY_MAX)
         self._saving = trio.CapacityLimiter(SAVE_CONCURRENCY_MAX)
@@ -168,7 +158,7 @@ class Sleeper:
         vm, sleep = runtime.vm, runtime.sleep
         assert vm is not None
         try:
-            image = await self._resolve_image(record)
+            image = await self._provisioner.resolve_image(record)
             async with self._saving:
                 # Only the owner's request interrupts a copy, which then reads the sleeping VM's disks.
                 if vm.is_captured and not sleep.is_requested:

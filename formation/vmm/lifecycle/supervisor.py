@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 
 import structlog
@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError, HostError
-from formation.core.model.secret import Secrets
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import TIMEOUT_EXIT_STATUS
 from formation.core.share import is_folder
@@ -19,7 +18,6 @@ from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.vmm.devices.folders.events import forward_events
-from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
@@ -77,20 +75,11 @@ async def wait_end(vm: BootedVm) -> End:
 class ProcessSupervisor:
     """Watches the processes of all VMs on this node. `on_started` is called with each new one."""
 
-    def __init__(
-        self,
-        context: LifecycleContext,
-        *,
-        jobs: JobRunner,
-        find_secrets: Callable[[VmRecord], Awaitable[Secrets | None]],
-        on_started: Callable[[BootedVm], None],
-        folders: FolderOffers | None = None,
-    ) -> None:
-        self._folders = folders
+    def __init__(self, context: LifecycleContext, jobs: JobRunner, *, on_started: Callable[[BootedVm], None]) -> None:
+        self._folders = context.host_devices.folders if context.host_devices else None
         self._context, self._node_id, self._state = context, context.node_id, context.state
         self._net, self._hypervisor, self._observer = context.net, context.hypervisor, context.observer
-        self._clock = context.clock
-        self._jobs, self._find_secrets, self._on_started = jobs, find_secrets, on_started
+        self._clock, self._jobs, self._on_started = context.clock, jobs, on_started
         self._adopting = trio.CapacityLimiter(ADOPT_CONCURRENCY_MAX)
 
     async def adopt_all(self) -> None:
@@ -219,7 +208,7 @@ class ProcessSupervisor:
         if lacks_service(vm):
             await watch_use(self._context, vm)
         elif (record := self._state.view.vm(vm.vm_id)) is not None:
-            await watch_health(self._context, vm, record.spec, partial(self._find_secrets, record))
+            await watch_health(self._context, vm, record.spec, partial(self._context.secrets.find, record))
 
     def _is_on_mesh(self, vm_id: str) -> bool:
         """Whether the VM has a mesh interface, or other nodes assume so because this node is on the mesh."""

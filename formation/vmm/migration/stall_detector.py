@@ -47,6 +47,7 @@ class MonitoredStream:
     def __init__(self, stream: ByteStream, pulse: StallDetector) -> None:
         self._stream = stream
         self._pulse = pulse
+        self.send_eof, self.wait_reset, self.aclose = stream.send_eof, stream.wait_reset, stream.aclose
 
     async def receive_some(self, size_max_bytes: int) -> bytes:
         """See `ByteStream`."""
@@ -58,15 +59,3 @@ class MonitoredStream:
         """See `ByteStream`."""
         await self._stream.send_all(data)
         self._pulse.beat()
-
-    async def send_eof(self) -> None:
-        """See `ByteStream`."""
-        await self._stream.send_eof()
-
-    async def wait_reset(self) -> None:
-        """See `ByteStream`."""
-        await self._stream.wait_reset()
-
-    async def aclose(self) -> None:
-        """See `ByteStream`."""
-        await self._stream.aclose()

@@ -224,11 +224,7 @@ class MigrationTarget:
         )
 
     async def drop(self, vm_id: str) -> None:
-        """Abort an incoming migration. The caller removes the VM's directory and ports.
-
-        Raises:
-          HostError: the ledger cannot be written.
-        """
+        """Abort an incoming migration. The caller removes the VM's directory and ports. Raises `HostError`."""
         coming = self._coming.get(vm_id)
         if coming is not None:
             coming.scope.cancel()

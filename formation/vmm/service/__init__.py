@@ -38,7 +38,7 @@ from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, free_of
 from formation.vmm.copies.context import COPIES_FOLDER, CopyContext
 from formation.vmm.copies.service import Copies
-from formation.vmm.dependencies import Pack, State, Streams
+from formation.vmm.dependencies import Pack, State, Streams, node_name
 from formation.vmm.devices.kernels import GuestKernels
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.devices.shares import labels_of_shares
@@ -345,6 +345,12 @@ class VmmService:
                 node_id=node_id, state=state, net=net, ledger=self._ledger, observer=self._observer, clock=clock
             ),
             kernels=self.kernels,
+            placer=self._places,
+            reservations=self.reservations,
+            migration=self._migration,
+            arrivals=self._arrivals,
+            secrets=self.secrets,
+            host_devices=host_devices,
             traffic=TrafficGate(
                 state=state,
                 names=names or Names(founders={}),
@@ -365,15 +371,9 @@ class VmmService:
         self._steps = steps = StepRunner(
             context,
             pack=pack,
-            secrets=self.secrets,
-            placer=self._places,
-            reservations=self.reservations,
-            migration=self._migration,
-            arrivals=self._arrivals,
             volumes=self._volumes,
             integrity=self._integrity,
             restorer=self.copies.restorer,
-            host_devices=host_devices,
             sleep_reserved_percent=sleep_reserved_percent,
             on_started=self.deadlines.update,
             on_retained=self._count_unused_disks,
@@ -381,10 +381,8 @@ class VmmService:
         self.jobs = steps.jobs
         """The runs of jobs, and their logs."""
         self.guests = GuestAccess(context, steps.sleeper)
-        self.why = Explanations(
-            context, placer=self._places, scaler=self._scaler, reservations=self.reservations, migration=self._migration
-        )
-        self._reconciler: Reconciler = Reconciler(context, steps=steps, migration=self._migration, trials=Trials(context))
+        self.why = Explanations(context, self._scaler)
+        self._reconciler: Reconciler = Reconciler(context, steps=steps, trials=Trials(context))
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt the running VMs, then reconcile all VMs until cancelled. Guests keep running afterwards."""
@@ -546,8 +544,7 @@ class VmmService:
         if (policy := self.sharing.current.policy) == OPEN_POLICY:
             return ""
         self._charged_vms = None
-        node, used = self._state.view.node(self._node_id), self.reservations.usage(self._node_id)
-        name = self._node_id if node is None else node.name
+        name, used = node_name(self._state.view, self._node_id), self.reservations.usage(self._node_id)
         return policy_violation(policy, account, node_name=name, used=used, had=NO_USAGE, needs=Usage(disk_mib=growth_mib))
 
     def _free(self, node_id: NodeId) -> Resources:

@@ -9,25 +9,22 @@ from formation.core.spec import Cordon, Desired, VmRecord, VmSpec
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
-from formation.vmm.allocator.placement import Placer
 from formation.vmm.allocator.replicas import ScalingDecision
-from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import Decision, Verdict, describe_shortfall, disk_only, fits, larger
+from formation.vmm.dependencies import node_name
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, migration_blocker, shall_run
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.status import is_retrying
-from formation.vmm.migration.source import Migration
 from formation.vmm.plan import Goal, ReportedStatus
 
 
 class Explanations:
     """The explanations that the API shows."""
 
-    def __init__(
-        self, context: LifecycleContext, *, placer: Placer, scaler: Scaler, reservations: Reservations, migration: Migration
-    ) -> None:
+    def __init__(self, context: LifecycleContext, scaler: Scaler) -> None:
         self._node_id, self._state, self._observer = context.node_id, context.state, context.observer
-        self._places, self._scaler, self._reservations, self._migration = placer, scaler, reservations, migration
+        self._places, self._reservations, self._migration = context.placer, context.reservations, context.migration
+        self._scaler = scaler
 
     def dependency_wait(self, vm_id: str) -> str:
         """Return what a local VM's boot is waiting for; empty if it is not waiting."""
@@ -56,8 +53,7 @@ class Explanations:
         decision = self._places.decide(record)
         if decision.node_id is None:
             return decision.why
-        chosen = self._state.view.node(decision.node_id)
-        return f"waiting for {chosen.name if chosen is not None else decision.node_id} to claim it"
+        return f"waiting for {node_name(self._state.view, decision.node_id)} to claim it"
 
     def explain(self, vm_id: str, owner: str, spec: VmSpec) -> tuple[Decision, tuple[Verdict, ...]]:
         """Return where a VM would be placed now, and the verdict on each live node. The VM need not exist."""

@@ -15,7 +15,6 @@ import structlog
 import trio
 
 from formation.backup.store import storage_errors
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
@@ -193,7 +192,7 @@ class Copier:
             return False
         if runtime.must_adopt or runtime.is_doing(Trait.REPLACES_DISKS):
             return True
-        vm, now_ms = runtime.vm, self.context.clock.now_ns() // NS_PER_MS
+        vm, now_ms = runtime.vm, self.context.now_ms()
         return vm is not None and vm.boot_ms is None and 0 <= now_ms - vm.started_ms < BOOT_WAIT_S * 1000
 
     def _current(self, vm_id: str, origin: Origin) -> VmRecord:

@@ -17,7 +17,6 @@ import structlog
 import trio
 
 from formation.backup.keyring import Keyring
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.copies import CopiesPlanned, PointRecorded, Receipt
 from formation.core.ids import NodeId
@@ -323,7 +322,7 @@ class CopyJob:
     def _targets(self, holders: tuple[str, ...]) -> list[str]:
         """Return the holders to which a point would be sent now."""
         own_id, head = self._context.node_id, self._head()
-        is_recent = head is not None and abs(self._now_ms() - head.recorded_ms) < OWN_INTERVAL_S * 1000
+        is_recent = head is not None and abs(self._context.now_ms() - head.recorded_ms) < OWN_INTERVAL_S * 1000
         is_lost = head is not None and not head.holders
         is_own_due = bool(self.requests) or is_lost or not (is_recent or trio.current_time() < self._own_due_s)
         return [one for one in holders if self.candidates.is_live(one) and (one != own_id or is_own_due)]
@@ -517,9 +516,6 @@ class CopyJob:
 
     def _head(self) -> Point | None:
         return own_head(self._set())
-
-    def _now_ms(self) -> int:
-        return self._context.clock.now_ns() // NS_PER_MS
 
 
 def own_head(backup_set: BackupSet | None) -> Point | None:

@@ -10,7 +10,6 @@ import math
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError
 from formation.core.event.copies import CopyReported
 from formation.core.model.copies import BackupSet, CopyPolicy, CopyStatus, is_automatic
@@ -41,7 +40,7 @@ class CopyReporter:
         self._context = context
         self._job = job
         self._started_s = trio.current_time()
-        self._started_ms = self._now_ms()
+        self._started_ms = self._context.now_ms()
         self._reported_s = -math.inf
         self._caught_up_s: dict[str, float] = {}
         """Holder -> when it last had the head, or was chosen."""
@@ -88,7 +87,7 @@ class CopyReporter:
         )
 
     def _behind_since_ms(self, policy: CopyPolicy, backup_set: BackupSet | None, before: CopyStatus) -> int:
-        now_ms, limit_ms = self._now_ms(), 2 * policy.every_s * 1000
+        now_ms, limit_ms = self._context.now_ms(), 2 * policy.every_s * 1000
         if copied_ms := self._job.copied_ms:
             return copied_ms if now_ms > copied_ms + limit_ms else 0
         if before.behind_since_ms or now_ms <= self._started_ms + limit_ms:
@@ -126,9 +125,6 @@ class CopyReporter:
 
     def _name(self, node_id: str) -> str:
         return node_name(self._context.state.view, node_id)
-
-    def _now_ms(self) -> int:
-        return self._context.clock.now_ns() // NS_PER_MS
 
 
 def _without_progress(status: CopyStatus) -> tuple[int, str, str]:

@@ -11,7 +11,6 @@ import trio
 from msgspec.structs import replace
 
 from formation.backup.store import ObjectStore
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.units import MIB
 from formation.vmm.copies.context import CopyContext
@@ -67,7 +66,7 @@ class Scrubber:
                 return
             if not cursor:
                 holding.scrubbed_s = trio.current_time()
-                await self._stores.change(set_id, partial(replace, scrub_cursor=b"", scrubbed_ms=self._now_ms()))
+                await self._stores.change(set_id, partial(replace, scrub_cursor=b"", scrubbed_ms=self._context.now_ms()))
                 return
             if trio.current_time() >= saved_s + SAVE_EVERY_S:
                 await self._stores.change(set_id, partial(replace, scrub_cursor=cursor))
@@ -81,10 +80,7 @@ class Scrubber:
         if holding.damaged_s > holding.scrubbed_s + RESCRUB_S:
             return True
         # A clock that was set back must not postpone the scrub.
-        return abs(self._now_ms() - holding.catalog.scrubbed_ms) >= SCRUB_EVERY_MS
-
-    def _now_ms(self) -> int:
-        return self._context.clock.now_ns() // NS_PER_MS
+        return abs(self._context.now_ms() - holding.catalog.scrubbed_ms) >= SCRUB_EVERY_MS
 
 
 def _read_batch(store: ObjectStore, ids: Iterator[bytes]) -> tuple[bytes, int, int]:

@@ -162,7 +162,7 @@ class CloudHypervisorVm(MutableVm):
 
     async def _pause_or_resume(self) -> None:
         is_full = self._spare_bytes() < 0
-        await self._control.put("vm.pause" if self._is_paused or is_full else "vm.resume")
+        await self._control.put("vm.pause" if self.is_paused or is_full else "vm.resume")
         await self._set_disk_full(is_full=is_full)
 
     def _spare_bytes(self) -> float:
@@ -196,7 +196,7 @@ class CloudHypervisorVm(MutableVm):
 
     @contextlib.asynccontextmanager
     async def _paused_for_capture(self) -> AsyncIterator[None]:
-        if self._is_paused or self.stall_reason:
+        if self.is_paused or self.stall_reason:
             yield
             return
         async with self._control.put_if_killed("vm.resume"):
@@ -312,7 +312,11 @@ class CloudHypervisorVm(MutableVm):
         await trio.to_thread.run_sync(drop_memory, self._folder)
 
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
-        shape = Shape(version=version_of(self._can), disks=dict(await self._disk_sizes()), processor=processor_of(self._can))
+        shape = Shape(
+            version=version_of(self.capabilities),
+            disks=dict(await self._disk_sizes()),
+            processor=processor_of(self.capabilities),
+        )
         await send_guest(
             self._folder, shape, open_channel, keep_memory=self._keep_memory, on_standstill=on_standstill, is_seeded=is_seeded
         )

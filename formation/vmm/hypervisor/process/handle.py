@@ -308,7 +308,7 @@ def _stat_fields(pid: int) -> list[str]:
 
 def _identity(pid: int) -> ProcessIdentity:
     start_time = int(_stat_fields(pid)[_START_TIME_INDEX])
-    return ProcessIdentity(boot_id=_BOOT_ID.read_text().strip(), pid=pid, start_time=start_time)
+    return ProcessIdentity(boot_id=boot_id(), pid=pid, start_time=start_time)
 
 
 def _works_in(pid: int, folder: Path) -> bool:

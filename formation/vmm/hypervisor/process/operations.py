@@ -43,7 +43,7 @@ class MutableVm(VmProcess, ABC):
 
     def __init__(self, folder: VmDirectory, process: ProcessHandle, state: VmState, clock: Clock, can: Capabilities) -> None:
         super().__init__(folder, process, state, clock, can)
-        self._is_paused = folder.is_marked(PAUSED_FILE)
+        self.is_paused = folder.is_marked(PAUSED_FILE)
         self.stall_reason = ""
         self._lock = trio.Lock()
         self._stop_count = 0
@@ -66,13 +66,8 @@ class MutableVm(VmProcess, ABC):
                 yield
             finally:
                 # A pause, a snapshot and a failed move all stop the guest's clock.
-                if not self._is_paused:
+                if not self.is_paused:
                     self.agent.refresh_nowait()
-
-    @property
-    def is_paused(self) -> bool:
-        """See `BootedVm`."""
-        return self._is_paused
 
     @property
     def is_captured(self) -> bool:
@@ -148,7 +143,7 @@ class MutableVm(VmProcess, ABC):
     async def pause(self) -> None:
         """See `BootedVm`."""
         async with self._changing(Feature.PAUSE):
-            if self._is_paused:
+            if self.is_paused:
                 return
             self._folder.mark(PAUSED_FILE)
             try:
@@ -157,19 +152,19 @@ class MutableVm(VmProcess, ABC):
             except FormationError:
                 self._folder.unmark(PAUSED_FILE)
                 raise
-            self._is_paused = True
+            self.is_paused = True
 
     async def resume(self) -> None:
         """See `BootedVm`."""
         async with self._changing(Feature.PAUSE):
-            if not self._is_paused:
+            if not self.is_paused:
                 return
-            self._is_paused = False
+            self.is_paused = False
             try:
                 with trio.CancelScope(shield=True):
                     await self.let_run()
             except FormationError:
-                self._is_paused = True
+                self.is_paused = True
                 raise
             self._folder.unmark(PAUSED_FILE)
 
@@ -201,7 +196,7 @@ class MutableVm(VmProcess, ABC):
     async def add_disk(self, volume: Volume) -> None:
         """See `BootedVm`."""
         async with self._changing():
-            if Feature.PLUG_DISK not in self._can.features and volume.name in await self._disk_sizes():
+            if Feature.PLUG_DISK not in self.capabilities.features and volume.name in await self._disk_sizes():
                 return
             self.check(Feature.PLUG_DISK)
             await self._plug_disk(volume)
@@ -218,21 +213,21 @@ class MutableVm(VmProcess, ABC):
         """See `BootedVm`."""
         async with self._changing(Feature.MIGRATE):
             await self._end_capture()
-            was_paused, stands_since_s = self._is_paused, math.inf
+            was_paused, stands_since_s = self.is_paused, math.inf
 
             def stand_still() -> None:
                 nonlocal stands_since_s
                 stands_since_s = trio.current_time()
                 # The target may soon have the complete guest, so a restarted node must not resume it.
                 self._folder.mark(PAUSED_FILE)
-                self._is_paused = True
+                self.is_paused = True
 
             try:
                 await self._send(open_channel, stand_still, is_seeded=is_seeded)
             except BaseException:
                 if not was_paused:
                     self._folder.unmark(PAUSED_FILE)
-                    self._is_paused = False
+                    self.is_paused = False
                 await self._go_on()
                 raise
             return round((trio.current_time() - stands_since_s) * 1000)

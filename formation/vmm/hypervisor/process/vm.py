@@ -75,7 +75,7 @@ class VmProcess:
         self._folder = folder
         self._process = process
         self._state = state
-        self._can = can
+        self.capabilities = can
         self._clock = clock
         self._readiness = Readiness(
             folder.vm_id, started_ms=state.started_ms, boot_ms=state.boot_ms, clock=clock, keep=self._keep_boot_ms
@@ -138,11 +138,6 @@ class VmProcess:
         return HostError(f"{self.program_name} did not start: {last_line(text) or error.message}", hint="see the node's log")
 
     @property
-    def capabilities(self) -> Capabilities:
-        """See `BootedVm`."""
-        return self._can
-
-    @property
     def boot_ms(self) -> int | None:
         """See `BootedVm`."""
         return self._readiness.boot_ms
@@ -155,7 +150,7 @@ class VmProcess:
     def check(self, feature: Feature | None = None) -> None:
         """Raise `ConflictError` if the feature is missing or the process has exited."""
         if feature is not None:
-            need_feature(self._can, feature)
+            need_feature(self.capabilities, feature)
         if self.has_ended:
             raise ConflictError(f"{self.vm_id} is not running", hint="start it with: formation vm start")
 

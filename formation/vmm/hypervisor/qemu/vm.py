@@ -110,7 +110,7 @@ class QemuVm(MutableVm):
 
     @property
     def _board(self) -> Board:
-        return BOARDS[self._can.architecture]
+        return BOARDS[self.capabilities.architecture]
 
     @property
     def early_port(self) -> trio.SocketStream:
@@ -140,8 +140,8 @@ class QemuVm(MutableVm):
 
     async def _resize(self, size: Size) -> Size:
         if (
-            self._can.accelerator == "tcg"
-            and Feature.ADD_VCPUS in self._can.features
+            self.capabilities.accelerator == "tcg"
+            and Feature.ADD_VCPUS in self.capabilities.features
             and size.vcpus > (await self._read_size()).vcpus
         ):
             await free_code_regions(self.control, self.agent, vcpu_count=size.vcpus)
@@ -193,7 +193,7 @@ class QemuVm(MutableVm):
         async with self._changing(Feature.SNAPSHOT):
             await self._end_capture()
             try:
-                shape = await read_shape(self.control, self._can)
+                shape = await read_shape(self.control, self.capabilities)
                 await write_snapshot(self.control, shape, folder, let_run=self.leave_snapshot)
             except BaseException:
                 await self._go_on()
@@ -207,10 +207,10 @@ class QemuVm(MutableVm):
         """
         await self.let_run()
         with trio.CancelScope(shield=True):
-            if self._is_paused:
+            if self.is_paused:
                 await self.control.execute("cont")
             await close_fdsets(self.control)
-            if self._is_paused:
+            if self.is_paused:
                 await self._pause_vcpus()
 
     async def save(self, request: BootRequest, traffic: HeldTraffic, prepare: Callable[[], Awaitable[None]]) -> SavedGuest:
@@ -230,7 +230,7 @@ class QemuVm(MutableVm):
         )
         async with self._changing(Feature.SLEEP):
             await self._end_capture()
-            shape = await read_shape(self.control, self._can)
+            shape = await read_shape(self.control, self.capabilities)
             await traffic.watch_mesh(request.nic.mesh if request.nic is not None and shape.is_on_mesh else None)
             await prepare()
             check_unused(self._process, traffic, ports)
@@ -295,7 +295,7 @@ class QemuVm(MutableVm):
         await release_traffic(self.control)
 
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
-        shape = await read_shape(self.control, self._can)
+        shape = await read_shape(self.control, self.capabilities)
         await send_guest(self.control, self._folder, shape, open_channel, on_standstill=on_standstill, is_seeded=is_seeded)
 
     async def open_socket(self, name: str) -> trio.SocketStream:
@@ -328,13 +328,13 @@ class QemuVm(MutableVm):
         """
         # The node's architecture and accelerator may have changed since this guest started.
         match await self.control.execute("query-target"):
-            case {"arch": str(name)} if (found := find_architecture(name)) not in (None, self._can.architecture):
+            case {"arch": str(name)} if (found := find_architecture(name)) not in (None, self.capabilities.architecture):
                 assert found is not None
-                self._can = replace(self._can, architecture=found, features=BOARDS[found].features)
+                self.capabilities = replace(self.capabilities, architecture=found, features=BOARDS[found].features)
         match await self.control.execute("query-kvm"):
             case {"enabled": bool(is_kvm)}:
                 accelerator = "kvm" if is_kvm else "tcg"
-                self._can = replace(self._can, name=f"qemu/{accelerator}", accelerator=accelerator)
+                self.capabilities = replace(self.capabilities, name=f"qemu/{accelerator}", accelerator=accelerator)
         if await self._status() == "io-error":
             self._disk_full.set()
         await end_transfer(self.control)
@@ -351,7 +351,7 @@ class QemuVm(MutableVm):
         # QEMU reports a finished migration a moment before it accepts `cont`.
         while (status := await self._status()) == "finish-migrate":  # noqa: ASYNC110 - QEMU has no event for it
             await trio.sleep(FINISH_PAUSE_S)
-        if self._is_paused:
+        if self.is_paused:
             if status == "running":
                 # The VM was marked paused, but the node crashed before pausing it.
                 await self._pause_vcpus()

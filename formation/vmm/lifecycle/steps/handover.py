@@ -8,8 +8,7 @@ from formation.core.errors import FormationError, HostError
 from formation.core.event import VmMoved, VmScheduled
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.units import format_duration
-from formation.vmm.allocator.placement import Placer
-from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.dependencies import node_name
 from formation.vmm.disks.growth import grown_size
 from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -18,8 +17,6 @@ from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.states import Present, Service
 from formation.vmm.machine.status import Notice, derive_status, new_service
 from formation.vmm.machine.transition import Started
-from formation.vmm.migration.source import Migration
-from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, ReportedStatus
 from formation.vmm.runtime_state import RETRY_PAUSE_S_MIN
 
@@ -27,23 +24,14 @@ log = structlog.get_logger(__name__)
 
 
 class Handover:
-    """Runs the steps CLAIM, MOVE, SETTLE and TAKE. `host_devices` is None on a node without GPUs and dedicated CPUs."""
+    """Runs the steps CLAIM, MOVE, SETTLE and TAKE."""
 
-    def __init__(
-        self,
-        context: LifecycleContext,
-        *,
-        placer: Placer,
-        migration: Migration,
-        arrivals: MigrationTarget,
-        host_devices: HostDevices | None,
-        supervisor: ProcessSupervisor,
-    ) -> None:
+    def __init__(self, context: LifecycleContext, supervisor: ProcessSupervisor) -> None:
         self._context, self._node_id, self._state = context, context.node_id, context.state
         self._net, self._ledger, self._leases = context.net, context.ledger, context.leases
         self._observer, self._reporter = context.observer, context.reporter
-        self._placer, self._migration, self._arrivals = placer, migration, arrivals
-        self._host_devices, self._supervisor = host_devices, supervisor
+        self._placer, self._migration, self._arrivals = context.placer, context.migration, context.arrivals
+        self._host_devices, self._supervisor = context.host_devices, supervisor
 
     async def claim(self, record: VmRecord) -> None:
         """Claim the VM's lease."""
@@ -111,8 +99,7 @@ class Handover:
         restored = record.spec.boot_generation
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, restored=restored)
         await self._ledger.add(record.vm_id, held)
-        holder = self._state.view.node(came.holder)
-        whence = holder.name if holder is not None else came.holder
+        whence = node_name(self._state.view, came.holder)
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         times = {"took_ms": came.took_ms, "stood_ms": came.stood_ms, "handed_ms": came.handed_ms}
         log.info("vm.came", vm_id=record.vm_id, holder=came.holder, **times)

@@ -10,11 +10,8 @@ import trio
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmPaused
 from formation.core.spec import Desired, VmRecord
-from formation.vmm.allocator.placement import Placer
-from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.copies.restorer import Restorer
 from formation.vmm.dependencies import Pack
-from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm
@@ -31,10 +28,7 @@ from formation.vmm.lifecycle.steps.restarts import Restarts
 from formation.vmm.lifecycle.steps.stopping import Stopper
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.steps import Step
-from formation.vmm.migration.source import Migration
-from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import ReportedStatus
-from formation.vmm.secrets import SecretStore
 
 # More concurrent pulls would only share the bandwidth.
 FETCH_CONCURRENCY_MAX = 4
@@ -55,46 +49,21 @@ class StepRunner:
         context: LifecycleContext,
         *,
         pack: Pack,
-        secrets: SecretStore,
-        placer: Placer,
-        reservations: Reservations,
-        migration: Migration,
-        arrivals: MigrationTarget,
         volumes: NamedVolumes,
         integrity: DiskIntegrity,
         restorer: Restorer,
-        host_devices: HostDevices | None,
         sleep_reserved_percent: int,
         on_started: Callable[[BootedVm], None],
         on_retained: Callable[[], Awaitable[None]],
     ) -> None:
-        self._context, self._volumes, self._arrivals, self._on_retained = context, volumes, arrivals, on_retained
-        folders = host_devices.folders if host_devices else None
+        self._context, self._volumes, self._on_retained = context, volumes, on_retained
         self.jobs = jobs = JobRunner(context)
-        self.supervisor = supervisor = ProcessSupervisor(
-            context, jobs=jobs, find_secrets=secrets.find, on_started=on_started, folders=folders
-        )
-        self.provisioner = Provisioner(
-            context,
-            pack=pack,
-            host_devices=host_devices,
-            volumes=volumes,
-            integrity=integrity,
-            find_secrets=secrets.find,
-            supervisor=supervisor,
-        )
-        self.sleeper = Sleeper(
-            context,
-            reservations=reservations,
-            resolve_image=self.provisioner.resolve_image,
-            supervisor=supervisor,
-            reserved_percent=sleep_reserved_percent,
-        )
-        self._handover = Handover(
-            context, placer=placer, migration=migration, arrivals=arrivals, host_devices=host_devices, supervisor=supervisor
-        )
-        self.stopper, self.restarts = Stopper(context, migration=migration, jobs=jobs), Restarts(context, jobs)
-        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context, folders)
+        self.supervisor = supervisor = ProcessSupervisor(context, jobs, on_started=on_started)
+        self.provisioner = Provisioner(context, supervisor, pack=pack, volumes=volumes, integrity=integrity)
+        self.sleeper = Sleeper(context, self.provisioner, supervisor, reserved_percent=sleep_reserved_percent)
+        self._handover = Handover(context, supervisor)
+        self.stopper, self.restarts = Stopper(context, jobs), Restarts(context, jobs)
+        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:
@@ -120,14 +89,14 @@ class StepRunner:
                 await self.sleeper.wake(vm_id)
             case Step.REMOVE:
                 await self._volumes.release(vm_id)
-                await self._arrivals.drop(vm_id)
+                await context.arrivals.drop(vm_id)
                 await context.hypervisor.remove_vm(vm_id)
                 await context.net.detach_nic(vm_id)
             case Step.RETAIN:
                 await self._volumes.release(vm_id)
                 await context.observer.retention.retain(vm_id)
                 await self._on_retained()
-                await self._arrivals.drop(vm_id)
+                await context.arrivals.drop(vm_id)
                 await context.net.detach_nic(vm_id)
             case Step.REPORT_GONE:
                 await context.reporter.report_gone(vm_id)

@@ -22,7 +22,6 @@ from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End, Failing
 from formation.vmm.machine.steps import Step, Trait
 from formation.vmm.machine.transition import Exited, Signal
-from formation.vmm.migration.source import Migration
 from formation.vmm.plan import Goal, ReportedStatus, next_step
 
 log = structlog.get_logger(__name__)
@@ -36,9 +35,9 @@ PARK_DRAINED_S_MAX = 10.0
 class Stopper:
     """Runs the steps that end a guest."""
 
-    def __init__(self, context: LifecycleContext, *, migration: Migration, jobs: JobRunner) -> None:
+    def __init__(self, context: LifecycleContext, jobs: JobRunner) -> None:
         self._context, self._observer, self._traffic = context, context.observer, context.traffic
-        self._migration, self._jobs = migration, jobs
+        self._migration, self._jobs = context.migration, jobs
 
     async def drain(self, vm_id: str) -> bool:
         """Drain a VM for its current step. Returns whether that step is still the next one."""
