@@ -38,7 +38,6 @@ CAPABILITIES = Capabilities(
     version="1",
     accelerator="none",
     why="in memory",
-    has_agent=True,
     features=frozenset(Feature),
 )
 REPAIRABLE, UNREPAIRABLE = "its superblock is invalid", "its file is truncated"

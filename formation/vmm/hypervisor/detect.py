@@ -186,7 +186,6 @@ def _capabilities(kind: str, version: str, accelerator: str, architecture: Archi
         accelerator=accelerator,
         why=why,
         architecture=architecture,
-        has_agent=True,
         ready_deadline_s=READY_DEADLINE_S[accelerator],
         features=BOARDS[architecture].features if kind == QEMU else TRAITS[architecture].features,
     )

@@ -68,8 +68,6 @@ class Capabilities:
     hint: str = ""
     architecture: Architecture = NATIVE
     """Of the guests to which all this applies."""
-    has_agent: bool = False
-    """Whether guests can report readiness and receive shutdown requests."""
     ready_deadline_s: float = 120.0
     """How long a guest may take from start to ready."""
     features: frozenset[Feature] = frozenset()

@@ -56,7 +56,6 @@ TCG = Capabilities(
     version="7.2",
     accelerator="tcg",
     why="",
-    has_agent=True,
     features=BOARDS[NATIVE].features,
 )
 CLOUD = replace(TCG, name="cloud-hypervisor/kvm", version="53.0", accelerator="kvm", features=TRAITS[NATIVE].features)

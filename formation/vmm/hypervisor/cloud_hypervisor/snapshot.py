@@ -40,8 +40,6 @@ MEMORY_FOLDER = f"{RUN_FOLDER}/memory"
 """The staging directory, relative to the VM's directory."""
 # The configuration of a VM with 31 volumes has 20 KB.
 MACHINE_SIZE_MAX_BYTES = 1024 * 1024
-# Suffix of a snapshot that is still being written.
-_PARTIAL_SUFFIX = ".partial"
 
 
 def begin_memory(vm_folder: VmDirectory) -> str:
@@ -70,23 +68,6 @@ def _opened(path: Path) -> Iterator[int]:
         yield folder_fd
     finally:
         os.close(folder_fd)
-
-
-def make_partial(folder: Path) -> Path:
-    """Create the directory in which a snapshot is assembled.
-
-    Raises:
-      ConflictError: the snapshot already exists.
-      HostError: a disk error.
-    """
-    if folder.exists():
-        raise ConflictError(f"snapshot {folder.name} already exists", hint="choose another name")
-    partial = folder.with_name(folder.name + _PARTIAL_SUFFIX)
-    with host_errors("cannot write the snapshot", hint=CHECK_SPACE):
-        # Remove the leftovers of an interrupted attempt.
-        shutil.rmtree(partial, ignore_errors=True)
-        partial.mkdir(parents=True, mode=0o700)
-    return partial
 
 
 def take_memory(vm_folder: VmDirectory, target: Path) -> None:

@@ -51,7 +51,6 @@ from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
     begin_memory,
     drop_memory,
     finish_snapshot,
-    make_partial,
     take_memory,
 )
 from formation.vmm.hypervisor.cloud_hypervisor.wire import (
@@ -68,6 +67,7 @@ from formation.vmm.hypervisor.process.disk_copy import copy_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import SERIAL_SOCKET, disk_file
 from formation.vmm.hypervisor.process.operations import MutableVm
+from formation.vmm.hypervisor.process.snapshots import make_partial
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 
 log = structlog.get_logger(__name__)

@@ -15,7 +15,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.spec import Snapshot
 from formation.core.units import format_size
-from formation.vmm.host.errors import host_errors
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_copy import copy_disks, restore_disks
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -32,6 +32,20 @@ _BLOCK_SIZE_BYTES = 512
 def snapshot_path(folder: VmDirectory, name: str) -> Path:
     """Return the path of a snapshot, whether or not it exists."""
     return folder.path / SNAPSHOTS_FOLDER / name
+
+
+def partial_path(snapshot: Path) -> Path:
+    """Return where a snapshot is while it is being written or removed."""
+    return snapshot.with_name(snapshot.name + _PARTIAL_SUFFIX)
+
+
+def make_partial(snapshot: Path) -> Path:
+    """Create the directory in which a snapshot is assembled. Raises `ConflictError` if the snapshot exists, or `HostError`."""
+    if snapshot.exists():
+        raise ConflictError(f"snapshot {snapshot.name} already exists", hint="choose another name")
+    with host_errors("cannot write the snapshot", hint=CHECK_SPACE):
+        _recreate(partial := partial_path(snapshot))
+    return partial
 
 
 def list_snapshots(folder: VmDirectory) -> tuple[Snapshot, ...]:
@@ -72,7 +86,7 @@ def check_free_space(folder: VmDirectory, *, memory_mib: int) -> None:
 async def keep_disks(folder: VmDirectory, name: str) -> None:
     """Take a snapshot of a stopped VM; see `Hypervisor.keep_disks`."""
     path = snapshot_path(folder, name)
-    partial = path.with_name(name + _PARTIAL_SUFFIX)
+    partial = partial_path(path)
     if path.exists():
         raise ConflictError(f"snapshot {name} already exists", hint="choose another name")
     if not (folder.path / disk_file(ROOT_DISK)).exists():
@@ -97,7 +111,7 @@ async def bring_disks(folder: VmDirectory, snapshot: Path) -> None:
 def drop_snapshot(folder: VmDirectory, name: str) -> None:
     """Delete a snapshot. Idempotent. Blocks, and raises `HostError`."""
     path = snapshot_path(folder, name)
-    partial = path.with_name(name + _PARTIAL_SUFFIX)
+    partial = partial_path(path)
     with host_errors(f"cannot remove the snapshot {name}"):
         if path.exists():
             shutil.rmtree(partial, ignore_errors=True)
@@ -108,6 +122,7 @@ def drop_snapshot(folder: VmDirectory, name: str) -> None:
 
 
 def _recreate(partial: Path) -> None:
+    # Remove the leftovers of an interrupted attempt.
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True, mode=0o700)
 

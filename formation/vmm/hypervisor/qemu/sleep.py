@@ -26,6 +26,7 @@ from formation.core.files.formats import encode_file
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
 from formation.vmm.guard import BASE_FOLDER, TAP_FD
+from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.descriptors import copy_descriptor, copy_listeners, tcp_sockets
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
@@ -49,43 +50,33 @@ _BUFFER_PREFIX = "waking-"
 # TCP_ESTABLISHED, and TCP_CLOSE_WAIT: a client that has finished sending may still wait for the response.
 _OPEN_STATES = (1, 8)
 
+_access_errors = partial(
+    host_errors, "the node cannot access QEMU's sockets", hint="in a container, add the capability SYS_PTRACE"
+)
+
 
 def check_unused(process: ProcessHandle, traffic: HeldTraffic, ports: Collection[int]) -> None:
     """Raise `InUseError` if a packet has arrived, or QEMU has a connection on one of these ports. Raises `HostError`."""
     if traffic.has_packets():
         raise InUseError("it is receiving traffic", hint="try again when it is idle")
-    try:
+    with _access_errors():
         for sock in tcp_sockets(process):
             if sock.getsockname()[1] in ports and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] in _OPEN_STATES:
                 raise InUseError("a client is connected to one of its published ports", hint="try again when it is idle")
-    except OSError as exc:
-        raise _access_error(exc) from exc
 
 
 def take_descriptors(process: ProcessHandle, traffic: HeldTraffic, *, is_on_mesh: bool) -> None:
     """Give `traffic` the listeners and the tap of a stopped process. Raises `HostError`."""
-    try:
-        with ExitStack() as undo:
-            listeners = copy_listeners(process, undo)
-            traffic.keep(listeners, copy_descriptor(process, TAP_FD) if is_on_mesh else -1)
-            undo.pop_all()
-    except OSError as exc:
-        raise _access_error(exc) from exc
+    with _access_errors(), ExitStack() as undo:
+        listeners = copy_listeners(process, undo)
+        traffic.keep(listeners, copy_descriptor(process, TAP_FD) if is_on_mesh else -1)
+        undo.pop_all()
 
 
 def give_listeners(process: ProcessHandle, traffic: HeldTraffic, nic: NicLease) -> list[str]:
     """Call `HeldTraffic.hand_over` for a new process. Raises `HostError`."""
-    try:
-        with ExitStack() as stack:
-            return traffic.hand_over(nic, copy_listeners(process, stack))
-    except OSError as exc:
-        raise _access_error(exc) from exc
-
-
-def _access_error(exc: OSError) -> HostError:
-    return HostError(
-        f"the node cannot access QEMU's sockets: {exc.strerror}", hint="in a container, add the capability SYS_PTRACE"
-    )
+    with _access_errors(), ExitStack() as stack:
+        return traffic.hand_over(nic, copy_listeners(process, stack))
 
 
 async def write_memory(qmp: QmpConnection, shape: Shape, folder: VmDirectory, target: Path) -> None:

@@ -25,14 +25,13 @@ from formation.core.files.atomic_write import publish_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
 from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.snapshots import make_partial, partial_path
 from formation.vmm.hypervisor.qemu.qmp_connection import MIGRATION, QmpConnection
 from formation.vmm.hypervisor.qemu.topology import Shape, parse_shape
 from formation.vmm.hypervisor.qemu.transfer import MEMORY_FD, transfer
 
 SHAPE_FILE = "machine.json"
 MEMORY_FILE = "memory"
-# Suffix of a snapshot that is still being written.
-_PARTIAL_SUFFIX = ".partial"
 # QEMU has `file:` since 8.2, and rejects a file behind `fd:` since 11.0. Both carry the same stream.
 _FILE_URI_RELEASE_MIN = (8, 2)
 
@@ -44,10 +43,10 @@ async def write_snapshot(qmp: QmpConnection, shape: Shape, folder: Path, *, let_
       ConflictError: the snapshot already exists.
       HostError: QEMU or the disk failed; no files are left.
     """
-    partial = folder.with_name(folder.name + _PARTIAL_SUFFIX)
+    partial = partial_path(folder)
     files: dict[str, int] = {}
     try:
-        await trio.to_thread.run_sync(_make_files, shape, folder, partial, files)
+        await trio.to_thread.run_sync(_make_files, shape, folder, files)
         targets = {}
         for index, disk in enumerate(shape.disks):
             await qmp.execute("add-fd", {"fdset-id": index}, fd=files[disk_file(disk.name)])
@@ -67,12 +66,8 @@ async def write_snapshot(qmp: QmpConnection, shape: Shape, folder: Path, *, let_
             await trio.to_thread.run_sync(lambda: shutil.rmtree(partial, ignore_errors=True))
 
 
-def _make_files(shape: Shape, folder: Path, partial: Path, files: dict[str, int]) -> None:
-    if folder.exists():
-        raise ConflictError(f"snapshot {folder.name} already exists", hint="choose another name")
-    # Remove the leftovers of an interrupted attempt.
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(parents=True, mode=0o700)
+def _make_files(shape: Shape, folder: Path, files: dict[str, int]) -> None:
+    partial = make_partial(folder)
     (partial / SHAPE_FILE).write_bytes(encode_file(shape))
     for name in (MEMORY_FILE, *(disk_file(disk.name) for disk in shape.disks)):
         # QEMU takes a descriptor from a set only if it has exactly the access mode that QEMU wants.

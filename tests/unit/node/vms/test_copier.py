@@ -434,14 +434,14 @@ async def test_an_unreadable_directory_of_vms_is_reported_and_does_not_end_the_n
         await vm.first_point()
         await nodes.submit(VmDesired(desired=Desired.STOPPED, generation=1), vm.vm_id)
         await trio.sleep(2 * EVERY_S)
-        copier, context = vm.copier, vm.copier._context
+        copier, context = vm.copier, vm.copier.context
 
         def inventory():
             raise OSError(errno.EIO, "Input/output error")
 
-        copier._context = dataclasses.replace(context, hypervisor=SimpleNamespace(inventory=inventory))
+        copier.context = dataclasses.replace(context, hypervisor=SimpleNamespace(inventory=inventory))
         await eventually(lambda: "Input/output error" in vm.status.problem)
-        copier._context = context
+        copier.context = context
         await eventually(lambda: vm.status == CopyStatus(), 120)
 
 

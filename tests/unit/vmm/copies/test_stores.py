@@ -7,13 +7,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from formation.vmm.copies import stores
-from tests.unit.node.nodes import TrioClock
 
 
 async def test_scans_of_many_sets_leave_threads_for_the_rest_of_the_node(tmp_path, monkeypatch):
     disk, limiter = threading.Event(), trio.to_thread.current_default_thread_limiter()
     monkeypatch.setattr(stores, "_is_whole", lambda *_: disk.wait())
-    held = stores.Stores(SimpleNamespace(folder=tmp_path, clock=TrioClock()))
+    held = stores.Stores(SimpleNamespace(folder=tmp_path, now_ms=lambda: 0))
     async with trio.open_nursery() as nursery:
         for letter in "abcdefgh":
             for other in "abcdefgh":

@@ -26,7 +26,7 @@ from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
 
 VM = "vm-abcdefghabcdefgh"
-TCG = Capabilities(name="qemu/tcg", version="", accelerator="tcg", why="", has_agent=True)
+TCG = Capabilities(name="qemu/tcg", version="", accelerator="tcg", why="")
 
 
 def make_hypervisor(root: Path) -> QemuHypervisor:
