@@ -22,7 +22,6 @@ import trio
 from msgspec.structs import replace
 
 from formation.backup.store import ObjectStore
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import DamagedFileError, encode_file, read_file
 from formation.core.files.space import describe_disk
@@ -33,6 +32,7 @@ from formation.core.units import GIB, MIB, format_size
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keeping import Catalog, is_abandoned, updated
+from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 log = structlog.get_logger(__name__)
@@ -256,7 +256,7 @@ class Stores:
                     await self._destroy(set_id, holding)
                     return
             else:
-                node_id, now_ms = self._context.node_id, self._context.clock.now_ns() // NS_PER_MS
+                node_id, now_ms = self._context.node_id, self._context.now_ms()
                 catalog = updated(
                     holding.catalog,
                     final,
@@ -285,10 +285,8 @@ class Stores:
     def spare_bytes(self) -> int:
         """Return the free space above the reserve, which may be negative. Raises `HostError`."""
         folder = self._context.folder
-        try:
+        with host_errors("cannot measure the free space", hint="check the disk with dmesg"):
             usage = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists()))
-        except OSError as exc:
-            raise HostError(f"cannot measure the free space: {exc.strerror}", hint="check the disk with dmesg") from exc
         reserve_bytes = min(max(int(usage.total * RESERVE_SHARE), RESERVE_MIN_BYTES), RESERVE_MAX_BYTES, usage.total // 4)
         return usage.free - reserve_bytes
 
@@ -385,7 +383,7 @@ class Stores:
             holding.saved = catalog
 
     def _load(self, set_id: str) -> Holding:
-        folder, now_ms = self._folder(set_id), self._context.clock.now_ns() // NS_PER_MS
+        folder, now_ms = self._folder(set_id), self._context.now_ms()
         try:
             saved = read_file(folder / CATALOG_FILE, Catalog, fix="")
         except DamagedFileError as exc:
@@ -421,10 +419,8 @@ def _is_whole(store: ObjectStore, root: bytes, complete: list[bytes], index_only
 
 
 def _write_catalog(folder: Path, catalog: Catalog) -> None:
-    try:
+    with host_errors(f"cannot create {folder}", hint=CHECK_SPACE):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as exc:
-        raise HostError(f"cannot create {folder}: {exc.strerror}", hint="check the free space on the node's disk") from exc
     write_durably(folder / CATALOG_FILE, encode_file(catalog))
 
 

@@ -30,6 +30,7 @@ from formation.vmm.guest.readiness import Readiness
 from formation.vmm.guest.run_log import RunLog
 from formation.vmm.guest.timekeeper import Timekeeper
 from formation.vmm.host.cpus import bind_threads
+from formation.vmm.host.errors import host_errors
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature
@@ -74,7 +75,7 @@ class VmProcess:
         self._folder = folder
         self._process = process
         self._state = state
-        self._can = can
+        self.capabilities = can
         self._clock = clock
         self._readiness = Readiness(
             folder.vm_id, started_ms=state.started_ms, boot_ms=state.boot_ms, clock=clock, keep=self._keep_boot_ms
@@ -137,11 +138,6 @@ class VmProcess:
         return HostError(f"{self.program_name} did not start: {last_line(text) or error.message}", hint="see the node's log")
 
     @property
-    def capabilities(self) -> Capabilities:
-        """See `BootedVm`."""
-        return self._can
-
-    @property
     def boot_ms(self) -> int | None:
         """See `BootedVm`."""
         return self._readiness.boot_ms
@@ -154,7 +150,7 @@ class VmProcess:
     def check(self, feature: Feature | None = None) -> None:
         """Raise `ConflictError` if the feature is missing or the process has exited."""
         if feature is not None:
-            need_feature(self._can, feature)
+            need_feature(self.capabilities, feature)
         if self.has_ended:
             raise ConflictError(f"{self.vm_id} is not running", hint="start it with: formation vm start")
 
@@ -202,10 +198,8 @@ class VmProcess:
     async def bind_cpus(self, share: CpuShare) -> None:
         """See `BootedVm`."""
         threads = await self._vcpu_threads() if share.vcpus else {}
-        try:
+        with host_errors(f"the threads of {self.vm_id} cannot be bound to CPUs", hint="see dmesg"):
             bind_threads(self._process.identity.pid, threads, share)
-        except OSError as exc:
-            raise HostError(f"the threads of {self.vm_id} cannot be bound to CPUs: {exc.strerror}", hint="see dmesg") from exc
 
     async def watch(self, stderr_fd: int | None, *, task_status: TaskStatus[None]) -> None:
         """Own the connections until the process exits or the task is cancelled.
