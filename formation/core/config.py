@@ -10,6 +10,7 @@ import os
 import re
 import reprlib
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,204 +30,189 @@ AUTO_ADDRESS, LAN_ADDRESS = DETECTED_ADDRESSES = ("auto", "lan")
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The type, description and allowed values of one setting."""
+    """The default, description and allowed values of one setting."""
 
-    kind: type
-    """str, int, or list (of str)."""
+    default: str | int | list[str]
+    """`default_values` replaces it for the paths that depend on the user."""
     meaning: str
     env: str = ""
     choices: tuple[str, ...] = ()
-    may_be_empty: bool = False
+    may_be_empty: bool = True
     """Whether an empty list is allowed."""
+
+    @property
+    def kind(self) -> type:
+        """The type of its values."""
+        return type(self.default)
 
 
 SETTINGS: dict[str, Setting] = {
     "client.host": Setting(
-        str, "API endpoint of the node: a Unix socket path, ssh://USER@HOST or https://HOST:PORT#NODE_ID", env="FORMATION_HOST"
+        "", "API endpoint of the node: a Unix socket path, ssh://USER@HOST or https://HOST:PORT#NODE_ID", env="FORMATION_HOST"
     ),
-    "client.account_key": Setting(str, "path of the account's key file", env="FORMATION_ACCOUNT_KEY"),
+    "client.account_key": Setting("", "path of the account's key file", env="FORMATION_ACCOUNT_KEY"),
     "client.passphrase_file": Setting(
-        str, "file that contains the passphrase of an encrypted key; empty: prompt for it", env="FORMATION_PASSPHRASE_FILE"
+        "", "file that contains the passphrase of an encrypted key; empty: prompt for it", env="FORMATION_PASSPHRASE_FILE"
     ),
-    "client.context": Setting(str, "name of the context to use, as shown by `formation context list`", env="FORMATION_CONTEXT"),
+    "client.context": Setting("", "name of the context to use, as shown by `formation context list`", env="FORMATION_CONTEXT"),
     "client.builder": Setting(
-        str,
+        "auto",
         "program that builds Dockerfiles; auto: the first that works",
         env="FORMATION_BUILDER",
         choices=("auto", "docker", "podman", "buildah"),
     ),
-    "node.name": Setting(str, "display name of the node"),
-    "node.data_dir": Setting(str, "directory for keys, cluster state, images and VMs", env="FORMATION_DATA"),
-    "node.cache_dir": Setting(str, "directory for downloaded packages, shared by all nodes of one user"),
+    "node.name": Setting("", "display name of the node"),
+    "node.data_dir": Setting("", "directory for keys, cluster state, images and VMs", env="FORMATION_DATA"),
+    "node.cache_dir": Setting("", "directory for downloaded packages, shared by all nodes of one user"),
     "node.debian_mirror": Setting(
-        list,
+        [],
         "URL of a Debian mirror for builds, then that of its security archive unless it is URL-security; "
         "empty: the host's mirror or deb.debian.org",
-        may_be_empty=True,
     ),
     "node.registry_mirrors": Setting(
-        list,
+        [],
         "mirrors to try, in order, before a container registry: docker.io=https://mirror.example/hub, …; "
         "REGISTRY=none: never contact the registry itself",
-        may_be_empty=True,
     ),
-    "node.manifest": Setting(str, "path of the cluster manifest", env="FORMATION_NETWORK"),
-    "node.listen": Setting(list, "multiaddrs to listen on"),
+    "node.manifest": Setting("", "path of the cluster manifest", env="FORMATION_NETWORK"),
+    "node.listen": Setting(["/ip4/0.0.0.0/tcp/4700"], "multiaddrs to listen on", may_be_empty=False),
     "node.bootstrap": Setting(
-        list,
+        [],
         "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID",
-        may_be_empty=True,
     ),
-    "node.allow_peers": Setting(
-        list, "ids of the nodes allowed to connect, in addition to voters; empty: all nodes", may_be_empty=True
-    ),
-    "node.deny_peers": Setting(list, "ids of the nodes not allowed to connect", may_be_empty=True),
-    "node.network_key": Setting(str, "file with the pre-shared key of a private cluster; empty: any peer may connect"),
+    "node.allow_peers": Setting([], "ids of the nodes allowed to connect, in addition to voters; empty: all nodes"),
+    "node.deny_peers": Setting([], "ids of the nodes not allowed to connect"),
+    "node.network_key": Setting("", "file with the pre-shared key of a private cluster; empty: any peer may connect"),
     "node.security": Setting(
-        str, "encryption of peer connections; both: prefer noise, fall back to tls", choices=("noise", "tls", "both")
+        "noise", "encryption of peer connections; both: prefer noise, fall back to tls", choices=("noise", "tls", "both")
     ),
-    "node.operators": Setting(
-        list, "accounts that may operate this node remotely, through other nodes and on api_tcp", may_be_empty=True
-    ),
+    "node.operators": Setting([], "accounts that may operate this node remotely, through other nodes and on api_tcp"),
     "node.admins": Setting(
-        list,
-        "operators that may also use api_tcp to cordon and drain this node, ban peers, and act as its voter",
-        may_be_empty=True,
+        [], "operators that may also use api_tcp to cordon and drain this node, ban peers, and act as its voter"
     ),
-    "node.users": Setting(
-        list, "accounts that may use this node's API on api_tcp, in addition to the operators", may_be_empty=True
-    ),
+    "node.users": Setting([], "accounts that may use this node's API on api_tcp, in addition to the operators"),
     "node.kademlia": Setting(
-        str,
+        "auto",
         "Kademlia mode: serve requests (server) or only send them (client); auto: server while publicly reachable",
         choices=("auto", "server", "client"),
     ),
-    "node.mdns": Setting(str, "discover this cluster's nodes on the LAN, and announce this node there", choices=("on", "off")),
-    "node.port_mapping": Setting(
-        str, "have the router forward this node's TCP port and the mesh's UDP port, with UPnP", choices=("on", "off")
+    "node.mdns": Setting(
+        "off", "discover this cluster's nodes on the LAN, and announce this node there", choices=("on", "off")
     ),
-    "node.roles": Setting(list, "roles that this node advertises: gpu, ingress, relay, …", may_be_empty=True),
-    "node.labels": Setting(list, "labels that VMs can require for placement: region=eu, disk=ssd, …", may_be_empty=True),
+    "node.port_mapping": Setting(
+        "off", "have the router forward this node's TCP port and the mesh's UDP port, with UPnP", choices=("on", "off")
+    ),
+    "node.roles": Setting([], "roles that this node advertises: gpu, ingress, relay, …"),
+    "node.labels": Setting([], "labels that VMs can require for placement: region=eu, disk=ssd, …"),
     "node.relay": Setting(
-        str,
+        "auto",
         "relay connections for nodes behind NAT; auto: while this node is publicly reachable",
         choices=("auto", "on", "off"),
     ),
     "node.public_address": Setting(
-        str,
+        "127.0.0.1",
         "hostname or IP address at which clients reach published ports; auto: this machine's current address; "
         "lan: the same, but published ports stay on 127.0.0.1 while the machine has a public address",
     ),
     "node.route_ports": Setting(
-        str, "answer on the ports of the owner's apps that run on other nodes, and for APP.local", choices=("on", "off")
+        "off", "answer on the ports of the owner's apps that run on other nodes, and for APP.local", choices=("on", "off")
     ),
-    "node.dns_suffix": Setting(str, "DNS suffix for the names of VMs, services and nodes"),
+    "node.dns_suffix": Setting("formation.internal", "DNS suffix for the names of VMs, services and nodes"),
     "node.dns_listen": Setting(
-        list,
-        "HOST:PORT addresses of the DNS server; auto: 127.0.0.1:4753 if that port is free; none: disabled",
-        may_be_empty=True,
+        ["auto"], "HOST:PORT addresses of the DNS server; auto: 127.0.0.1:4753 if that port is free; none: disabled"
     ),
     "node.dns_forward": Setting(
-        list,
-        "upstream resolvers for this host's queries outside dns_suffix: 9.9.9.9, 192.0.2.1:5353, …",
-        may_be_empty=True,
+        [], "upstream resolvers for this host's queries outside dns_suffix: 9.9.9.9, 192.0.2.1:5353, …"
     ),
     "node.dns_host": Setting(
-        str,
+        "auto",
         "register the DNS server with systemd-resolved while the node runs, so that this host resolves VM names",
         choices=("auto", "off"),
     ),
-    "node.ingress_http": Setting(int, "HTTP port for published hostnames on a node with the ingress role; 0: disabled"),
-    "node.ingress_https": Setting(int, "HTTPS port for published hostnames on a node with the ingress role; 0: disabled"),
+    "node.ingress_http": Setting(80, "HTTP port for published hostnames on a node with the ingress role; 0: disabled"),
+    "node.ingress_https": Setting(443, "HTTPS port for published hostnames on a node with the ingress role; 0: disabled"),
+    # By default a range that host services do not use, so that an account cannot take a service's port while it restarts.
     "node.ingress_tcp": Setting(
-        list, "TCP ports that accounts may publish on a node with the ingress role: 5432, 8000-8999, …", may_be_empty=True
+        ["32000-32767"], "TCP ports that accounts may publish on a node with the ingress role: 5432, 8000-8999, …"
     ),
     "node.ingress_trusted_proxies": Setting(
-        list,
-        "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed",
-        may_be_empty=True,
+        [], "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed"
     ),
     "node.ingress_certificates": Setting(
-        str, "directory of certificates and keys for published hostnames (NAME.pem, or certbot's layout); empty: none"
+        "", "directory of certificates and keys for published hostnames (NAME.pem, or certbot's layout); empty: none"
     ),
     "node.ingress_acme": Setting(
-        str, "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; empty: disabled"
+        "", "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; empty: disabled"
     ),
-    "node.ingress_acme_eab_key_id": Setting(str, "key id for ACME external account binding, if the authority requires one"),
-    "node.ingress_acme_eab_key_file": Setting(str, "file with the base64url HMAC key for ACME external account binding"),
+    "node.ingress_acme_eab_key_id": Setting("", "key id for ACME external account binding, if the authority requires one"),
+    "node.ingress_acme_eab_key_file": Setting("", "file with the base64url HMAC key for ACME external account binding"),
     "node.ingress_proof": Setting(
-        str, "how an account proves that it owns a hostname; dns: with a TXT record", choices=("dns", "off")
+        "dns", "how an account proves that it owns a hostname; dns: with a TXT record", choices=("dns", "off")
     ),
     "node.mesh": Setting(
-        str,
+        "auto",
         "connect VMs to their owner's VMs on other nodes through WireGuard; auto: if this host supports it",
         choices=("auto", "off"),
     ),
     "node.mesh_ipv4_range": Setting(
-        str, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it"
+        DEFAULT_MESH_RANGE, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it"
     ),
-    "node.mesh_port": Setting(int, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
+    "node.mesh_port": Setting(0, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
     "node.mesh_relay": Setting(
-        str,
+        "auto",
         "relay encrypted mesh traffic between nodes that cannot connect directly; auto: while publicly reachable",
         choices=("auto", "on", "off"),
     ),
-    "node.mesh_relay_mbit": Setting(int, "bandwidth limit in Mbit/s for each pair of relayed nodes; 0: unlimited"),
-    "node.api_socket": Setting(str, "path of the HTTP API's Unix socket"),
-    "node.api_tcp": Setting(str, "HOST:PORT on which the HTTP API also listens, with TLS; empty: disabled"),
+    "node.mesh_relay_mbit": Setting(100, "bandwidth limit in Mbit/s for each pair of relayed nodes; 0: unlimited"),
+    "node.api_socket": Setting("", "path of the HTTP API's Unix socket"),
+    "node.api_tcp": Setting("", "HOST:PORT on which the HTTP API also listens, with TLS; empty: disabled"),
     "node.api_certificate": Setting(
-        str, "PEM file with a CA-issued certificate and its key for api_tcp; empty: self-signed by the node"
+        "", "PEM file with a CA-issued certificate and its key for api_tcp; empty: self-signed by the node"
     ),
     "node.hypervisor": Setting(
-        str,
+        "auto",
         "hypervisor for new VMs; auto: Cloud Hypervisor if it is installed and KVM works, otherwise QEMU",
         choices=("auto", "qemu", "cloud-hypervisor", "none"),
     ),
     "node.vm_templates": Setting(
-        str, "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off")
+        "on", "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off")
     ),
-    "node.accelerator": Setting(str, "hardware virtualisation (kvm) or emulation (tcg)", choices=("auto", "kvm", "tcg")),
+    "node.accelerator": Setting("auto", "hardware virtualisation (kvm) or emulation (tcg)", choices=("auto", "kvm", "tcg")),
     "node.architecture": Setting(
-        str,
+        "auto",
         "architecture of the VMs that the node offers to run; auto: the host's; any other is emulated, which is slow",
         choices=("auto", *(each.name for each in ARCHITECTURES)),
     ),
-    "node.vcpus": Setting(int, "vCPUs offered to VMs; 0: twice the host's cores"),
+    "node.vcpus": Setting(0, "vCPUs offered to VMs; 0: twice the host's cores"),
     "node.memory_mib": Setting(
-        int, "memory in MiB offered to VMs; 0: the host's memory minus 1 GiB or a quarter, whichever is less"
+        0, "memory in MiB offered to VMs; 0: the host's memory minus 1 GiB or a quarter, whichever is less"
     ),
-    "node.disk_gib": Setting(int, "disk space in GiB offered to VMs; 0: 90 % of the free space"),
-    "node.image_gib": Setting(int, "disk quota in GiB for images, enforced by removing unused ones; 0: the free space"),
+    "node.disk_gib": Setting(0, "disk space in GiB offered to VMs; 0: 90 % of the free space"),
+    "node.image_gib": Setting(0, "disk quota in GiB for images, enforced by removing unused ones; 0: the free space"),
     "node.image_mbit": Setting(
-        int, "bandwidth limit in Mbit/s for image transfers, in each direction; 0: unlimited, at the lowest priority"
+        0, "bandwidth limit in Mbit/s for image transfers, in each direction; 0: unlimited, at the lowest priority"
     ),
     "node.copy_mbit": Setting(
-        int, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free"
+        0, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free"
     ),
     "node.sleep_reserved_percent": Setting(
-        int, "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail"
+        100, "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail"
     ),
-    "node.vm_mbit": Setting(int, "bandwidth limit in Mbit/s for each VM, in each direction; 0: unlimited"),
-    "node.vm_disk_mib": Setting(int, "disk throughput limit in MiB/s for each VM; 0: unlimited"),
+    "node.vm_mbit": Setting(0, "bandwidth limit in Mbit/s for each VM, in each direction; 0: unlimited"),
+    "node.vm_disk_mib": Setting(0, "disk throughput limit in MiB/s for each VM; 0: unlimited"),
     "node.vm_reach": Setting(
-        list,
-        "addresses of this host and its private networks that VMs may connect to: 192.168.1.0/24, 10.0.0.5:5432, …",
-        may_be_empty=True,
+        [], "addresses of this host and its private networks that VMs may connect to: 192.168.1.0/24, 10.0.0.5:5432, …"
     ),
     "node.gpus": Setting(
-        list,
-        "GPUs offered to VMs: 01:00.0, 10de:2b85=RTX5090, …, or none; not set: all GPUs that the host does not use",
-        may_be_empty=True,
+        [], "GPUs offered to VMs: 01:00.0, 10de:2b85=RTX5090, …, or none; not set: all GPUs that the host does not use"
     ),
     "node.shares": Setting(
-        list,
-        "host directories that any VM may mount: media=/srv/media (read-only), scratch=/srv/scratch:rw (writable)",
-        may_be_empty=True,
+        [], "host directories that any VM may mount: media=/srv/media (read-only), scratch=/srv/scratch:rw (writable)"
     ),
     "node.log_level": Setting(
-        str, "minimum level of log messages", env="FORMATION_LOG", choices=("debug", "info", "warning", "error")
+        "info", "minimum level of log messages", env="FORMATION_LOG", choices=("debug", "info", "warning", "error")
     ),
-    "node.log_format": Setting(str, "format of log messages", choices=("auto", "console", "json")),
+    "node.log_format": Setting("auto", "format of log messages", choices=("auto", "console", "json")),
 }
 
 
@@ -258,75 +244,13 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
         socket = Path(env["XDG_RUNTIME_DIR"]) / "formation" / "node.sock"
     else:
         socket = data / "node.sock"
-    return {
+    return {name: copy(setting.default) for name, setting in SETTINGS.items()} | {
         "client.host": str(socket),
         "client.account_key": str(config_path(env, is_root=is_root).parent / "account.key"),
-        "client.passphrase_file": "",
-        "client.context": "",
-        "client.builder": "auto",
-        "node.name": "",
         "node.data_dir": str(data),
         "node.cache_dir": str(cache),
-        "node.debian_mirror": [],
-        "node.registry_mirrors": [],
         "node.manifest": str(config_path(env, is_root=is_root).parent / "network.toml"),
-        "node.listen": ["/ip4/0.0.0.0/tcp/4700"],
-        "node.bootstrap": [],
-        "node.allow_peers": [],
-        "node.deny_peers": [],
-        "node.network_key": "",
-        "node.security": "noise",
-        "node.operators": [],
-        "node.admins": [],
-        "node.users": [],
-        "node.kademlia": "auto",
-        "node.mdns": "off",
-        "node.port_mapping": "off",
-        "node.roles": [],
-        "node.labels": [],
-        "node.relay": "auto",
-        "node.public_address": "127.0.0.1",
-        "node.route_ports": "off",
-        "node.dns_suffix": "formation.internal",
-        "node.dns_listen": ["auto"],
-        "node.dns_forward": [],
-        "node.dns_host": "auto",
-        "node.ingress_http": 80,
-        "node.ingress_https": 443,
-        # A range that host services do not use, so that an account cannot take a service's port while the service restarts.
-        "node.ingress_tcp": ["32000-32767"],
-        "node.ingress_trusted_proxies": [],
-        "node.ingress_certificates": "",
-        "node.ingress_acme": "",
-        "node.ingress_acme_eab_key_id": "",
-        "node.ingress_acme_eab_key_file": "",
-        "node.ingress_proof": "dns",
-        "node.mesh": "auto",
-        "node.mesh_ipv4_range": DEFAULT_MESH_RANGE,
-        "node.mesh_port": 0,
-        "node.mesh_relay": "auto",
-        "node.mesh_relay_mbit": 100,
         "node.api_socket": str(socket),
-        "node.api_tcp": "",
-        "node.api_certificate": "",
-        "node.hypervisor": "auto",
-        "node.vm_templates": "on",
-        "node.accelerator": "auto",
-        "node.architecture": "auto",
-        "node.vcpus": 0,
-        "node.memory_mib": 0,
-        "node.disk_gib": 0,
-        "node.image_gib": 0,
-        "node.image_mbit": 0,
-        "node.copy_mbit": 0,
-        "node.sleep_reserved_percent": 100,
-        "node.vm_mbit": 0,
-        "node.vm_disk_mib": 0,
-        "node.vm_reach": [],
-        "node.gpus": [],
-        "node.shares": [],
-        "node.log_level": "info",
-        "node.log_format": "auto",
     }
 
 

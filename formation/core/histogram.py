@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from itertools import accumulate
 
 # A request takes about 1 ms on a LAN and 100 ms across a continent. After 10 s, a user considers it failed.
 LATENCY_BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -25,9 +26,4 @@ class Histogram:
 
     def cumulative(self) -> tuple[int, ...]:
         """Return the number of values at or below each bound, followed by the total."""
-        total = 0
-        counts = []
-        for count in self._counts:
-            total += count
-            counts.append(total)
-        return tuple(counts)
+        return tuple(accumulate(self._counts))

@@ -148,13 +148,13 @@ def check_label(text: str, *, what: str) -> str:
     return text
 
 
-def pick_by_name_or_prefix(wanted: str, *, candidates: Iterable[tuple[str, str]], what: str) -> str:
+def pick_by_name_or_prefix(wanted: str, *, candidates: Iterable[tuple[str, str]], what: str, hint: str = "") -> str:
     """Resolve `wanted` among (id, name) candidates by exact id, exact name, or unique id prefix.
 
     A prefix needs `PREFIX_LENGTH_MIN` characters and may omit `vm-` or `sha256:`.
 
     Raises:
-      NotFoundError: no candidate matches.
+      NotFoundError: no candidate matches. `hint` replaces its default hint.
       ConflictError: several match.
     """
     pairs = list(candidates)
@@ -173,6 +173,6 @@ def pick_by_name_or_prefix(wanted: str, *, candidates: Iterable[tuple[str, str]]
     if len(found) == 1:
         return found[0]
     if not found:
-        raise NotFoundError(f"no {what} matches {wanted!r}", hint=f"formation {what} list")
+        raise NotFoundError(f"no {what} matches {wanted!r}", hint=hint or f"formation {what} list")
     names = ", ".join(sorted(found)[:5])
     raise ConflictError(f"{wanted!r} is ambiguous: it matches {len(found)} {what}s: {names}", hint="give the full id")

@@ -34,6 +34,8 @@ VOTER_COUNT_MAX = 31
 FILE_SIZE_MAX_BYTES = 64 * 1024
 # Recoveries in a row. Each adds 32 bytes to the genesis.
 ANCESTOR_COUNT_MAX = 64
+_COPY_HINT = "get a new copy of the manifest from a cluster member"
+_FORMAT_HINT = "see peers/README.md for the format"
 _FOUNDED_MS_MAX = (1 << 48) - 1
 # Printable ASCII without space, quote or backslash, so that it needs no escaping in TOML, logs or tables.
 _MULTIADDR = re.compile(r"/[!#-\[\]-~]+")
@@ -391,7 +393,7 @@ def _read_genesis(path: Path) -> tuple[Genesis, list[Signature], Hints]:
         try:
             public_key, signature = public_key_of_node(node_id), bytes.fromhex(signature_hex)
         except (UsageError, ValueError) as exc:
-            raise UsageError(f"{where}: {exc}", hint="get a new copy of the manifest from a cluster member") from exc
+            raise UsageError(f"{where}: {exc}", hint=_COPY_HINT) from exc
         if document["format"] == HINTED_FORMAT:
             addresses[public_key] = _addresses(where, row) if row.get("addresses", []) != [] else ()
             signed = _addresses(where, row, "signed_addresses") if "signed_addresses" in row else (unknown_address(node_id),)
@@ -402,9 +404,7 @@ def _read_genesis(path: Path) -> tuple[Genesis, list[Signature], Hints]:
             signatures.append(Signature(public_key, signature))
     founded_ms = document.get("founded_ms")
     if not isinstance(founded_ms, int) or isinstance(founded_ms, bool):
-        raise UsageError(
-            f"{path}: founded_ms is missing or not an integer", hint="get a new copy of the manifest from a cluster member"
-        )
+        raise UsageError(f"{path}: founded_ms is missing or not an integer", hint=_COPY_HINT)
     fields = FORMAT, _text(str(path), document, "name"), founded_ms, tuple(voters)
     hints = Hints(addresses, _read_trusted(path, document["trusted"]) if "trusted" in document else None)
     if "predecessor" in document:
@@ -416,9 +416,7 @@ def _read_trusted(path: Path, table: Any) -> TrustedCommittee:
     try:
         return msgspec.convert([table["epoch"], bytes.fromhex(table["committee"])], TrustedCommittee)
     except (KeyError, TypeError, ValueError, msgspec.ValidationError) as exc:
-        raise UsageError(
-            f"{path}: the table [trusted] is invalid", hint="get a new copy of the manifest from a cluster member"
-        ) from exc
+        raise UsageError(f"{path}: the table [trusted] is invalid", hint=_COPY_HINT) from exc
 
 
 def _read_predecessor(path: Path, table: Any) -> Predecessor:
@@ -426,9 +424,7 @@ def _read_predecessor(path: Path, table: Any) -> Predecessor:
         ancestors, root = [bytes.fromhex(each) for each in table["ancestors"]], bytes.fromhex(table["root"])
         return msgspec.convert([ancestors, table["last_height"], table["height"], root], Predecessor)
     except (KeyError, TypeError, ValueError, msgspec.ValidationError) as exc:
-        raise UsageError(
-            f"{path}: the table [predecessor] is invalid", hint="get a new copy of the manifest from a cluster member"
-        ) from exc
+        raise UsageError(f"{path}: the table [predecessor] is invalid", hint=_COPY_HINT) from exc
 
 
 def read_draft(path: Path) -> Draft:
@@ -476,7 +472,7 @@ def _check_voter_count(where: str, count: int) -> None:
 
 def _read_toml(path: Path) -> dict[str, Any]:
     try:
-        document = read_user_toml(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="see peers/README.md for the format")
+        document = read_user_toml(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=_FORMAT_HINT)
     except MissingFileError as exc:
         raise NotFoundError(
             f"no manifest at {path}", hint="create one with formation init, or get the file from a cluster member"
@@ -491,26 +487,26 @@ def _read_toml(path: Path) -> dict[str, Any]:
         )
     unknown = sorted(set(document) - {"format", "name", "founded_ms", "predecessor", "trusted", "voter"})
     if unknown:
-        raise UsageError(f"{path}: unknown key {unknown[0]!r}", hint="see peers/README.md for the format")
+        raise UsageError(f"{path}: unknown key {unknown[0]!r}", hint=_FORMAT_HINT)
     return document
 
 
 def _voter_rows(path: Path, document: dict[str, Any]) -> list[dict[str, Any]]:
     rows = document.get("voter")
     if not isinstance(rows, list) or not rows or not all(isinstance(row, dict) for row in rows):
-        raise UsageError(f"{path}: no [[voter]] table", hint="see peers/README.md for the format")
+        raise UsageError(f"{path}: no [[voter]] table", hint=_FORMAT_HINT)
     for index, row in enumerate(rows, start=1):
         hinted = {"signed_addresses"} if document["format"] == HINTED_FORMAT else set()
         unknown = sorted(set(row) - {"name", "node_id", "addresses", "signature"} - hinted)
         if unknown:
-            raise UsageError(f"{path}: voter {index}: unknown key {unknown[0]!r}", hint="see peers/README.md for the format")
+            raise UsageError(f"{path}: voter {index}: unknown key {unknown[0]!r}", hint=_FORMAT_HINT)
     return rows
 
 
 def _text(where: str, row: dict[str, Any], key: str) -> str:
     value = row.get(key)
     if not isinstance(value, str):
-        raise UsageError(f"{where}: {key} is missing or not a string", hint="see peers/README.md for the format")
+        raise UsageError(f"{where}: {key} is missing or not a string", hint=_FORMAT_HINT)
     return value
 
 

@@ -1,4 +1,4 @@
-"""Events of backup sets, and the receipts that holders sign. The object id of each event is the set's id."""
+"""Events of backup sets, and the receipts that copy holders sign. The object id of each event is the set's id."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from formation.core.ids import NetworkId, public_key_of_node, vm_id_of
 from formation.core.model.copies import COPY_COUNT_MAX, CopyStatus, ObjectId, SealedKeys
 from formation.core.spec import VOLUME_COUNT_MAX
 
-# The planned holders, the runner itself, and the target of a move.
+# The planned copy holders, the runner itself, and the target of a move.
 HOLDER_COUNT_MAX = COPY_COUNT_MAX + 2
 # More than a set can have.
 NUMBER_COUNT_MAX = 512
@@ -118,7 +118,7 @@ class CopyReported(HolderEvent, frozen=True, kw_only=True):
 
 
 class PointsHeld(BackupEvent, frozen=True, kw_only=True):
-    """A planned holder has fetched or repaired these points."""
+    """A planned copy holder has fetched or repaired these points."""
 
     verb, writer = "points.held", Writer.NODE
 
@@ -126,7 +126,7 @@ class PointsHeld(BackupEvent, frozen=True, kw_only=True):
 
 
 class PointsLost(BackupEvent, frozen=True, kw_only=True):
-    """A holder no longer has these points whole."""
+    """A copy holder no longer has these points whole."""
 
     verb, writer = "points.lost", Writer.NODE
 
@@ -134,7 +134,7 @@ class PointsLost(BackupEvent, frozen=True, kw_only=True):
 
 
 class HoldersChosen(BackupEvent, frozen=True, kw_only=True):
-    """A holder chooses the nodes that are to hold a set that has no runner."""
+    """A copy holder chooses the nodes that are to hold a set that has no runner."""
 
     verb, writer = "holders.chosen", Writer.NODE
 

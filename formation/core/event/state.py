@@ -6,16 +6,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from formation.core.event.base import (
-    Dots,
-    Effect,
-    Event,
-    OpClass,
-    RecordKind,
-    Topic,
-    TtlMs,
-    Writer,
-)
+from formation.core.event.base import Dots, Effect, Event, OpClass, RecordKind, Topic, TtlMs, Writer
 from formation.core.grants import Role
 
 ActorId = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -104,19 +95,19 @@ class ClaimMade(ClaimEvent, frozen=True, kw_only=True):
 
 
 class ClaimRenewed(ClaimEvent, frozen=True, kw_only=True):
-    """The holder renews a claim. The object id `SPACE/` renews all of the writer's claims in that space."""
+    """The claim's owner renews a claim. The object id `SPACE/` renews all of the writer's claims in that space."""
 
     verb = "claim.renewed"
 
 
 class ClaimReleased(ClaimEvent, frozen=True, kw_only=True):
-    """The holder releases a claim."""
+    """The claim's owner releases a claim."""
 
     verb = "claim.released"
 
 
 class ClaimTransferred(ClaimEvent, frozen=True, kw_only=True):
-    """The holder transfers a claim to another account or node, with a new fence."""
+    """The claim's owner transfers a claim to another account or node, with a new fence."""
 
     verb = "claim.transferred"
 
